@@ -10,17 +10,16 @@ if TYPE_CHECKING:
     from geraft import plugins as plugins
     from geraft import signals as signals
     from geraft.app import DiskRaftApp, LogTime, MakeSnapshot, RaftApp
+    from geraft.calls.requests import Consistency
     from geraft.client import Client
     from geraft.config import Config
     from geraft.core.membership import Member
     from geraft.errors import Refused
-    from geraft.host import RaftHost
-    from geraft.node import RaftNode
+    from geraft.node.opened_node import OpenedNode
+    from geraft.node.raft_host import RaftHost
+    from geraft.node.raft_node import RaftNode
     from geraft.objects import ReplicatedObject, command, query, register_type
-    from geraft.opened import open
-    from geraft.opened_node import OpenedNode
-    from geraft.per_process import PerProcess
-    from geraft.requests import Consistency
+    from geraft.opening import open
     from geraft.runtime.measurements import Measurements
     from geraft.runtime.status import ClusterInfo, NodeStatus, PeerStatus
     from geraft.security.tls import Tls
@@ -35,6 +34,7 @@ if TYPE_CHECKING:
     )
     from geraft.storage import FileStorage, MemoryStorage, RocksdbStorage, SqliteStorage
     from geraft.storage.base import RaftStorage
+    from geraft.threads.per_process import PerProcess
     from geraft.versions import __version__ as __version__
 
 __all__ = [
@@ -77,7 +77,7 @@ __all__ = [
 ]
 
 if not TYPE_CHECKING:
-    from geraft.lazy import lazily
+    from geraft.common.lazy import lazily
 
     __getattr__, __dir__ = lazily(
         globals(),
@@ -87,13 +87,13 @@ if not TYPE_CHECKING:
             "geraft.config": ["Config"],
             "geraft.core.membership": ["Member"],
             "geraft.errors": ["Refused"],
-            "geraft.host": ["RaftHost"],
-            "geraft.node": ["RaftNode"],
+            "geraft.node.raft_host": ["RaftHost"],
+            "geraft.node.raft_node": ["RaftNode"],
             "geraft.objects": ["ReplicatedObject", "command", "query", "register_type"],
-            "geraft.opened": ["open"],
-            "geraft.opened_node": ["OpenedNode"],
-            "geraft.per_process": ["PerProcess"],
-            "geraft.requests": ["Consistency"],
+            "geraft.opening": ["open"],
+            "geraft.node.opened_node": ["OpenedNode"],
+            "geraft.threads.per_process": ["PerProcess"],
+            "geraft.calls.requests": ["Consistency"],
             "geraft.runtime.measurements": ["Measurements"],
             "geraft.runtime.status": ["ClusterInfo", "NodeStatus", "PeerStatus"],
             "geraft.security.tls": ["Tls"],

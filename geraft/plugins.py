@@ -10,8 +10,8 @@ import os
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from geraft.common.lazy import Uninterrupted
 from geraft.errors import ConfigError
-from geraft.lazy import Uninterrupted
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
@@ -26,7 +26,7 @@ REPOSITORIES = "geraft.repositories"
 """Callables that make a SnapshotRepository of a URL: geraft serve --snapshots NAME://..."""
 HEALTH = "geraft.health"
 """Callables that are given a node's NodeStatus, and say in a sentence why it can't serve; "" if it can."""
-PAGES = "geraft.pages"
+PAGES = "geraft.node.plugin_pages"
 """Callables that are given a node, and make a WSGI application, which its port serves below /NAME."""
 KINDS = {
     GROUP: "hook",
@@ -150,7 +150,7 @@ def _load_one(point: EntryPoint) -> tuple[Plugin, Any]:
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # somebody else's code: it may even call sys.exit()
-        from geraft.threads.handlers import passed_signal_handler
+        from geraft.threads.signal_handlers import passed_signal_handler
 
         if passed_signal_handler(error):
             raise  # it is for the process, and no fault of the plugin
@@ -171,7 +171,7 @@ def _check(group: str, found: Any) -> None:
 
 def _log_failure(sentence: str, *values: object) -> None:
     """Log it, with the exception that is being handled."""
-    from geraft.logs import Logger  # a list of verbs needs none
+    from geraft.common.logs import Logger  # a list of verbs needs none
 
     Logger(__name__).exception(sentence, *values)
 

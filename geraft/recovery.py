@@ -7,11 +7,11 @@ import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from geraft import sessions
 from geraft.core.entries import INDEX_MAX, TERM_LEAP_MAX, Ballot, EntryBatch, EntryId, EntryKind, EntryTime
 from geraft.core.membership import Configuration, Member
 from geraft.errors import ConfigError, RecoveryRefused
 from geraft.names import checked_members
+from geraft.replicated import sessions
 from geraft.storage.base import Identity, RaftStorage, StoredState
 
 READ_BYTES = 1 << 20

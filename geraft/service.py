@@ -21,18 +21,18 @@ import grpc
 from gevent import monkey
 
 from geraft.app import RaftApp
+from geraft.common.forks import set_environment, use_grpc
 from geraft.config import Config
 from geraft.errors import ConfigError
-from geraft.forks import set_environment, use_grpc
-from geraft.node import RaftNode
+from geraft.node.raft_node import RaftNode
 from geraft.security.tls import Credentials, Tls, checked_tls
 from geraft.storage.base import RaftStorage
-from geraft.threads.host import in_host
 from geraft.threads.hub import HubThread, acquire_hub
 from geraft.threads.native import fork_generation
+from geraft.threads.user_hub import in_host
 from geraft.transport.grpc_mode import GreenletExecutor, ThreadExecutor
-from geraft.transport.listening import server_options
-from geraft.transport.places import Rooms
+from geraft.transport.grpc_server import server_options
+from geraft.transport.limits import Rooms
 from geraft.transport.server import REFUSALS_MAX
 
 T = TypeVar("T")

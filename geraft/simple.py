@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from geraft.app import LogTime, MakeSnapshot, RaftApp
+from geraft.common.logs import Logger
 from geraft.errors import ConfigError, Refused, StorageCorrupt, StorageFailed
 from geraft.files import make_directory, new_file, open_file, sync, wait_for_disk, write_all
-from geraft.logs import Logger
 
 log = Logger(__name__)
 

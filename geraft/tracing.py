@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from geraft.requests import Call
+    from geraft.calls.requests import Call
 
 CONTEXT_BYTES_MAX = 64
 """A longer one is not sent along: it stands in the log."""

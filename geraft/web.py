@@ -33,7 +33,7 @@ from geraft.errors import (
 from geraft.plugins import complaints
 
 if TYPE_CHECKING:
-    from geraft.requests import Consistency
+    from geraft.calls.requests import Consistency
     from geraft.runtime.status import NodeStatus
 
 RETRY_SECONDS = 1

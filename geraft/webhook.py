@@ -20,12 +20,12 @@ from urllib.parse import urlsplit
 
 import tenacity
 
+from geraft.common.logs import Logger
 from geraft.errors import ConfigError, FeedTaken, GeraftError
 from geraft.feeds import Compacted, Feed, FeedItem
-from geraft.logs import Logger
 from geraft.names import check_id, printable
-from geraft.node import RaftNode
-from geraft.opened_node import OpenedNode
+from geraft.node.opened_node import OpenedNode
+from geraft.node.raft_node import RaftNode
 from geraft.words import in_words
 
 log = Logger(__name__)

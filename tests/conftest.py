@@ -19,7 +19,7 @@ import pytest
 from gevent._hub_local import get_hub_if_exists
 from hypothesis import settings
 
-from geraft import logs
+from geraft.common import logs
 from geraft.testing.certificates import Certificates
 
 sys.dont_write_bytecode = False

@@ -16,7 +16,7 @@ import pytest
 import geraft
 import geraft.kv
 import geraft.storage
-from geraft.lazy import lazily
+from geraft.common.lazy import lazily
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -45,7 +45,7 @@ def loaded_by_the_command(*arguments: str) -> set[str]:
 
 
 def test_importing_geraft_loads_nothing_else() -> None:
-    assert loaded_by("import geraft") <= {"geraft", "geraft.lazy", "__future__"}
+    assert loaded_by("import geraft") <= {"geraft", "geraft.common", "geraft.common.lazy", "__future__"}
 
 
 def test_the_core_loads_neither_grpc_nor_gevent_nor_sqlite() -> None:
@@ -58,7 +58,12 @@ def test_the_core_loads_neither_grpc_nor_gevent_nor_sqlite() -> None:
 def test_a_client_loads_neither_the_core_nor_a_store_nor_what_serves() -> None:
     loaded = loaded_by("from geraft import Client")
     assert "geraft.client.gateway" in loaded
-    assert not loaded & {"geraft.core.raft", "geraft.node", "geraft.transport.server", "geraft.runtime.node_loop"}
+    assert not loaded & {
+        "geraft.core.raft",
+        "geraft.node.raft_node",
+        "geraft.transport.server",
+        "geraft.runtime.node_loop",
+    }
     assert not loaded & {"grpc", "sqlite3", "_sqlite3", "blinker", "rich", "geraft.storage.file", "geraft.simple"}
 
 
@@ -71,7 +76,7 @@ def test_a_node_loads_its_own_store_only() -> None:
 
 def test_what_replays_an_app_loads_neither_grpc_nor_gevent() -> None:
     loaded = loaded_by("import geraft.testing.determinism\nfrom geraft.kv import KeyValueApp\nKeyValueApp()")
-    assert not loaded & {"grpc", "gevent", "geraft.core", "geraft.node", "sqlite3"}
+    assert not loaded & {"grpc", "gevent", "geraft.core", "geraft.node.raft_node", "sqlite3"}
 
 
 def test_the_list_of_verbs_loads_none_of_them() -> None:
@@ -80,7 +85,8 @@ def test_the_list_of_verbs_loads_none_of_them() -> None:
     assert ours == {
         "geraft.cli",
         "geraft.cli.command",
-        "geraft.lazy",
+        "geraft.common",
+        "geraft.common.lazy",
         "geraft.errors",
         "geraft.names",
         "geraft.plugins",  # tells which verbs they add
@@ -123,7 +129,13 @@ def test_a_served_node_loads_what_it_needs() -> None:
     )
     assert "geraft.runtime.node_loop" in loaded
     assert {name for name in loaded if name.startswith("geraft.cli.")} == {"geraft.cli.command", "geraft.cli.serve"}
-    assert not loaded & {"geraft.storage.sqlite", "geraft.storage.rocksdb", "geraft.host", "geraft.testing", "sqlite3"}
+    assert not loaded & {
+        "geraft.storage.sqlite",
+        "geraft.storage.rocksdb",
+        "geraft.node.raft_host",
+        "geraft.testing",
+        "sqlite3",
+    }
 
 
 @pytest.mark.parametrize("package", [geraft, geraft.storage, geraft.kv], ids=lambda package: package.__name__)
@@ -153,7 +165,8 @@ import geraft
 geraft.signals.leader_changed, geraft.errors.NotLeader, geraft.RaftNode, geraft.testing.__doc__
 from geraft import RaftNode, errors, plugins
 from geraft import *
-assert SqliteStorage is geraft.storage.SqliteStorage and open is geraft.open and RaftNode is geraft.node.RaftNode
+assert SqliteStorage is geraft.storage.SqliteStorage and open is geraft.open
+assert RaftNode is geraft.node.raft_node.RaftNode
 """
     )
 

@@ -16,8 +16,8 @@ from geraft.errors import ConfigError, GeraftError
 from geraft.kv import KeyValueApp
 from geraft.names import checked_address, checked_members, member_address, printable
 from geraft.pb import geraft_pb2 as pb
-from geraft.records import BadRecord, decode_batch, encode_batch
 from geraft.recovery import recover
+from geraft.replicated.encoding import BadRecord, decode_batch, encode_batch
 from geraft.simple import MemoryRepository, to_raft_app
 from geraft.storage.base import Identity
 from geraft.transport import admin_requests, failures, wire

@@ -25,7 +25,7 @@ from geraft.cli import main
 from geraft.cli.serve import StorageKind, make_app_and_storage
 from geraft.errors import ConfigError
 from geraft.kv import KeyValueApp
-from geraft.pages import Pages, PagesOfGroups
+from geraft.node.plugin_pages import Pages, PagesOfGroups
 from geraft.plugins import load_plugins
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.web import readiness
@@ -97,7 +97,7 @@ own = a_geraft_plugin:Repository
 lag = a_geraft_plugin:lags
 raises = a_geraft_plugin:broken
 
-[geraft.pages]
+[geraft.node.plugin_pages]
 own = a_geraft_plugin:page
 raises = a_geraft_plugin:broken
 """

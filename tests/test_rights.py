@@ -8,13 +8,14 @@ from typing import Any
 import pytest
 
 from geraft import MemoryStorage, RaftNode
+from geraft.calls.requests import Call, Caller, CallKind
 from geraft.errors import AccessDenied, ConfigError, Refused, Rejected
 from geraft.kv import KeyValueApp, commands
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import pack_at_once, pack_call, seal_method
 from geraft.objects.methods import command
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import Call, Caller, CallKind
+from geraft.replicated.sessions import Answer, Limits, SessionTable, expiring_all, made_anew, opening, recording
 from geraft.rights import (
     EVERYBODY,
     PREFIXES_MAX,
@@ -27,8 +28,7 @@ from geraft.rights import (
     encode_rule,
     keys_reader,
 )
-from geraft.runtime.judge import Judge
-from geraft.sessions import Answer, Limits, SessionTable, expiring_all, made_anew, opening, recording
+from geraft.runtime.key_authorizer import Judge
 from geraft.simple import to_raft_app
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
@@ -162,7 +162,7 @@ def test_who_may_not_do_something_with_keys_is_logged_without_the_key_once_a_min
         assert ask(CallKind.APPLY, commands.put("users/ann", b"secret"))
     told = [f"client web was not allowed to {did} a key, by the rules for keys" for did in ("read", "write")]
     assert caplog.messages == told
-    monkeypatch.setattr("geraft.runtime.judge.monotonic", lambda: monotonic() + 60.0)
+    monkeypatch.setattr("geraft.runtime.key_authorizer.monotonic", lambda: monotonic() + 60.0)
     assert ask(CallKind.READ, commands.get("users/ann"))
     assert len(caplog.messages) == 3
 

@@ -172,7 +172,7 @@ def checked_head(file: Path) -> pb.BackupHead:
     """The head of a file that is whole. Raises Failed."""
     from geraft.errors import ConfigError
     from geraft.names import check_id
-    from geraft.records import BadRecord, decode_snapshot
+    from geraft.replicated.encoding import BadRecord, decode_snapshot
 
     head = _head(file)
     try:

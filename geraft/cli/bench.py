@@ -23,7 +23,7 @@ from geraft.cli.serve import StorageKind, make_app_and_storage
 from geraft.doctor.disk import filesystem_of
 
 if TYPE_CHECKING:
-    from geraft.node import RaftNode
+    from geraft.node.raft_node import RaftNode
 
 KEYS = 1000
 """Distinct keys that are written and read."""
@@ -252,7 +252,7 @@ def measure(setting: Setting, directory: Path) -> Result:
     if setting.through == "client":
         with cluster:
             return _through_client(setting, cluster)
-    from geraft.node import RaftNode
+    from geraft.node.raft_node import RaftNode
 
     app, storage = make_app_and_storage(setting.storage, directory / "n1", setting.sync)
     node = RaftNode(app, storage, id="n1", bootstrap=cluster.members, tls=cluster.credentials_of("n1"))

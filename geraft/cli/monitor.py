@@ -84,7 +84,7 @@ def monitor(seeds: tuple[str, ...], group: str, interval_seconds: float, timeout
 
     console = Console(highlight=False)
     if not once and sys.stdin.isatty() and sys.stdout.isatty() and not console.is_dumb_terminal:
-        from geraft.cli.monitoring.session import watch
+        from geraft.cli.monitoring.interactive import watch
 
         client = client_of(seeds, timeout_seconds, group)
         exit_code = watch(console, client, seeds, interval_seconds=interval_seconds, answer_seconds=timeout_seconds)

@@ -121,7 +121,7 @@ NAME = "MODULE:connect"
 [project.entry-points."geraft.verbs"]
 NAME = "MODULE:verb"
 
-[project.entry-points."geraft.pages"]
+[project.entry-points."geraft.node.plugin_pages"]
 NAME = "MODULE:page"
 
 [tool.setuptools]

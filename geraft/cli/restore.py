@@ -220,8 +220,8 @@ def _fill(
     from geraft.core.entries import EntryId
     from geraft.core.membership import initial_configuration, restored_cluster_id
     from geraft.objects.factory import open_anew
-    from geraft.records import decode_snapshot, time_in_sessions
-    from geraft.sessions import made_anew
+    from geraft.replicated.encoding import decode_snapshot, time_in_sessions
+    from geraft.replicated.sessions import made_anew
     from geraft.storage.base import Identity
 
     kept = decode_snapshot(head.snapshot)

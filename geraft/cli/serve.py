@@ -37,7 +37,7 @@ from geraft.storage import LOG_NAMES
 
 if TYPE_CHECKING:
     from geraft.app import RaftApp
-    from geraft.node import RaftNode
+    from geraft.node.raft_node import RaftNode
     from geraft.security.tls import Plain
     from geraft.simple import SnapshotRepository
     from geraft.storage.base import RaftStorage
@@ -283,7 +283,7 @@ def serve(
 
     from geraft.config import Config
     from geraft.kv import KeyValueApp
-    from geraft.node import RaftNode
+    from geraft.node.raft_node import RaftNode
     from geraft.transport.groups import check_group
 
     for group in groups:
@@ -299,7 +299,7 @@ def serve(
     )
     place = f"its data in {data_dir}" if storage != "memory" else "its data in memory"
     if groups:
-        from geraft.host import RaftHost
+        from geraft.node.raft_host import RaftHost
 
         at = listen or advertise or (bootstrap or {}).get(node_id, "")
         with RaftHost(at, advertise=advertise or "", config=config, dial=dial, tls=tls, insecure=insecure) as host:

@@ -5,7 +5,7 @@ channel  LeaderChannel: gRPC calls of the user's own, to whoever leads
 gateway  Gateway: which servers there are, and which of them leads
 backups  the state of a cluster, as the bytes of a file
 retry    what is tried again, with which pauses, and until when
-many     many commands that one caller hands in together
+write_batches many commands that one caller hands in together
 session  numbers the writes that are to be applied once, and sends them again
 membership  what may be asked of the leader: other members, another leader
 rights   rules for what other clients may do with keys

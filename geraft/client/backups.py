@@ -12,15 +12,15 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 from zlib import crc32
 
+from geraft.calls.requests import in_ms
 from geraft.client.gateway import Gateway, Metadata
 from geraft.errors import NodeStopped, NoLeader, NotLeader, SnapshotFailed, Unreachable
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import in_ms
 from geraft.runtime.status import ClusterInfo
 from geraft.threads.native import monotonic
 from geraft.transport.failures import error_from_rpc
 from geraft.transport.grpc_mode import sleep
-from geraft.transport.late import grpc
+from geraft.transport.lazy_grpc import grpc
 
 MAGIC = b"geraft backup 1\n"
 HEAD = struct.Struct("<II")  # length of the head, and its CRC-32

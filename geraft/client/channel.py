@@ -13,9 +13,9 @@ import grpc
 
 from geraft.client.gateway import Gateway
 from geraft.errors import GeraftError, NodeForked, NodeStopped
-from geraft.threads.host import host_mailbox
 from geraft.threads.mailbox import Mailbox
 from geraft.threads.native import monotonic
+from geraft.threads.user_hub import host_mailbox
 from geraft.threads.waiters import Waiter, fail, finish
 from geraft.transport import failures
 from geraft.transport.grpc_mode import GeventMode, GrpcMode, sleep

@@ -12,13 +12,26 @@ from typing import Any, Self
 from weakref import finalize
 
 from geraft import tracing
+from geraft.calls.fresh_reads import FreshReads
+from geraft.calls.requests import (
+    LOCAL,
+    READ_KINDS,
+    Call,
+    Caller,
+    CallKind,
+    Consistency,
+    SessionWrite,
+    check_index,
+    checked_consistency,
+    in_ms,
+)
 from geraft.client.backups import Backup, backup_of, backup_of_leader, with_held
 from geraft.client.gateway import Connection, Gateway, Metadata, Seeds, parse_seeds
-from geraft.client.many import answers_of, check_command, portions_of
 from geraft.client.membership import MembershipCalls
 from geraft.client.retry import AttemptTime, retry_until
 from geraft.client.rights import RightsCalls
 from geraft.client.session import WriteSession
+from geraft.client.write_batches import answers_of, check_command, portions_of
 from geraft.config import MIB, Setting
 from geraft.core.membership import Member
 from geraft.errors import (
@@ -39,32 +52,19 @@ from geraft.errors import (
 )
 from geraft.feeds.feed import Feed, dropping
 from geraft.feeds.items import Ask, Page, Source
-from geraft.fresh_reads import FreshReads
 from geraft.names import checked_address
 from geraft.pb import geraft_pb2 as pb
-from geraft.per_process import OfOneProcess, ProcessLocal
-from geraft.requests import (
-    LOCAL,
-    READ_KINDS,
-    Call,
-    Caller,
-    CallKind,
-    Consistency,
-    SessionWrite,
-    check_index,
-    checked_consistency,
-    in_ms,
-)
 from geraft.runtime.measurements import Measurements, decode_measurements
 from geraft.runtime.status import ClusterInfo, NodeStatus, decode_status
 from geraft.security.tls import Tls, checked_tls
 from geraft.threads.native import monotonic, start_native_thread
+from geraft.threads.per_process import OfOneProcess, ProcessLocal
 from geraft.threads.waiters import check_timeout
-from geraft.transport.acts import FOR_KEY
-from geraft.transport.feeds import ask_by
+from geraft.transport.audit_log import FOR_KEY
+from geraft.transport.feed_rpcs import ask_by
 from geraft.transport.groups import check_group
 from geraft.transport.grpc_mode import interpreter_ends
-from geraft.transport.late import grpc
+from geraft.transport.lazy_grpc import grpc
 
 FEED_GRACE_SECONDS = 2.0
 """For so long the answer of a node is waited for that waits for the next entry."""
@@ -538,7 +538,7 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
             raise
 
     def ask_signals(self, after: int, wait_seconds: float, address: str) -> pb.ReadSignalsRep:
-        """What geraft.listener asks for: what the node at the address has told after this number."""
+        """What geraft.node.signal_listener asks for: what the node at the address has told after this number."""
         deadline = monotonic() + wait_seconds + FEED_GRACE_SECONDS
         request = pb.ReadSignalsReq(after=after, timeout_ms=in_ms(wait_seconds))
         answer: pb.ReadSignalsRep = self._gateway.ask(address, "ReadSignals", request, pb.ReadSignalsRep, deadline)

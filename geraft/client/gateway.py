@@ -13,6 +13,9 @@ from functools import partial
 from itertools import count
 from typing import Any
 
+from geraft.calls.requests import ANSWER_GRACE_SECONDS, Call
+from geraft.common.forks import renew_grpc
+from geraft.common.logs import Logger
 from geraft.errors import (
     AccessDenied,
     ConfigError,
@@ -26,24 +29,21 @@ from geraft.errors import (
     UnknownGroup,
     Unreachable,
 )
-from geraft.forks import renew_grpc
-from geraft.logs import Logger
 from geraft.names import checked_addresses, is_address
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import ANSWER_GRACE_SECONDS, Call
 from geraft.security.tls import Tls
 from geraft.threads.hub import HubThread, acquire_callers_hub, release_hub
 from geraft.threads.native import fork_generation, monotonic, native_lock
 from geraft.threads.waiters import Waiter, fail, finish
 from geraft.transport import failures, wire
-from geraft.transport.calls import CallStream
-from geraft.transport.channels import Dialer
+from geraft.transport.call_client import CallStream
+from geraft.transport.call_client_frames import FramedCalls
 from geraft.transport.cluster_questions import Answered, TakesNoFrames, ask_who_leads
-from geraft.transport.framed_calls import FramedCalls
+from geraft.transport.dialer import Dialer
 from geraft.transport.groups import metadata_of
 from geraft.transport.grpc_calls import GrpcCalls
 from geraft.transport.grpc_mode import GrpcMode, interpreter_ends, mode_for, sleep
-from geraft.transport.late import grpc
+from geraft.transport.lazy_grpc import grpc
 from geraft.transport.wire import BadMessage
 
 log = Logger(__name__)

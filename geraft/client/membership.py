@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from itertools import count
 from typing import TYPE_CHECKING
 
+from geraft.calls.requests import AdminRequest, Change, Transfer
 from geraft.client.retry import doubled
 from geraft.core.membership import (
     NO_VOTER,
@@ -31,7 +32,6 @@ from geraft.errors import (
 )
 from geraft.names import check_id, member_address
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import AdminRequest, Change, Transfer
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import check_timeout
 from geraft.transport.admin_requests import encode_admin_request

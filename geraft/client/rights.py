@@ -6,8 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from geraft.calls.requests import in_ms
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import in_ms
 from geraft.rights import AccessRule, checked_rule, decode_rule, encode_rule
 from geraft.threads.native import monotonic
 

@@ -6,10 +6,10 @@ import weakref
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from geraft.calls.requests import Call, CallKind, SessionWrite
 from geraft.client.retry import ATTEMPT_SECONDS, RETRY_SECONDS_MAX, AttemptTime, retry_until
 from geraft.errors import GeraftError, NodeStopped, OutcomeUnknown, ProposalDropped, SessionExpired
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import Call, CallKind, SessionWrite
 from geraft.threads.native import monotonic, native_lock
 from geraft.threads.waiters import Waiter, fail, finish
 

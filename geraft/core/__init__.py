@@ -21,15 +21,15 @@ What stands below imports only what stands above it.
 
     leadership    what only a leader has: made when it wins, gone with the role
     state         RaftState: term, vote, log and indexes, and what a step puts out
-    roles         entering a role, and what that changes
+    roles         entering a role, and what that membership_changes
 
     replication   the log on its way from a leader to its followers, on both sides
     election      votes, pre-vote                      reads        ReadIndex and lease reads
-    sole_leader   whether a leader is sure to be the only one, and when that ends
+    exclusive_lease whether a leader is sure to be the only one, and when that ends
     transfer      leadership transfer                  changes      other members, step by step
     commit        what a majority holds, and what waited for that
     compaction    snapshots recorded and installed, and the log cut off behind them
-    ticks         entries without a command, for what expires while nobody writes
+    time_entries  entries without a command, for what expires while nobody writes
     state_checks  whether all servers have the same state; quarantine: what one does that has another one
     quiescence    whether there is nothing to do       invariants   what must hold after every step
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from geraft.core import changes, reads, replication, transfer
+from geraft.core import membership_changes as changes
+from geraft.core import reads, replication, transfer
 from geraft.core.leadership import Leadership
 from geraft.core.messages import AppendEntriesReply
 from geraft.core.state import RaftState

@@ -107,7 +107,8 @@ class EntryKind(IntEnum):
     COMMAND = 2
     CONFIGURATION = 3
     SESSION = 4
-    """Writes of a client's session: geraft.sessions makes each command of a write, so that it is applied once."""
+    """Writes of a client's session: geraft.replicated.sessions makes each command of a write, so that it is applied
+    once."""
 
 
 HOLDING_COMMANDS = frozenset({EntryKind.COMMAND, EntryKind.SESSION})
@@ -137,10 +138,10 @@ class EntryBatch:
     """Consecutive entries of one term and one kind.
 
     commands: one per entry. Those of a NOOP or CONFIGURATION entry are empty bytes, and such a batch has one entry.
-    Those of a SESSION are SessionCommands of proto/geraft.proto, which only geraft.sessions looks into.
+    Those of a SESSION are SessionCommands of proto/geraft.proto, which only geraft.replicated.sessions looks into.
     configuration: set if and only if kind is CONFIGURATION. time: of all its entries. trace: whose way through the
     cluster is followed, if anybody's is; means nothing to Raft. check: in a NOOP, all servers compare their states.
-    encoded: a cache that geraft.records fills on the first encoding, so that disk and every peer share it.
+    encoded: a cache that geraft.replicated.encoding fills on the first encoding, so that disk and every peer share it.
     size_bytes: roughly what the entries take on the wire.
     """
 

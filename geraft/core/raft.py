@@ -10,20 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from geraft.core import (
-    changes,
-    commit,
-    compaction,
-    election,
-    quarantine,
-    reads,
-    replication,
-    roles,
-    sole_leader,
-    state_checks,
-    ticks,
-    transfer,
-)
+from geraft.core import commit, compaction, election, quarantine, reads, replication, roles, state_checks, transfer
+from geraft.core import exclusive_lease as sole_leader
+from geraft.core import membership_changes as changes
+from geraft.core import time_entries as ticks
 from geraft.core.effects import (
     Effect,
     Role,

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from geraft.core import election, replication, roles, sole_leader
+from geraft.core import election, replication, roles
+from geraft.core import exclusive_lease as sole_leader
 from geraft.core.effects import Reason, TransferEnded
 from geraft.core.leadership import Leadership, Transfer
 from geraft.core.messages import TimeoutNow

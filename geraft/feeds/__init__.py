@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 __all__ = ["AdminAct", "Compacted", "Feed", "FeedItem"]
 
 if not TYPE_CHECKING:
-    from geraft.lazy import lazily
+    from geraft.common.lazy import lazily
 
     __getattr__, __dir__ = lazily(
         globals(),

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from types import TracebackType
 from typing import Self
 
+from geraft.calls.requests import check_index
+from geraft.common.logs import Logger
 from geraft.errors import FeedTaken, NothingHappened, OutcomeUnknown
 from geraft.feeds.items import Ask, Compacted, FeedItem, Page, Source
-from geraft.logs import Logger
 from geraft.names import check_id
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import check_index
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, check_timeout
 

@@ -36,7 +36,7 @@ __all__ = [
 ]
 
 if not TYPE_CHECKING:
-    from geraft.lazy import lazily
+    from geraft.common.lazy import lazily
 
     __getattr__, __dir__ = lazily(
         globals(),

@@ -12,10 +12,10 @@ from zlib import crc32
 from google.protobuf.message import DecodeError
 
 from geraft.app import MakeSnapshot
-from geraft.kept_hash import KeptHash
-from geraft.left_out import LeftOut
-from geraft.logs import Logger
+from geraft.common.logs import Logger
 from geraft.pb import kv_pb2 as pb
+from geraft.replicated.state_hash import KeptHash
+from geraft.replicated.unknown_commands import LeftOut
 from geraft.rights import Key
 from geraft.simple import SimpleRaftApp
 from geraft.watches.changes import KeyChanges, Place

@@ -9,8 +9,8 @@ calls       calls and answers as bytes
 history     method_calls: the calls that stand in a log, as feeds give them
 link        how calls reach a node or a client
 versions    which version of a command callers use while nodes get a newer class
-later       the answer of a call whose caller does not wait
-sender      how such calls go out
+command_future the answer of a call whose caller does not wait
+batch_sender how such calls go out
 app         ObjectApp, which runs the object on a node
 factory     from a class or function to an app, and from a node to the object
 snapshots   its state as bytes
@@ -31,6 +31,6 @@ if TYPE_CHECKING:
 __all__ = ["MethodCall", "ReplicatedObject", "command", "method_calls", "query", "register_type"]
 
 if not TYPE_CHECKING:
-    from geraft.lazy import lazily
+    from geraft.common.lazy import lazily
 
     __getattr__, __dir__ = lazily(globals(), {"geraft.objects.history": ["MethodCall", "method_calls"]})

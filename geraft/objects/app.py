@@ -11,9 +11,8 @@ from typing import Any
 import msgpack
 
 from geraft.app import LogTime
+from geraft.common.logs import Logger
 from geraft.errors import ConfigError, GeraftError, ReadFailed, Refused
-from geraft.left_out import LeftOut
-from geraft.logs import Logger
 from geraft.objects.calls import (
     AT_ONCE,
     FAILED,
@@ -34,9 +33,10 @@ from geraft.objects.methods import Method
 from geraft.objects.replicated import RESERVED, ReplicatedObject
 from geraft.objects.snapshots import load, look_for_what_changes, save
 from geraft.objects.values import WRONG, ClassMismatch, Malformed, Unfit, unseal
+from geraft.replicated.unknown_commands import LeftOut
 from geraft.rights import Key
 from geraft.simple import SimpleRaftApp
-from geraft.threads.handlers import raised_by_signal_handler
+from geraft.threads.signal_handlers import raised_by_signal_handler
 
 log = Logger(__name__)
 

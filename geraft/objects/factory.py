@@ -10,7 +10,7 @@ from geraft.errors import ConfigError
 from geraft.objects.replicated import ReplicatedObject, stand_in
 
 if TYPE_CHECKING:
-    from geraft.opened_node import OpenedNode
+    from geraft.node.opened_node import OpenedNode
 
 
 def app_of(factory: Callable[[], Any]) -> Any:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, cast
 from weakref import WeakSet
 
 from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, GeraftError, ReadFailed, Refused
+from geraft.objects.batch_sender import Sender
 from geraft.objects.calls import (
     ask_what_is_known,
     ask_what_is_used,
@@ -17,17 +18,16 @@ from geraft.objects.calls import (
     read_answer,
     seal_method,
 )
-from geraft.objects.later import Later
+from geraft.objects.command_future import Later
 from geraft.objects.methods import Arguments, Command, CommandCall, Method, Query, QueryCall, all_or_raise
-from geraft.objects.sender import Sender
 from geraft.objects.versions import AGAIN_SECONDS, Versions, call_as, known_of
 from geraft.threads.native import fork_lock, monotonic
 from geraft.threads.single_flight import SingleFlight
 from geraft.threads.waiters import check_timeout
 
 if TYPE_CHECKING:
-    from geraft.node import RaftNode
-    from geraft.opened_node import OpenedNode
+    from geraft.node.opened_node import OpenedNode
+    from geraft.node.raft_node import RaftNode
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -12,7 +12,7 @@ from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, PartlyApplie
 from geraft.objects.context import Context
 
 if TYPE_CHECKING:
-    from geraft.objects.later import Later
+    from geraft.objects.command_future import Later
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -291,7 +291,7 @@ class DirectCommand(CommandCall[P, R]):
         return all_or_raise(outcomes)
 
     def later(self, *args: P.args, **kwargs: P.kwargs) -> Later[R]:
-        from geraft.objects.later import Later
+        from geraft.objects.command_future import Later
 
         later: Later[R] = Later()
         try:

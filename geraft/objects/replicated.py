@@ -12,9 +12,9 @@ from geraft.objects.context import Context
 from geraft.objects.methods import LINK, ON_CALLER, Method
 
 if TYPE_CHECKING:
-    from geraft.node import RaftNode
+    from geraft.node.opened_node import OpenedNode
+    from geraft.node.raft_node import RaftNode
     from geraft.objects.link import Cluster, Link
-    from geraft.opened_node import OpenedNode
     from geraft.rights import Key
 
 RESERVED = ("context", "node", "over", "wait_until_applied", "with_options")
@@ -261,7 +261,7 @@ def stand_in(kind: type[Any], link: Link) -> Any:
 
 def _without_state(kind: type[Any]) -> type:
     """A class like it, whose objects have its commands and queries, its constants, and classes within it."""
-    from geraft.per_process import OfOneProcess  # with gevent, which a plain object has no use for
+    from geraft.threads.per_process import OfOneProcess  # with gevent, which a plain object has no use for
 
     hidden: dict[str, Any] = {}
     for base in kind.__mro__:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from geraft.logs import Logger
+from geraft.common.logs import Logger
 
 log = Logger(__name__)
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from geraft.calls.requests import INDEX_KINDS, Call, CallKind
 from geraft.errors import AnswerForgotten, GeraftError, Refused
-from geraft.requests import INDEX_KINDS, Call, CallKind
+from geraft.replicated.sessions import Answer
 from geraft.runtime.pending import Proposal
-from geraft.sessions import Answer
 from geraft.threads.waiters import fail, finish
 
 

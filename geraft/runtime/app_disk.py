@@ -9,12 +9,12 @@ from typing import NamedTuple
 from google.protobuf.message import DecodeError
 
 from geraft.app import DiskRaftApp
+from geraft.common.logs import Logger
 from geraft.core.entries import EntryId
 from geraft.core.log import Log
 from geraft.errors import Refused, StorageCorrupt, StorageForeign
-from geraft.logs import Logger
 from geraft.pb import geraft_pb2 as pb
-from geraft.sessions import SessionTable
+from geraft.replicated.sessions import SessionTable
 from geraft.storage.base import StoredState
 
 log = Logger(__name__)

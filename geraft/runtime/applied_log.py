@@ -6,16 +6,16 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import repeat
 from typing import Any
 
-from geraft.applied_time import log_time_of
 from geraft.core.entries import EntryBatch, EntryKind
 from geraft.core.snapshots import Snapshot
 from geraft.errors import GeraftError, Refused
 from geraft.feeds.items import AdminAct, Compacted, FeedItem, Page
-from geraft.records import decode_session_write
+from geraft.replicated.applied_time import log_time_of
+from geraft.replicated.encoding import decode_session_write
+from geraft.replicated.sessions import Answer, SessionTable, act_in
 from geraft.runtime.applier import Applier
 from geraft.runtime.log_reader import read_log
-from geraft.runtime.recent import Applied
-from geraft.sessions import Answer, SessionTable, act_in
+from geraft.runtime.recent_entries import Applied
 from geraft.storage.base import RaftStorage
 
 _new: Callable[..., FeedItem] = tuple.__new__

@@ -13,7 +13,7 @@ import gevent
 import tenacity
 
 from geraft.app import DiskRaftApp, MakeSnapshot, RaftApp, hears_time
-from geraft.applied_time import due_in_us
+from geraft.common.logs import Logger
 from geraft.core.entries import HOLDING_COMMANDS, EntryBatch, EntryId, EntryKind, EntryTime, StateCheck, StateHash
 from geraft.core.snapshots import Snapshot
 from geraft.errors import (
@@ -23,19 +23,19 @@ from geraft.errors import (
     Refused,
     StorageCorrupt,
 )
-from geraft.logs import Logger
+from geraft.replicated.applied_time import due_in_us
+from geraft.replicated.sessions import SessionTable
 from geraft.runtime.answers import answer_calls
 from geraft.runtime.app_disk import AppDisk
 from geraft.runtime.apply_work import ApplyWork, FetchWork, InstallWork, SnapshotNews, StateWanted
 from geraft.runtime.log_reader import read_log
-from geraft.runtime.recent import RecentEntries
-from geraft.runtime.snapshot_fetcher import FetchCancelled, SnapshotFetch
-from geraft.runtime.state_judge import StateJudge
-from geraft.sessions import SessionTable
+from geraft.runtime.recent_entries import RecentEntries
+from geraft.runtime.snapshot_fetch import FetchCancelled, SnapshotFetch
+from geraft.runtime.state_hash_checker import StateJudge
 from geraft.storage.base import RaftStorage, StoredState
-from geraft.threads.handlers import raised_by_signal_handler
 from geraft.threads.pool import Pool
 from geraft.threads.queues import Queue
+from geraft.threads.signal_handlers import raised_by_signal_handler
 from geraft.threads.waiters import fail
 from geraft.threads.worker import Worker
 

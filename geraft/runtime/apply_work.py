@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 from geraft.core.entries import EntryBatch
 from geraft.core.snapshots import Snapshot
 from geraft.runtime.pending import Proposal
-from geraft.runtime.snapshot_fetcher import SnapshotFetch
+from geraft.runtime.snapshot_fetch import SnapshotFetch
 
 
 class ApplyWork(NamedTuple):

@@ -8,8 +8,8 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any
 
+from geraft.calls.requests import AdminRequest, Call, Change, Transfer
 from geraft.errors import OutcomeUnknown
-from geraft.requests import AdminRequest, Call, Change, Transfer
 from geraft.runtime.news import LeaderWanted
 from geraft.runtime.pending import PendingReads, PendingWrites
 from geraft.runtime.status import Waiting

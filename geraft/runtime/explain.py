@@ -7,7 +7,7 @@ from geraft.core.entries import INDEX_MAX
 from geraft.core.membership import Configuration, advice_for_forgetful
 from geraft.core.progress import ReplicationState
 from geraft.core.raft import Raft
-from geraft.runtime.snapshot_fetcher import SnapshotFetch
+from geraft.runtime.snapshot_fetch import SnapshotFetch
 from geraft.runtime.status import PeerStatus, Waiting
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 
+from geraft.calls.requests import Call, CallKind, SessionWrite
 from geraft.errors import FeedTaken, NothingHappened, OutcomeUnknown, SnapshotFailed, StorageError
 from geraft.feeds.items import Ask, Compacted, Page
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import Call, CallKind, SessionWrite
+from geraft.runtime.node_components import Parts
 from geraft.runtime.status import FeedStatus
-from geraft.runtime.wiring import Parts
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter
 

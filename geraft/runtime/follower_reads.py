@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from geraft.calls.requests import Call, CallKind, Consistency, RemoteCall
 from geraft.errors import NothingHappened, ReadTimeout, Rejected
-from geraft.requests import Call, CallKind, Consistency, RemoteCall
 from geraft.runtime.callers import Callers
-from geraft.runtime.engine import Engine
 from geraft.runtime.mail import Mail
 from geraft.runtime.news import IndexTold
+from geraft.runtime.raft_driver import Engine
 from geraft.threads.inbox import Inbox
 from geraft.threads.waiters import fail
 

@@ -24,14 +24,14 @@ import gevent
 from gevent.event import Event as GeventEvent
 
 from geraft import signals
+from geraft.calls.requests import Transfer
+from geraft.common.logs import Logger
 from geraft.core.effects import Role
 from geraft.errors import GeraftError, NodeForked, NodeStopped, OutcomeUnknown, StorageFailed
-from geraft.logs import Logger
 from geraft.names import join_address, split_address
-from geraft.requests import Transfer
-from geraft.runtime.wiring import Parts
-from geraft.threads.handlers import raised_by_signal_handler
+from geraft.runtime.node_components import Parts
 from geraft.threads.native import fork_generation, monotonic, native_rlock
+from geraft.threads.signal_handlers import raised_by_signal_handler
 from geraft.threads.waiters import Waiter, fail, finish
 
 log = Logger(__name__)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from geraft.common.logs import Logger
 from geraft.core.effects import LoadEntries
 from geraft.core.entries import EntryBatch
 from geraft.core.events import EntriesLoaded
-from geraft.logs import Logger
 from geraft.storage.base import RaftStorage
-from geraft.threads.host import natively
 from geraft.threads.pool import Pool
+from geraft.threads.user_hub import natively
 from geraft.threads.worker import Worker
 
 log = Logger(__name__)

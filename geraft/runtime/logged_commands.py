@@ -7,10 +7,10 @@ from typing import overload
 
 from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageFailed
+from geraft.replicated.sessions import SessionTable, commands_applied
 from geraft.runtime.log_reader import read_log
-from geraft.sessions import SessionTable, commands_applied
 from geraft.storage.base import RaftStorage
-from geraft.threads.turns import Turns
+from geraft.threads.yield_timer import Turns
 
 READ_BYTES = 4 * 1024 * 1024
 """So much of the log is read at a time."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from geraft.calls.requests import AdminRequest, Call
 from geraft.core.entries import EntryId
 from geraft.core.messages import PeerMessage
-from geraft.requests import AdminRequest, Call
 from geraft.transport.keepalive import KeepAlive
 from geraft.transport.services import SnapshotSink
 

@@ -8,7 +8,9 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Protocol
 
-from geraft import sessions, signals
+from geraft import signals
+from geraft.calls.requests import AdminRequest, Barrier, Call, CallKind, Change, OwnRead, RemoteCall, Transfer
+from geraft.common.logs import Logger
 from geraft.core.effects import (
     Apply,
     CancelFetch,
@@ -34,24 +36,23 @@ from geraft.core.quiescence import IDLE_HEARTBEATS
 from geraft.core.raft import Raft
 from geraft.core.replication import agreed_index
 from geraft.errors import GeraftError, NoLeader
-from geraft.logs import Logger
-from geraft.requests import AdminRequest, Barrier, Call, CallKind, Change, OwnRead, RemoteCall, Transfer
-from geraft.runtime.administration import Administration
-from geraft.runtime.announcer import Announcer
+from geraft.replicated import sessions
+from geraft.runtime.admin_requests import Administration
 from geraft.runtime.applier import Applier
 from geraft.runtime.apply_work import ApplyWork, FetchWork, InstallWork
+from geraft.runtime.call_handler import Calls
 from geraft.runtime.callers import Callers
-from geraft.runtime.calls import Calls
-from geraft.runtime.dispatcher import Dispatcher
-from geraft.runtime.engine import Engine
-from geraft.runtime.judge import Judge
+from geraft.runtime.key_authorizer import Judge
+from geraft.runtime.log_io import LogWriter
 from geraft.runtime.log_reader import LogReader
-from geraft.runtime.log_writer import LogWriter
 from geraft.runtime.mail import Mail
 from geraft.runtime.news import TICK_DUE, WOKEN, IndexTold, LeaderWanted, TickDue, Tuning, Woken
+from geraft.runtime.node_signals import Announcer
 from geraft.runtime.observer import Observer
-from geraft.runtime.readers import Readers
-from geraft.runtime.snapshot_fetcher import SnapshotFetch
+from geraft.runtime.raft_driver import Engine
+from geraft.runtime.read_workers import Readers
+from geraft.runtime.signal_dispatcher import Dispatcher
+from geraft.runtime.snapshot_fetch import SnapshotFetch
 from geraft.runtime.snapshot_manager import SnapshotManager
 from geraft.runtime.stalls import Stalls
 from geraft.runtime.traces import Steps

@@ -9,36 +9,36 @@ import gevent
 
 from geraft import signals
 from geraft.app import RaftApp
+from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.core.snapshots import Snapshot
 from geraft.errors import ConfigError
-from geraft.logs import Logger
-from geraft.runtime.admission import Admission
-from geraft.runtime.dispatcher import Dispatcher
 from geraft.runtime.explain import explain_lost
 from geraft.runtime.feeds import NodeFeeds
+from geraft.runtime.inline_reads import LocalReads
+from geraft.runtime.joining import Admission
 from geraft.runtime.lifecycle import Lifecycle, Start
-from geraft.runtime.local_reads import LocalReads
+from geraft.runtime.node_components import Parts
 from geraft.runtime.ownership import own_store
 from geraft.runtime.report import Report
 from geraft.runtime.services import NodeServices
 from geraft.runtime.settings import settings_of
-from geraft.runtime.shared import SharedRuntime
+from geraft.runtime.shared_runtime import SharedRuntime
+from geraft.runtime.signal_dispatcher import Dispatcher
 from geraft.runtime.spec import NodeSpec
 from geraft.runtime.status import ClusterInfo, NodeStatus
 from geraft.runtime.ticker import Ticker
 from geraft.runtime.tuning import Tuner
-from geraft.runtime.wiring import Parts
 from geraft.storage.base import RaftStorage, StoredState
+from geraft.threads.backends import NATIVE, Threads, threads_of_users
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
-from geraft.threads.kinds import NATIVE, Threads, threads_of_users
 from geraft.threads.native import native_ident
+from geraft.threads.stalls import Pulse, watch
 from geraft.threads.uwsgi import check_threads_run
 from geraft.threads.waiters import Waiter
-from geraft.threads.watch import Pulse, watch
 from geraft.transport.grpc_mode import mode_for
+from geraft.transport.grpc_server import check_free
 from geraft.transport.hosted import HostedHandler
-from geraft.transport.listening import check_free
 from geraft.transport.seeds import Seeds
 from geraft.transport.transport import Transport
 from geraft.transport.visits import Wsgi

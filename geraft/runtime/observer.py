@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from geraft import signals
+from geraft.common.logs import Logger
 from geraft.core.events import Circumstances
 from geraft.core.progress import Progress, ReplicationState
-from geraft.logs import Logger
 from geraft.runtime.applier import Applier
-from geraft.runtime.dispatcher import Dispatcher
-from geraft.runtime.engine import Engine
-from geraft.runtime.log_writer import LogWriter
-from geraft.runtime.snapshot_fetcher import SnapshotFetch
+from geraft.runtime.log_io import LogWriter
+from geraft.runtime.raft_driver import Engine
+from geraft.runtime.signal_dispatcher import Dispatcher
+from geraft.runtime.snapshot_fetch import SnapshotFetch
 from geraft.runtime.stalls import Stalls
 from geraft.runtime.watchdog import APP_SLOW_SECONDS, Watchdog
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import uuid
 from collections.abc import Mapping
 
+from geraft.common.logs import Logger
 from geraft.core.entries import Ballot, EntryBatch, EntryKind
 from geraft.core.membership import initial_cluster_id, initial_configuration, is_founded_by
 from geraft.errors import BootstrapRefused, ConfigError, StorageForeign
-from geraft.logs import Logger
 from geraft.runtime.spec import NodeSpec
 from geraft.storage.base import Identity, RaftStorage, StoredState
 

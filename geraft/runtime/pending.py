@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from itertools import count
 from typing import NamedTuple
 
-from geraft.requests import Call, CallKind
+from geraft.calls.requests import Call, CallKind
 from geraft.threads.waiters import fail, finish
 
 

@@ -6,14 +6,14 @@ import logging
 import os
 
 from geraft.app import RaftApp
+from geraft.common.logs import Logger
 from geraft.core.effects import Role
-from geraft.logs import Logger
 from geraft.names import printable
 from geraft.runtime.explain import explain, explain_change, explain_no_leader, membership_of, peer_statuses
 from geraft.runtime.feeds import feed_statuses
 from geraft.runtime.measurements import Measurements, failed_calls
+from geraft.runtime.node_components import Parts
 from geraft.runtime.status import ClusterInfo, NodeStatus, PeerStatus
-from geraft.runtime.wiring import Parts
 from geraft.threads.native import monotonic
 from geraft.versions import LOG_VERSION, WIRE_VERSION, __version__
 

@@ -7,6 +7,8 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from geraft import signals
+from geraft.calls.requests import AdminRequest, Call, CallKind, RemoteCall, SessionWrite
+from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.core.entries import EntryId
 from geraft.core.events import PeerConnected, PeerDisconnected, PeerGone
@@ -16,23 +18,21 @@ from geraft.core.snapshots import Snapshot
 from geraft.core.value import passed_on
 from geraft.errors import GeraftError, NoLeader
 from geraft.feeds.items import Ask, Page
-from geraft.logs import Logger
 from geraft.names import printable
 from geraft.pb import geraft_pb2 as pb
-from geraft.records import encode_configuration
-from geraft.requests import AdminRequest, Call, CallKind, RemoteCall, SessionWrite
+from geraft.replicated.encoding import encode_configuration
 from geraft.rights import AccessRules
 from geraft.runtime.lifecycle import Lifecycle
 from geraft.runtime.measurements import encode_measurements
+from geraft.runtime.node_components import Parts
 from geraft.runtime.report import Report
 from geraft.runtime.spec import NodeSpec
 from geraft.runtime.status import encode_status
 from geraft.runtime.tuning import Tuner
-from geraft.runtime.wiring import Parts
-from geraft.threads.kinds import Threads
+from geraft.threads.backends import Threads
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, fail
-from geraft.transport.acts import CHARACTERS_MAX
+from geraft.transport.audit_log import CHARACTERS_MAX
 from geraft.transport.keepalive import QuiesceNote
 from geraft.transport.services import Services
 from geraft.transport.visits import Wsgi

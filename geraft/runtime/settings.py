@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields
 
-from geraft import sessions
 from geraft.config import Config
 from geraft.core.settings import Settings
+from geraft.replicated import sessions
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

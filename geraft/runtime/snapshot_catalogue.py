@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator
 from zlib import crc32
 
 from geraft.app import RaftApp
+from geraft.common.logs import Logger
 from geraft.core.entries import EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageCorrupt, StorageError
-from geraft.logs import Logger
 from geraft.storage.base import StoredState
 from geraft.threads.native import native_lock
 from geraft.threads.queues import Lock
-from geraft.threads.turns import Turns
+from geraft.threads.yield_timer import Turns
 
 log = Logger(__name__)
 

@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from geraft.app import RaftApp, hears_time
+from geraft.common.logs import Logger
 from geraft.core.events import SnapshotDamaged, SnapshotMade
 from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageError
-from geraft.logs import Logger
 from geraft.runtime.logged_commands import LoggedCommands
 from geraft.runtime.snapshot_catalogue import SnapshotCatalogue, measure
 from geraft.storage.base import RaftStorage

@@ -11,11 +11,11 @@ from gevent.hub import Waiter
 
 from geraft.config import Config
 from geraft.errors import StorageFailed
-from geraft.runtime.log_writer import LogWriter
+from geraft.runtime.log_io import LogWriter
 from geraft.runtime.news import TICK_DUE, WOKEN
 from geraft.threads.inbox import Inbox
 from geraft.threads.native import monotonic
-from geraft.threads.watch import Pulse
+from geraft.threads.stalls import Pulse
 
 LATE_SECONDS = 0.5
 """A tick may be so late; what is more was a pause of ours."""

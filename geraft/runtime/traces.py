@@ -6,7 +6,7 @@ import time
 from collections import deque
 
 from geraft import signals
-from geraft.runtime.dispatcher import Dispatcher
+from geraft.runtime.signal_dispatcher import Dispatcher
 from geraft.threads.native import monotonic
 
 

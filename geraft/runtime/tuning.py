@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import fields
 
+from geraft.common.logs import Logger
 from geraft.config import Config, is_same_on_all
 from geraft.core.settings import Settings
-from geraft.logs import Logger
 from geraft.runtime.news import Tuning
+from geraft.runtime.node_components import Parts
 from geraft.runtime.settings import settings_of
-from geraft.runtime.wiring import Parts
 
 log = Logger(__name__)
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from geraft.calls.requests import Transfer
+from geraft.common.logs import Logger
 from geraft.core.effects import Role
 from geraft.core.events import TransferRequested
 from geraft.core.progress import ReplicationState
-from geraft.logs import Logger
-from geraft.requests import Transfer
 from geraft.runtime.applier import Applier
 from geraft.runtime.callers import Callers
-from geraft.runtime.engine import Engine
+from geraft.runtime.raft_driver import Engine
 from geraft.runtime.snapshot_manager import SnapshotManager
 
 log = Logger(__name__)

@@ -15,8 +15,8 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any, Literal
 
+from geraft.common.logs import Logger
 from geraft.errors import ConfigError, NodeStopped
-from geraft.logs import Logger
 from geraft.names import abridged
 from geraft.security.identity import SERVER_NAME, Identity, Role, Unnamed, identity_of, member_name
 from geraft.security.tokens import read_token, read_tokens

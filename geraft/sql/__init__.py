@@ -9,9 +9,9 @@ database      Database: what people hold; result: what a statement has led to
 statements    statements, answers and errors as bytes, and what is refused before anything is sent
 scripts       scripts and dumps as single statements
 app           the app behind it: each node's own file
-writer        does the statements of the log there; reading: answers queries beside that
-functions     random() and now, the same on every node; guard: refuses by name what can't be
-copies        snapshots: a copy of the file in steps, and back into it
+writer        does the statements of the log there; queries: answers queries beside that
+functions     random() and now, the same on every node; authorizers: refuses by name what can't be
+snapshots     snapshots: a copy of the file in steps, and back into it
 hashes        by which the nodes find out whether theirs differ
 
 docs/sql.md begins with nothing and ends with a replicated table.
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 __all__ = ["Database", "DatabaseApp", "Result", "Statement", "read_results", "read_statements"]
 
 if not TYPE_CHECKING:
-    from geraft.lazy import lazily
+    from geraft.common.lazy import lazily
 
     __getattr__, __dir__ = lazily(
         globals(),

@@ -19,13 +19,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 import msgpack
 
 from geraft.app import DiskRaftApp, LogTime, MakeSnapshot
+from geraft.common.logs import Logger
 from geraft.errors import ReadFailed, StorageCorrupt, StorageFailed
 from geraft.files import make_directory, sync, wait_for_disk
-from geraft.logs import Logger
 from geraft.simple import FileRepository
-from geraft.sql.copies import OWN_TABLE, Copy, connect, install, open_new, remove
 from geraft.sql.hashes import hash_of_some
-from geraft.sql.reading import Queries
+from geraft.sql.queries import Queries
+from geraft.sql.snapshots import OWN_TABLE, Copy, connect, install, open_new, remove
 from geraft.sql.statements import OWN_SQLITE, read_statements
 from geraft.sql.writer import Writer
 from geraft.storage.sqlite import Grip

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Self
 from geraft.app import AppHandle
 from geraft.errors import ArgumentRefused, ConfigError
 from geraft.objects.link import Cluster, Link
-from geraft.sql.copies import connect
 from geraft.sql.result import Result
 from geraft.sql.scripts import split_script
+from geraft.sql.snapshots import connect
 from geraft.sql.statements import (
     OWN_SQLITE,
     Parameters,
@@ -28,8 +28,8 @@ from geraft.sql.statements import (
 if TYPE_CHECKING:
     import sqlite_utils
 
-    from geraft.node import RaftNode
-    from geraft.opened_node import OpenedNode
+    from geraft.node.opened_node import OpenedNode
+    from geraft.node.raft_node import RaftNode
     from geraft.sql.app import DatabaseApp
 
 

@@ -14,7 +14,7 @@ from zlib import crc32
 
 import msgpack
 
-from geraft.kept_hash import spread
+from geraft.replicated.state_hash import spread
 from geraft.sql.statements import OWN_PREFIX
 
 ROWS = 200

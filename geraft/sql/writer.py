@@ -8,12 +8,12 @@ from itertools import count
 from zlib import crc32
 
 from geraft.app import LogTime
+from geraft.common.logs import Logger
 from geraft.errors import ArgumentRefused, Refused
-from geraft.left_out import LeftOut
-from geraft.logs import Logger
+from geraft.replicated.unknown_commands import LeftOut
+from geraft.sql.authorizers import Guard
 from geraft.sql.functions import LogFunctions
-from geraft.sql.guard import Guard
-from geraft.sql.reading import result_of
+from geraft.sql.queries import result_of
 from geraft.sql.result import Result
 from geraft.sql.statements import (
     OWN_PREFIX,

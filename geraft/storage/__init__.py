@@ -1,13 +1,13 @@
 """Where a node keeps its log, its vote and its identity.
 
 base.py     RaftStorage: what a store must do
-splice.py   what a write does to a log, wherever it is kept
-disk.py     DiskStorage: what all stores on disk share; holding.py: their lock, and advice for what can happen to them
-numbering.py  how a lost write is told from a torn one
+transitions.py   what a write does to a log, wherever it is kept
+disk.py     DiskStorage: what all stores on disk share; store_lock.py: their lock, and advice for their failures
+write_numbers.py  how a lost write is told from a torn one
 memory.py   MemoryStorage
 sqlite.py   SqliteStorage, the default: one file that any SQL tool can read; sqlite_views.py: what such a tool shows;
             sqlite_schema.py: its tables, and what becomes of those of earlier formats
-file.py     FileStorage: plain files that only grow; segment.py: one of them; steps.py: what stands in them
+file.py     FileStorage: plain files that only grow; segment.py: one of them; state_encoding.py: what stands in them
 rocksdb.py  RocksdbStorage, which needs the extra `rocksdb` once it is used
 """
 
@@ -32,7 +32,7 @@ __all__ = [
 ]
 
 if not TYPE_CHECKING:
-    from geraft.lazy import lazily
+    from geraft.common.lazy import lazily
 
     __getattr__, __dir__ = lazily(
         globals(),

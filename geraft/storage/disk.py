@@ -10,11 +10,11 @@ from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NoReturn
 
+from geraft.common.logs import Logger
 from geraft.core.entries import ZERO, Ballot, EntryBatch
 from geraft.errors import BootstrapRefused, NodeForked, StorageCorrupt, StorageError, StorageFailed, StorageLocked
-from geraft.logs import Logger
 from geraft.storage.base import Identity, RaftStorage, StoredState
-from geraft.storage.holding import RESTORE_ADVICE, Lock, claim, lock_directory, lock_now, take_lock
+from geraft.storage.store_lock import RESTORE_ADVICE, Lock, claim, lock_directory, lock_now, take_lock
 
 log = Logger(__name__)
 

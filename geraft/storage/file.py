@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 from zlib import crc32
 
+from geraft.common.logs import Logger
 from geraft.core.entries import INDEX_MAX, Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.snapshots import Snapshot
 from geraft.errors import (
@@ -29,15 +30,10 @@ from geraft.errors import (
     StorageForeign,
 )
 from geraft.files import NO_DESCRIPTOR, when_descriptors_are_free, write_all
-from geraft.logs import Logger
 from geraft.pb import file_store_pb2 as pb
-from geraft.records import BadRecord, decode_batch, encode_batch
+from geraft.replicated.encoding import BadRecord, decode_batch, encode_batch
 from geraft.storage.base import Identity, StoredState
 from geraft.storage.disk import DiskStorage
-from geraft.storage.holding import (
-    RESTORE_ADVICE,
-    advice_for,
-)
 from geraft.storage.segment import (
     FILE_NAME,
     HEAD_BYTES,
@@ -50,7 +46,21 @@ from geraft.storage.segment import (
     file_name,
     open_segment,
 )
-from geraft.storage.splice import (
+from geraft.storage.state_encoding import (
+    Outline,
+    after_step,
+    decode_state,
+    encode_ballot,
+    encode_entry_id,
+    encode_identity,
+    encode_snapshot,
+    encode_state,
+)
+from geraft.storage.store_lock import (
+    RESTORE_ADVICE,
+    advice_for,
+)
+from geraft.storage.transitions import (
     EMPTY,
     after_compact,
     after_forget,
@@ -60,16 +70,6 @@ from geraft.storage.splice import (
     check_compaction,
     check_no_gap,
     settle,
-)
-from geraft.storage.steps import (
-    Outline,
-    after_step,
-    decode_state,
-    encode_ballot,
-    encode_entry_id,
-    encode_identity,
-    encode_snapshot,
-    encode_state,
 )
 
 log = Logger(__name__)

@@ -10,7 +10,7 @@ from geraft.core.entries import ZERO, Ballot, EntryBatch, EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import BootstrapRefused, StorageFailed, StorageLocked
 from geraft.storage.base import Identity, RaftStorage, StoredState
-from geraft.storage.splice import (
+from geraft.storage.transitions import (
     EMPTY,
     after_compact,
     after_forget,

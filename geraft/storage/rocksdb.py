@@ -22,6 +22,7 @@ from zlib import crc32
 
 from google.protobuf.message import DecodeError
 
+from geraft.common.logs import Logger
 from geraft.core.entries import INDEX_MAX, ZERO, Ballot, EntryBatch, EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import (
@@ -30,20 +31,19 @@ from geraft.errors import (
     StorageForeign,
 )
 from geraft.files import make_directory, new_file, occupy_standard_descriptors, sync, write_all
-from geraft.logs import Logger
 from geraft.names import check_text
 from geraft.pb import file_store_pb2 as pb
-from geraft.records import BadRecord, decode_batch, encode_batch
+from geraft.replicated.encoding import BadRecord, decode_batch, encode_batch
 from geraft.storage.base import Identity, StoredState
 from geraft.storage.disk import DiskStorage, left_to_the_parent
-from geraft.storage.holding import (
+from geraft.storage.state_encoding import decode_ballot, decode_state, encode_ballot, encode_state
+from geraft.storage.store_lock import (
     NO_DESCRIPTOR_ADVICE,
     RESTORE_ADVICE,
     advice_for,
     check_format,
 )
-from geraft.storage.numbering import WriteNumber, chunks_of, newest_in
-from geraft.storage.splice import (
+from geraft.storage.transitions import (
     EMPTY,
     after_compact,
     after_forget,
@@ -54,7 +54,7 @@ from geraft.storage.splice import (
     check_no_gap,
     settle,
 )
-from geraft.storage.steps import decode_ballot, decode_state, encode_ballot, encode_state
+from geraft.storage.write_numbers import WriteNumber, chunks_of, newest_in
 
 if TYPE_CHECKING:
     from rocksdict import Rdict, WriteBatch

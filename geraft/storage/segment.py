@@ -26,7 +26,7 @@ from google.protobuf.message import DecodeError
 from geraft.errors import StorageCorrupt, StorageError, StorageFailed, StorageForeign
 from geraft.files import new_file, open_file, write_all
 from geraft.pb import file_store_pb2 as store_pb
-from geraft.storage.holding import RESTORE_ADVICE, check_format
+from geraft.storage.store_lock import RESTORE_ADVICE, check_format
 
 FORMAT_VERSION: Final = 1
 MAGIC: Final = b"geraftlg"

@@ -36,6 +36,7 @@ from zlib import crc32
 
 from google.protobuf.message import DecodeError
 
+from geraft.common.logs import Logger
 from geraft.core.entries import Ballot, EntryBatch, EntryId
 from geraft.core.membership import Configuration
 from geraft.core.snapshots import Snapshot
@@ -46,17 +47,23 @@ from geraft.errors import (
     StorageForeign,
 )
 from geraft.files import lengthen, new_file, open_file, unpatched, when_descriptors_are_free, write_all
-from geraft.logs import Logger
 from geraft.pb import geraft_pb2 as pb
-from geraft.records import BadRecord, decode_batch, decode_configuration, encode_batch, encode_configuration
+from geraft.replicated.encoding import BadRecord, decode_batch, decode_configuration, encode_batch, encode_configuration
 from geraft.storage.base import Identity, StoredState, TermStart
 from geraft.storage.disk import DiskStorage, left_to_the_parent
-from geraft.storage.holding import (
+from geraft.storage.sqlite_schema import (
+    APPLICATION_ID,
+    FORMAT_VERSION,
+    OLDEST_FORMAT,
+    checksum_of,
+    create_tables,
+    migrate,
+)
+from geraft.storage.store_lock import (
     RESTORE_ADVICE,
     check_format,
 )
-from geraft.storage.numbering import CHUNK_BYTES, WriteNumber, chunks_of, newest_in
-from geraft.storage.splice import (
+from geraft.storage.transitions import (
     after_compact,
     after_forget,
     after_record,
@@ -66,14 +73,7 @@ from geraft.storage.splice import (
     check_no_gap,
     settle,
 )
-from geraft.storage.sqlite_schema import (
-    APPLICATION_ID,
-    FORMAT_VERSION,
-    OLDEST_FORMAT,
-    checksum_of,
-    create_tables,
-    migrate,
-)
+from geraft.storage.write_numbers import CHUNK_BYTES, WriteNumber, chunks_of, newest_in
 
 log = Logger(__name__)
 

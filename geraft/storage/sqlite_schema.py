@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
-from geraft.storage.numbering import WriteNumber
 from geraft.storage.sqlite_views import VIEWS
+from geraft.storage.write_numbers import WriteNumber
 
 FORMAT_VERSION: Final = 3
 """PRAGMA user_version."""

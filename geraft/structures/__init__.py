@@ -6,7 +6,7 @@
     store.dict("accounts")["ann"] = 500
 
 store         Structures, the app, which gives the others
-frame         what they share on the nodes: names, kinds, deadlines, snapshots
+state         what they share on the nodes: names, kinds, deadlines, snapshots
 hashes        what they count in the hash of the state
 handle        what they share at their callers
 pages         large ones, read in pages
@@ -23,7 +23,7 @@ counters      Counter
 events        Event
 limiters      RateLimiter
 
-lease_state   what callers hold for a time; keeper renews it in their process
+lease_state   what callers hold for a time; lease_renewer renews it in their process
 claims        taking, waiting and giving back; claim_state has that on the nodes
 locks         Lock, RLock, RWLock, Semaphore
 elections     Election, Party
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from geraft.structures.elections import Election, Leader, Party
     from geraft.structures.events import Event
     from geraft.structures.flags import Flag, Flags
-    from geraft.structures.keeper import Token
+    from geraft.structures.lease_renewer import Token
     from geraft.structures.limiters import RateLimiter
     from geraft.structures.lists import List
     from geraft.structures.locks import Lock, RLock, RWLock, Semaphore
@@ -89,7 +89,7 @@ __all__ = [
 ]
 
 if not TYPE_CHECKING:
-    from geraft.lazy import lazily
+    from geraft.common.lazy import lazily
 
     __getattr__, __dir__ = lazily(
         globals(),
@@ -101,7 +101,7 @@ if not TYPE_CHECKING:
             "geraft.structures.elections": ["Election", "Leader", "Party"],
             "geraft.structures.events": ["Event"],
             "geraft.structures.flags": ["Flag", "Flags"],
-            "geraft.structures.keeper": ["Token"],
+            "geraft.structures.lease_renewer": ["Token"],
             "geraft.structures.limiters": ["RateLimiter"],
             "geraft.structures.lists": ["List"],
             "geraft.structures.locks": ["Lock", "RLock", "RWLock", "Semaphore"],

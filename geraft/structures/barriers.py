@@ -8,7 +8,7 @@ from threading import BrokenBarrierError
 from geraft.structures.claim_state import ACTS, ClaimCommands
 from geraft.structures.claims import LEASE_SECONDS, Claim, deadline_of
 from geraft.structures.handle import ask
-from geraft.watches.news import wait_for
+from geraft.watches.notifications import wait_for
 
 
 class Barrier(Claim):

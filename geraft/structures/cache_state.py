@@ -8,7 +8,7 @@ from typing import Any
 from geraft.errors import Refused
 from geraft.objects.methods import command, query
 from geraft.structures.dict_state import DictState, added, let_expire, seconds_left
-from geraft.structures.frame import Frame, check_seconds, structure
+from geraft.structures.state import Frame, check_seconds, structure
 
 
 @structure

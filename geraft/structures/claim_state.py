@@ -7,9 +7,9 @@ from typing import Any
 
 from geraft.errors import Refused, WrongKind
 from geraft.objects.methods import command, query
-from geraft.structures.frame import Frame, check_seconds, structure
 from geraft.structures.lease_state import BROKEN, GONE, WAITS, LeaseCommands, Leased, Standing, check_claim
-from geraft.watches.news import tell
+from geraft.structures.state import Frame, check_seconds, structure
+from geraft.watches.notifications import tell
 
 ACTS = "acts"
 """What those say of themselves at a barrier who have an action: one of them runs it, and the others wait for him."""

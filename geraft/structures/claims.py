@@ -12,12 +12,12 @@ import gevent
 from geraft.client.retry import retry_until
 from geraft.errors import LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown
 from geraft.structures.claim_state import ClaimCommands
-from geraft.structures.frame import Frame
 from geraft.structures.handle import Handle, ask, checked_time
-from geraft.structures.keeper import Keeper, Lease, Token, keeper_of
+from geraft.structures.lease_renewer import Keeper, Lease, Token, keeper_of
 from geraft.structures.lease_state import WAITS, Standing
+from geraft.structures.state import Frame
 from geraft.threads.native import monotonic
-from geraft.watches.news import wait_for
+from geraft.watches.notifications import wait_for
 
 R = TypeVar("R")
 Commands = TypeVar("Commands", bound=Frame)

@@ -6,8 +6,8 @@ from typing import Any
 
 from geraft.objects.methods import command, query
 from geraft.structures.dict_state import added
-from geraft.structures.frame import Frame, Structure, structure
 from geraft.structures.handle import Handle, ask
+from geraft.structures.state import Frame, Structure, structure
 
 
 @structure

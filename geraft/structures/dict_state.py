@@ -9,8 +9,8 @@ from typing import Any
 from geraft.errors import Refused, WrongKind
 from geraft.objects.methods import command, query
 from geraft.objects.values import pack, unpack
-from geraft.structures.frame import Collection, Frame, check_seconds, structure
 from geraft.structures.pages import Page, page_of
+from geraft.structures.state import Collection, Frame, check_seconds, structure
 from geraft.watches.changes import KeyChanges, Place
 
 WATCHED_MAX = 1000

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 from geraft.structures.claim_state import ClaimCommands
 from geraft.structures.claims import LEASE_SECONDS, Claim, deadline_of
 from geraft.structures.handle import ask
-from geraft.structures.keeper import Lease, Token
+from geraft.structures.lease_renewer import Lease, Token
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from geraft.objects.methods import command, query
 from geraft.structures.claims import deadline_of
-from geraft.structures.frame import Frame, Structure, structure
 from geraft.structures.handle import Handle, ask
-from geraft.watches.news import tell, wait_for
+from geraft.structures.state import Frame, Structure, structure
+from geraft.watches.notifications import tell, wait_for
 
 
 @structure

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Generic, ParamSpec, TypeVar
 
 from geraft.errors import ArgumentRefused, ReadFailed, Refused, WrongKind
-from geraft.structures.frame import SECONDS_MAX, Frame
+from geraft.structures.state import SECONDS_MAX, Frame
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -8,8 +8,8 @@ from itertools import islice
 from typing import Any
 from zlib import crc32
 
-from geraft.kept_hash import spread
 from geraft.objects.values import pack
+from geraft.replicated.state_hash import spread
 
 MISSING = object()
 WHOLE_MAX = 1000

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from geraft.errors import Refused
 from geraft.objects.methods import command, query
-from geraft.structures.frame import Frame, Structure, check_seconds
+from geraft.structures.state import Frame, Structure, check_seconds
 
 Standing = list[int]
 """What a claim has come to: [generation, number], the fencing token of one that is held; or one of these."""

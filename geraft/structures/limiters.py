@@ -7,8 +7,8 @@ from typing import Any
 from geraft.errors import Refused
 from geraft.objects.methods import command, query
 from geraft.objects.values import pack
-from geraft.structures.frame import SECONDS_MAX, Frame, Structure, check_seconds, structure
 from geraft.structures.handle import Handle, ask, checked_time, hashed
+from geraft.structures.state import SECONDS_MAX, Frame, Structure, check_seconds, structure
 from geraft.threads.waiters import Waiter
 
 

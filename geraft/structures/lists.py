@@ -10,9 +10,9 @@ from typing import Any, SupportsIndex, TypeVar, overload
 from geraft.errors import Refused, WrongKind
 from geraft.objects.methods import command, query
 from geraft.objects.values import unpack
-from geraft.structures.frame import Frame, Structure, structure
 from geraft.structures.handle import Handle, ask, place_of
 from geraft.structures.pages import Page, page_of
+from geraft.structures.state import Frame, Structure, structure
 
 T = TypeVar("T")
 

@@ -9,15 +9,15 @@ from contextlib import contextmanager
 from datetime import datetime, timedelta, tzinfo
 from typing import Literal, NamedTuple
 
+from geraft.common.logs import Logger
 from geraft.errors import NothingHappened, OutcomeUnknown, Refused
-from geraft.logs import Logger
 from geraft.objects.methods import command, query
 from geraft.structures.claims import LEASE_SECONDS, in_time, retried
-from geraft.structures.frame import Frame, check_seconds, structure
 from geraft.structures.handle import Handle, ask, checked_time
-from geraft.structures.keeper import Held, Lease, keeper_of
+from geraft.structures.lease_renewer import Held, Lease, keeper_of
 from geraft.structures.lease_state import GONE, WAITS, LeaseCommands, Leased, Standing, check_claim
 from geraft.structures.schedules import Schedule, schedule_of
+from geraft.structures.state import Frame, check_seconds, structure
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, finish
 

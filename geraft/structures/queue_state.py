@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 from geraft.errors import Refused
 from geraft.objects.methods import command, query
-from geraft.structures.frame import Frame, check_seconds, structure
 from geraft.structures.lease_state import GONE, LeaseCommands, Leased, Standing, check_claim
 from geraft.structures.pages import Page, page_of
-from geraft.watches.news import tell
+from geraft.structures.state import Frame, check_seconds, structure
+from geraft.watches.notifications import tell
 
 READY, DELAYED, TAKEN = range(3)
 PRIORITY, VALUE, ATTEMPTS, STATE = range(4)

@@ -11,13 +11,13 @@ from typing import Generic, NamedTuple, Self, TypeVar
 
 from geraft.errors import LeaseLost, NothingHappened, OutcomeUnknown
 from geraft.structures.claims import deadline_of, in_time, retried
-from geraft.structures.frame import check_seconds
 from geraft.structures.handle import Handle, ask, checked_time
-from geraft.structures.keeper import Held, Lease, keeper_of
+from geraft.structures.lease_renewer import Held, Lease, keeper_of
 from geraft.structures.pages import read_pages
 from geraft.structures.queue_state import QueueCommands, Sizes
+from geraft.structures.state import check_seconds
 from geraft.threads.native import monotonic
-from geraft.watches.news import wait_for
+from geraft.watches.notifications import wait_for
 
 T = TypeVar("T")
 

@@ -8,9 +8,9 @@ from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from geraft.objects.methods import command, query
-from geraft.structures.frame import Collection, Frame, structure
 from geraft.structures.handle import Handle, ask, hashed
 from geraft.structures.pages import Page, page_of, read_pages
+from geraft.structures.state import Collection, Frame, structure
 
 S = TypeVar("S")
 T = TypeVar("T")

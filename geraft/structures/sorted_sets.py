@@ -12,9 +12,9 @@ from geraft.objects.methods import command, query
 from geraft.objects.values import pack
 from geraft.structures.dict_state import added
 from geraft.structures.dicts import MISSING
-from geraft.structures.frame import Collection, Frame, structure
 from geraft.structures.handle import Handle, ask, hashed, place_of
 from geraft.structures.pages import PAGE_ITEMS
+from geraft.structures.state import Collection, Frame, structure
 from geraft.structures.views import Items, Keys, Values
 
 T = TypeVar("T")

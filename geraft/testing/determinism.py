@@ -689,7 +689,7 @@ def _object_items(snapshot: bytes) -> Mapping[Any, Any]:
 
 
 def _database_items(snapshot: bytes) -> Mapping[Any, Any]:
-    from geraft.sql.copies import items_of
+    from geraft.sql.snapshots import items_of
 
     return items_of(snapshot)
 

@@ -31,7 +31,7 @@ from select import select as wait_for_any
 from typing import IO
 
 MODULES = (
-    *("geraft.cli.serve", "geraft.node", "geraft.kv.app", "geraft.objects"),
+    *("geraft.cli.serve", "geraft.node.raft_node", "geraft.kv.app", "geraft.objects"),
     *("geraft.storage.sqlite", "geraft.storage.file", "geraft.storage.memory"),
     *("grpc._server", "sqlite_utils", "encodings.idna"),  # what they load late
 )

@@ -10,20 +10,23 @@ mailbox   runs functions in a hub, handed in from any thread
 waiters   one answer, given by any thread, awaited by whoever asked
 single_flight  has one caller do what several want at once
 inbox     what a loop on a hub has to do
-host      the host's own hub in a patched process
+user_hub  the host's own hub in a patched process
 hub       the native thread with the node's hub
-watch     notices from outside that a hub, or the interpreter, stands still
+stalls    notices from outside that a hub, or the interpreter, stands still
 queues    a queue and a lock that block only who waits
-kinds     native threads, and greenlets of the host's hub in their place, which run the code of users
+backends  native threads, and greenlets of the host's hub in their place, which run the code of users
 uwsgi     says how uWSGI must be started, so that threads and forks work
-turns     lets the greenlets beside one that works for long go on
-handlers  tells whether a signal handler of the host raised what hit our work
+yield_timer lets the greenlets beside one that works for long go on
+signal_handlers tells whether a signal handler of the host raised what hit our work
 worker    a thread with a queue: the frame of most of what a node runs
 pool      threads that the workers of many nodes share
+
+Also: per_process.
 """
 
-from geraft import files, logs
-from geraft.threads.host import log_in_host, natively
+from geraft import files
+from geraft.common import logs
+from geraft.threads.user_hub import log_in_host, natively
 
 files.call_natively = natively
 logs.hand_over = log_in_host

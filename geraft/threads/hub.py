@@ -12,12 +12,12 @@ from gevent import monkey
 from gevent.event import Event as GeventEvent
 
 from geraft import files
+from geraft.common.forks import renew_grpc, use_grpc
 from geraft.errors import GeraftError, GrpcHubTaken, NodeForked, NodeStopped
-from geraft.forks import renew_grpc, use_grpc
-from geraft.threads.host import host_mailbox, let_host_log
 from geraft.threads.inbox import Inbox
 from geraft.threads.mailbox import Mailbox
 from geraft.threads.native import fork_generation, native_ident, native_lock, start_native_thread
+from geraft.threads.user_hub import host_mailbox, let_host_log
 from geraft.threads.uwsgi import check_forks_are_told
 from geraft.threads.waiters import Waiter, fail, finish, run_for
 

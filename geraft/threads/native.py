@@ -11,8 +11,8 @@ from typing import Any
 
 from gevent import monkey
 
+from geraft.common.logs import Logger
 from geraft.errors import NodeStopped
-from geraft.logs import Logger
 
 log = Logger(__name__)
 

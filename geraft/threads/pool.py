@@ -6,11 +6,11 @@ from _queue import SimpleQueue
 from collections.abc import Callable
 from typing import Any
 
-from geraft.logs import Logger
-from geraft.threads.kinds import NATIVE, Threads
+from geraft.common.logs import Logger
+from geraft.threads.backends import NATIVE, Threads
 from geraft.threads.native import native_lock
 from geraft.threads.queues import Queue
-from geraft.threads.turns import Turns
+from geraft.threads.yield_timer import Turns
 
 log = Logger(__name__)
 

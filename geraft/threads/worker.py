@@ -12,13 +12,13 @@ from typing import Any
 
 import gevent
 
-from geraft.logs import Logger
-from geraft.threads.kinds import NATIVE, Threads, pass_on
+from geraft.common.logs import Logger
+from geraft.threads.backends import NATIVE, Threads, pass_on
 from geraft.threads.native import native_lock
 from geraft.threads.pool import Pool, Strand
 from geraft.threads.queues import Queue
-from geraft.threads.turns import Turns
 from geraft.threads.waiters import Waiter, fail, finish
+from geraft.threads.yield_timer import Turns
 
 log = Logger(__name__)
 

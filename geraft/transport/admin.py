@@ -8,19 +8,19 @@ from functools import partial
 from socket import create_connection
 from typing import Any
 
-from geraft import records
+from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, Call, CallKind, SessionWrite, Transfer
 from geraft.config import Config, is_same_on_all, is_tunable
 from geraft.errors import ConfigError, MembershipRefused, OutcomeUnknown, Refused, Rejected
 from geraft.names import printable, split_address
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import ANSWER_GRACE_SECONDS, AdminRequest, Call, CallKind, SessionWrite, Transfer
+from geraft.replicated import encoding as records
 from geraft.rights import changed, encode_rules
 from geraft.threads.native import monotonic
 from geraft.transport import wire
-from geraft.transport.access import Access
-from geraft.transport.acts import CHARACTERS_MAX, Acts, decode_checked_rule, in_words, tuned
 from geraft.transport.admin_requests import decode_add, decode_change, decode_remove, decode_transfer
-from geraft.transport.places import Room, Rooms
+from geraft.transport.audit_log import CHARACTERS_MAX, Acts, decode_checked_rule, in_words, tuned
+from geraft.transport.authorization import Access
+from geraft.transport.limits import Room, Rooms
 from geraft.transport.rpcs import Context, within
 from geraft.transport.services import Services
 

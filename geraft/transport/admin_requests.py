@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from geraft import records
+from geraft.calls.requests import AdminRequest, Change, Transfer, in_ms
 from geraft.core.membership import (
     AddServer,
     Configuration,
@@ -17,7 +17,7 @@ from geraft.core.membership import (
 from geraft.errors import ConfigError
 from geraft.names import member_address
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import AdminRequest, Change, Transfer, in_ms
+from geraft.replicated import encoding as records
 from geraft.threads.native import monotonic
 from geraft.transport import wire
 from geraft.transport.wire import BadMessage

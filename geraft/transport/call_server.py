@@ -6,11 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from geraft import tracing
-from geraft.config import ENVELOPE_BYTES
-from geraft.errors import AccessDenied, AnswerLost, GeraftError, NodeStopped, ProposalDropped, Rejected
-from geraft.logs import Logger
-from geraft.pb import geraft_pb2 as pb
-from geraft.requests import (
+from geraft.calls.requests import (
     INDEX_KINDS,
     NO_SESSION_KINDS,
     READ_KINDS,
@@ -21,20 +17,24 @@ from geraft.requests import (
     RemoteCall,
     SessionWrite,
 )
+from geraft.common.logs import Logger
+from geraft.config import ENVELOPE_BYTES
+from geraft.errors import AccessDenied, AnswerLost, GeraftError, NodeStopped, ProposalDropped, Rejected
+from geraft.pb import geraft_pb2 as pb
 from geraft.security.identity import Identity, Role
 from geraft.threads.native import monotonic, native_lock
 from geraft.tracing import followed
 from geraft.transport import failures, wire
-from geraft.transport.access import CALL_ROLES, Access, check_sender, client_of, forbidden_kinds, limited_client
-from geraft.transport.acts import checked_act
+from geraft.transport.audit_log import checked_act
+from geraft.transport.authorization import CALL_ROLES, Access, check_sender, client_of, forbidden_kinds, limited_client
 from geraft.transport.budget import CALL_BYTES, Share, answer_bytes
-from geraft.transport.calls import ITEM_BYTES, PACK_BYTES, PACK_COUNT
-from geraft.transport.feeds import checked_mark
+from geraft.transport.call_client import ITEM_BYTES, PACK_BYTES, PACK_COUNT
+from geraft.transport.feed_rpcs import checked_mark
 from geraft.transport.grpc_mode import GrpcMode, Outbox, sleep
 from geraft.transport.inbound import refusal_of
-from geraft.transport.late import grpc
+from geraft.transport.lazy_grpc import grpc
+from geraft.transport.limits import UNTAKEN_SECONDS, Place, Rooms
 from geraft.transport.opening import opening_header, say_up, told_bytes_max
-from geraft.transport.places import UNTAKEN_SECONDS, Place, Rooms
 from geraft.transport.rpcs import Context, OpenStreams
 from geraft.transport.services import Services
 from geraft.transport.wire import BadMessage

@@ -11,15 +11,15 @@ from collections.abc import Callable
 
 import gevent
 
+from geraft.common.logs import Logger
 from geraft.errors import GeraftError, Rejected, Unreachable
-from geraft.logs import Logger
 from geraft.pb import geraft_pb2 as pb
 from geraft.security.tls import said
 from geraft.threads.hub import HubThread
 from geraft.transport import failures, wire
-from geraft.transport.channels import Dialer
-from geraft.transport.encrypted import frames_over
+from geraft.transport.dialer import Dialer
 from geraft.transport.frames import PREFACE, FrameConnection, Frames, frame
+from geraft.transport.tls_socket import frames_over
 from geraft.transport.wire import BadMessage
 
 log = Logger(__name__)

@@ -11,7 +11,7 @@ from geraft import errors
 from geraft.errors import GeraftError, NotLeader, OutcomeUnknown, UnknownGroup, Unreachable
 from geraft.names import is_address, printable
 from geraft.pb import geraft_pb2 as pb
-from geraft.transport.late import grpc
+from geraft.transport.lazy_grpc import grpc
 from geraft.transport.wire import BadMessage
 
 FAILURE_KEY = "geraft-failure-bin"

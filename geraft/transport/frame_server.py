@@ -5,12 +5,12 @@ from __future__ import annotations
 from _socket import socket
 from collections.abc import Callable, Mapping
 
-from geraft.logs import Logger
+from geraft.common.logs import Logger
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.hub import HubThread
 from geraft.transport import failures
-from geraft.transport.encrypted import frames_over
 from geraft.transport.frames import PREFACE, FrameConnection, Frames
+from geraft.transport.tls_socket import frames_over
 from geraft.transport.wire import BadMessage
 
 log = Logger(__name__)

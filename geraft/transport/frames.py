@@ -29,8 +29,8 @@ from typing import Any
 
 import gevent
 
+from geraft.common.forks import keep_from_children, let_children_have
 from geraft.errors import GeraftError, NodeFull
-from geraft.forks import keep_from_children, let_children_have
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic, native_lock

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from geraft.common.logs import Logger
 from geraft.config import ENVELOPE_BYTES
 from geraft.errors import GeraftError, Unreachable
-from geraft.logs import Logger
 from geraft.pb import geraft_pb2 as pb
 from geraft.transport import failures, wire
-from geraft.transport.calls import CallStream
-from geraft.transport.channels import LazyChannel
+from geraft.transport.call_client import CallStream
+from geraft.transport.dialer import LazyChannel
 from geraft.transport.groups import metadata_of
 from geraft.transport.grpc_mode import GrpcMode
-from geraft.transport.late import grpc
+from geraft.transport.lazy_grpc import grpc
 from geraft.transport.opening import BYTES_KEY, wait_until_up
 from geraft.transport.wire import BadMessage
 

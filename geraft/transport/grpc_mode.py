@@ -18,8 +18,8 @@ from typing import Any, Protocol, TypeVar
 import gevent
 from gevent.event import Event as GeventEvent
 
+from geraft.common.logs import Logger
 from geraft.errors import GeraftError
-from geraft.logs import Logger
 from geraft.threads.hub import HubThread
 from geraft.threads.native import native_lock, start_native_thread
 from geraft.threads.pool import Pool

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from functools import partial
 
+from geraft.calls.requests import Call
 from geraft.config import Config
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import Call
 from geraft.threads.native import native_lock
-from geraft.transport.calls import CallStream, Returned
-from geraft.transport.channels import Dialer
+from geraft.transport.call_client import CallStream, Returned
+from geraft.transport.dialer import Dialer
 from geraft.transport.grpc_calls import GrpcCalls
 from geraft.transport.grpc_mode import GrpcMode
 from geraft.transport.keepalive import KeepAlive
 from geraft.transport.opening import HEADER_KEY
-from geraft.transport.streams import Link, PeerStream
+from geraft.transport.peer_streams import Link, PeerStream
 
 
 class GrpcStreams:

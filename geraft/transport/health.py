@@ -13,8 +13,8 @@ from grpc_reflection.v1alpha import reflection_pb2
 
 from geraft.threads.native import native_lock
 from geraft.transport.grpc_mode import GrpcMode, Outbox
-from geraft.transport.late import grpc
-from geraft.transport.places import Room
+from geraft.transport.lazy_grpc import grpc
+from geraft.transport.limits import Room
 
 OVERALL = ""
 """What the health service calls the server as a whole."""

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.errors import NodeStopped
-from geraft.logs import Logger
 from geraft.names import is_loopback, split_address
 from geraft.security.tls import Tls
 from geraft.threads.native import native_lock
 from geraft.transport import failures
-from geraft.transport.channels import Dialer
+from geraft.transport.dialer import Dialer
 from geraft.transport.grpc_mode import GrpcMode
-from geraft.transport.late import grpc
+from geraft.transport.lazy_grpc import grpc
 from geraft.transport.server import SERVICE
 
 log = Logger(__name__)

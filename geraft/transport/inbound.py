@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Any, Protocol, TypeVar
 
+from geraft.common.logs import Logger
 from geraft.core.membership import Refusal
 from geraft.core.messages import (
     AppendEntries,
@@ -19,13 +20,12 @@ from geraft.core.messages import (
     RequestVoteReply,
 )
 from geraft.errors import Rejected
-from geraft.logs import Logger
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import native_lock
 from geraft.transport import failures, wire
 from geraft.transport.grpc_mode import GrpcMode, Outlet
 from geraft.transport.keepalive import QuiesceOffer
-from geraft.transport.late import grpc
+from geraft.transport.lazy_grpc import grpc
 from geraft.transport.services import Services
 from geraft.transport.votes import AwaitedVotes
 

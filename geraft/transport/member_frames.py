@@ -9,12 +9,12 @@ from geraft.config import Config
 from geraft.errors import NodeStopped
 from geraft.pb import geraft_pb2 as pb
 from geraft.transport import wire
-from geraft.transport.accepted import AcceptedStream, MemberStreams
-from geraft.transport.access import check_sender
+from geraft.transport.authorization import check_sender
 from geraft.transport.budget import Budget, Share
 from geraft.transport.frames import FrameConnection, Frames
 from geraft.transport.grpc_mode import GrpcMode
 from geraft.transport.inbound import check_heard
+from geraft.transport.peer_inbound import AcceptedStream, MemberStreams
 from geraft.transport.services import Services
 from geraft.transport.wire import BadMessage
 

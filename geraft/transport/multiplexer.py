@@ -11,27 +11,27 @@ from typing import Any
 
 import gevent
 
+from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.errors import GeraftError, UnknownGroup
-from geraft.logs import Logger
 from geraft.names import ID_CHARACTERS_MAX
 from geraft.pb import geraft_pb2 as pb
 from geraft.security.tls import Tls
 from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic, native_lock
 from geraft.transport import failures, wire
-from geraft.transport.access import access_for, check_sender
+from geraft.transport.authorization import access_for, check_sender
 from geraft.transport.call_server import CallStreams
-from geraft.transport.channels import Dialer
-from geraft.transport.endings import Endings
+from geraft.transport.dialer import Dialer
 from geraft.transport.groups import GROUP_CHARACTERS_MAX, group_of, unknown_group
 from geraft.transport.grpc_mode import GrpcMode, Outbox, mode_for
 from geraft.transport.health import Health
 from geraft.transport.inbound import UnreadLimit
 from geraft.transport.keepalive import KeepAlive
-from geraft.transport.late import grpc
+from geraft.transport.lazy_grpc import grpc
+from geraft.transport.limits import WATCH_SECONDS, Place, Rooms
+from geraft.transport.liveness import Endings
 from geraft.transport.opening import say_up
-from geraft.transport.places import WATCH_SECONDS, Place, Rooms
 from geraft.transport.processes import ITEMS_WAITING_MAX, METHOD, ProcessLink, message_batches
 from geraft.transport.rpcs import Context, OpenStreams
 from geraft.transport.server import SERVICE, RaftHandlers

@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 from geraft.config import MESSAGE_BYTES_MOST
 from geraft.pb import geraft_pb2 as pb
 from geraft.transport import wire
-from geraft.transport.late import grpc
+from geraft.transport.lazy_grpc import grpc
 from geraft.transport.wire import BadMessage
 
 HEADER_KEY = "geraft-header-bin"

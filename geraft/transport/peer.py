@@ -5,26 +5,26 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, Call
+from geraft.common.logs import Logger
 from geraft.config import ENVELOPE_BYTES, Config
 from geraft.core.entries import EntryId
 from geraft.core.messages import AppendEntries, Heartbeat, PeerMessage, TimeoutNow
 from geraft.errors import GeraftError, NodeFull, NodeStopped, NoLeader, NotLeader, OutcomeUnknown, Rejected
-from geraft.logs import Logger
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import ANSWER_GRACE_SECONDS, AdminRequest, Call
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import fail, finish
 from geraft.transport import failures, wire
 from geraft.transport.admin_requests import decode_answer, encode_admin_request
-from geraft.transport.channels import Dialer
+from geraft.transport.dialer import Dialer
 from geraft.transport.groups import metadata_of
 from geraft.transport.grpc_mode import GrpcMode
 from geraft.transport.inbound import refusal_of
 from geraft.transport.keepalive import KeepAlive, QuiesceAnswer
-from geraft.transport.late import grpc
+from geraft.transport.lazy_grpc import grpc
+from geraft.transport.peer_streams import Connection, Link
 from geraft.transport.services import Services, SnapshotSink
 from geraft.transport.snapshots import SnapshotFetches
-from geraft.transport.streams import Connection, Link
 from geraft.transport.wire import BadMessage
 
 log = Logger(__name__)

@@ -19,19 +19,19 @@ from typing import Any
 import gevent
 from gevent.pool import Group
 
+from geraft.common.forks import keep_from_children, let_children_have
+from geraft.common.logs import Logger
 from geraft.errors import NodeFull
-from geraft.forks import keep_from_children, let_children_have
-from geraft.logs import Logger
 from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic
-from geraft.transport.access import client_of
-from geraft.transport.beside import listen_beside
-from geraft.transport.encrypted import EncryptedSocket, unix_pair
+from geraft.transport.authorization import client_of
 from geraft.transport.frames import PREFACE, READ, shut
-from geraft.transport.gate import HTTP, OPENING_BYTES, Gate, opening_of
-from geraft.transport.listening import ServerBehind
-from geraft.transport.places import Room
+from geraft.transport.grpc_server import ServerBehind
+from geraft.transport.limits import Room
 from geraft.transport.relay import PIECE_BYTES_MAX, HiddenSocket, carry, let_go, relay
+from geraft.transport.tls_socket import EncryptedSocket, unix_pair
+from geraft.transport.tls_terminator import HTTP, OPENING_BYTES, Gate, opening_of
+from geraft.transport.unix_socket import listen_beside
 
 log = Logger(__name__)
 

@@ -9,20 +9,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from geraft.calls.requests import Call
+from geraft.common.logs import Logger
 from geraft.config import Config
-from geraft.logs import Logger
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import Call
 from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic, native_lock
 from geraft.transport import wire
-from geraft.transport.calls import CallStream, Returned
-from geraft.transport.channels import LazyChannel
+from geraft.transport.call_client import CallStream, Returned
+from geraft.transport.dialer import LazyChannel
 from geraft.transport.grpc_calls import GrpcCalls
 from geraft.transport.grpc_mode import Outbox, mode_for
 from geraft.transport.keepalive import KeepAlive
-from geraft.transport.late import grpc
-from geraft.transport.streams import Link, PeerStream
+from geraft.transport.lazy_grpc import grpc
+from geraft.transport.peer_streams import Link, PeerStream
 from geraft.transport.wire import BadMessage
 
 log = Logger(__name__)

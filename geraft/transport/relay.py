@@ -10,8 +10,8 @@ from typing import Any
 
 from gevent.pool import Group
 
+from geraft.common.forks import keep_from_children, let_children_have
 from geraft.errors import ConfigError
-from geraft.forks import keep_from_children, let_children_have
 from geraft.threads.hub import HubThread
 from geraft.transport.frames import READ, WRITE, shut
 

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from geraft.common.logs import Logger
 from geraft.errors import NodeStopped
-from geraft.logs import Logger
 from geraft.threads.native import native_lock
 from geraft.transport import failures
 from geraft.transport.grpc_mode import GrpcMode, Outbox, Outlet
-from geraft.transport.late import grpc
+from geraft.transport.lazy_grpc import grpc
 
 log = Logger(__name__)
 

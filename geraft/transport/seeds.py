@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
+from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, in_ms
 from geraft.config import Config
 from geraft.errors import GeraftError, Unreachable
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import ANSWER_GRACE_SECONDS, AdminRequest, in_ms
 from geraft.security.tls import Tls
 from geraft.threads.hub import HubThread
 from geraft.threads.waiters import Waiter, fail, finish
 from geraft.transport import failures, wire
 from geraft.transport.admin_requests import encode_admin_request
-from geraft.transport.channels import Dialer
+from geraft.transport.dialer import Dialer
 from geraft.transport.groups import metadata_of
 from geraft.transport.grpc_mode import mode_for
-from geraft.transport.late import grpc
+from geraft.transport.lazy_grpc import grpc
 from geraft.transport.wire import BadMessage
 
 A = TypeVar("A")

@@ -5,29 +5,30 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.errors import AccessDenied, UnknownGroup
-from geraft.logs import Logger
 from geraft.security.tls import Tls
 from geraft.threads.hub import HubThread
-from geraft.transport import failures, listening
-from geraft.transport.accepted import MemberRpcs, MemberStreams
-from geraft.transport.access import Access, ProvenAccess, client_of
+from geraft.transport import failures
+from geraft.transport import grpc_server as listening
 from geraft.transport.admin import AdminRpcs
+from geraft.transport.authorization import Access, ProvenAccess, client_of
 from geraft.transport.call_server import CallStreams
-from geraft.transport.feeds import FeedRpcs
-from geraft.transport.gate import Gate
+from geraft.transport.feed_rpcs import FeedRpcs
 from geraft.transport.groups import group_of, unknown_group
 from geraft.transport.grpc_mode import GrpcMode
+from geraft.transport.grpc_server import START_SECONDS, ServerBehind
 from geraft.transport.health import HEALTH_SERVICE, Reflection
 from geraft.transport.inbound import Inbound
-from geraft.transport.late import grpc
-from geraft.transport.listening import START_SECONDS, ServerBehind
-from geraft.transport.places import Room, Rooms
+from geraft.transport.lazy_grpc import grpc
+from geraft.transport.limits import Room, Rooms
+from geraft.transport.peer_inbound import MemberRpcs, MemberStreams
 from geraft.transport.port import Port, Serve, ServeSite
 from geraft.transport.rpcs import Context, OpenStreams, guarded
 from geraft.transport.services import Services
 from geraft.transport.snapshots import SnapshotRpcs
+from geraft.transport.tls_terminator import Gate
 from geraft.transport.unary_calls import CallRpcs
 
 log = Logger(__name__)

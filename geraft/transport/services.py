@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
+from geraft.calls.requests import AdminRequest, Call
 from geraft.config import Config
 from geraft.core.entries import EntryId
 from geraft.core.membership import Refusal
@@ -13,7 +14,6 @@ from geraft.core.messages import PeerMessage
 from geraft.core.snapshots import Snapshot
 from geraft.feeds.items import Ask, Page
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import AdminRequest, Call
 from geraft.rights import AccessRules
 from geraft.threads.waiters import Waiter
 from geraft.transport.keepalive import QuiesceNote

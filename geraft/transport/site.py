@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING, Any
 
 import gevent.socket
 
+from geraft.common.forks import let_children_have
 from geraft.errors import AccessDenied, NodeFull
-from geraft.forks import let_children_have
-from geraft.transport.access import NO_TLS, Access, limited_client, token_in
+from geraft.transport.authorization import NO_TLS, Access, limited_client, token_in
 from geraft.transport.frames import shut
 from geraft.transport.health import OVERALL, Health
-from geraft.transport.places import Place, Room
+from geraft.transport.limits import Place, Room
 from geraft.transport.visits import RunBeside, Visit, Wsgi
 
 if TYPE_CHECKING:
-    from geraft.transport.encrypted import EncryptedSocket
+    from geraft.transport.tls_socket import EncryptedSocket
 
 READY = "/ready"
 REQUESTS_MAX = 16

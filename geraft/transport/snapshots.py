@@ -8,27 +8,27 @@ from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 from zlib import crc32
 
-from geraft import records
+from geraft.calls.requests import Barrier
+from geraft.common.logs import Logger
 from geraft.config import SESSION_TABLE_BYTES_MAX
 from geraft.core.entries import EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import OutcomeUnknown, ReadTimeout, Rejected, StorageError
-from geraft.logs import Logger
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import Barrier
+from geraft.replicated import encoding as records
 from geraft.threads.native import monotonic, native_lock
 from geraft.transport import failures, wire
-from geraft.transport.access import Access, check_sender
-from geraft.transport.acts import Acts
-from geraft.transport.channels import Dialer, LazyChannel
+from geraft.transport.audit_log import Acts
+from geraft.transport.authorization import Access, check_sender
+from geraft.transport.dialer import Dialer, LazyChannel
 from geraft.transport.groups import metadata_of
 from geraft.transport.grpc_mode import GrpcMode, Outbox, sleep
 from geraft.transport.inbound import check_heard
-from geraft.transport.late import grpc
-from geraft.transport.places import Room, Rooms
+from geraft.transport.lazy_grpc import grpc
+from geraft.transport.limits import Room, Rooms
+from geraft.transport.peer_streams import RETRY_SECONDS, RETRY_SECONDS_MAX
 from geraft.transport.rpcs import Context, OpenStreams, within
 from geraft.transport.services import Services, SnapshotSink
-from geraft.transport.streams import RETRY_SECONDS, RETRY_SECONDS_MAX
 from geraft.transport.wire import BadMessage
 
 log = Logger(__name__)

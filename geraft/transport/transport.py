@@ -6,37 +6,37 @@ from collections.abc import Callable, Iterable, Mapping
 
 import gevent
 
+from geraft.calls.requests import AdminRequest, Call, CallKind
+from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.core.entries import EntryId
 from geraft.core.messages import AppendEntriesReply, HeartbeatReply, PeerMessage, RequestVoteReply
 from geraft.errors import GeraftError
-from geraft.logs import Logger
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import AdminRequest, Call, CallKind
 from geraft.security.tls import Tls
 from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic, native_lock
 from geraft.transport import port
-from geraft.transport.access import access_for
-from geraft.transport.caller_frames import CallerFrames
-from geraft.transport.channels import Dialer
-from geraft.transport.endings import Endings
+from geraft.transport.authorization import access_for
+from geraft.transport.call_server_frames import CallerFrames
+from geraft.transport.dialer import Dialer
 from geraft.transport.frame_server import FrameServer, ServeFrames
-from geraft.transport.framed_streams import FramedStreams
 from geraft.transport.grpc_mode import mode_for, sleep
 from geraft.transport.grpc_streams import GrpcStreams
 from geraft.transport.health import Health, NodeHealth
 from geraft.transport.hosted import HostedHandler, HostedServer
 from geraft.transport.keepalive import KeepAlive
-from geraft.transport.late import grpc
+from geraft.transport.lazy_grpc import grpc
+from geraft.transport.limits import WATCH_SECONDS, Rooms
+from geraft.transport.liveness import Endings
 from geraft.transport.member_frames import MemberFrames
 from geraft.transport.multiplexer import GroupServer, Multiplexer
 from geraft.transport.peer import PeerLink
-from geraft.transport.places import WATCH_SECONDS, Rooms
+from geraft.transport.peer_streams import Connection, Link
+from geraft.transport.peer_streams_frames import FramedStreams
 from geraft.transport.server import SERVICE, RaftHandlers, RaftServer
 from geraft.transport.services import Services, SnapshotSink
 from geraft.transport.site import Site
-from geraft.transport.streams import Connection, Link
 
 log = Logger(__name__)
 

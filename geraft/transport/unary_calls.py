@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from geraft.calls.requests import ANSWER_GRACE_SECONDS, Call, Caller, CallKind, Consistency, SessionWrite
 from geraft.errors import GeraftError, OutcomeUnknown, ProposalDropped, ReadTimeout
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import ANSWER_GRACE_SECONDS, Call, Caller, CallKind, Consistency, SessionWrite
 from geraft.security.identity import Role
 from geraft.threads.native import monotonic
 from geraft.transport import wire
-from geraft.transport.access import Access, client_of, limited_client
+from geraft.transport.authorization import Access, client_of, limited_client
 from geraft.transport.budget import CALL_BYTES, Share, answer_bytes
 from geraft.transport.call_server import (
     DEFAULT_TIMEOUT_SECONDS,
@@ -22,7 +22,7 @@ from geraft.transport.call_server import (
     consistency_of,
     well_formed,
 )
-from geraft.transport.places import Rooms
+from geraft.transport.limits import Rooms
 from geraft.transport.rpcs import Context, within
 from geraft.transport.services import Services
 from geraft.transport.wire import BadMessage

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
-from geraft.logs import Logger
+from geraft.common.logs import Logger
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, finish
-from geraft.transport.places import Place
+from geraft.transport.limits import Place
 
 log = Logger(__name__)
 

@@ -13,7 +13,6 @@ from typing import Any, Protocol, TypeVar
 from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as Record
 
-from geraft import records
 from geraft.core.entries import INDEX_MAX, STATE_HASHES_MAX, EntryId, StateHash
 from geraft.core.messages import (
     AppendEntries,
@@ -30,6 +29,7 @@ from geraft.core.messages import (
 from geraft.errors import ConfigError
 from geraft.names import check_id, printable
 from geraft.pb import geraft_pb2 as pb
+from geraft.replicated import encoding as records
 from geraft.transport.keepalive import KeepAlive, QuiesceAnswer, QuiesceOffer
 
 R = TypeVar("R", bound=Record)

@@ -8,7 +8,7 @@ from collections.abc import Hashable, Iterator
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
-from geraft.watches.news import tell
+from geraft.watches.notifications import tell
 
 CHANGES_MAX = 10_000
 """So many changes are remembered."""

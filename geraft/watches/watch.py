@@ -8,7 +8,7 @@ from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 from geraft.threads.native import monotonic
 from geraft.watches.changes import Place
-from geraft.watches.news import wait_for
+from geraft.watches.notifications import wait_for
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -22,7 +22,7 @@ from geraft.core.entries import EntryId
 from geraft.core.membership import initial_cluster_id, is_founded_by
 from geraft.kv import KeyValueApp, decode_pairs, decode_value, get, list_pairs, put
 from geraft.pb import geraft_pb2 as pb
-from geraft.sessions import SessionTable
+from geraft.replicated.sessions import SessionTable
 from geraft.storage import SqliteStorage
 from geraft.testing.cluster import PATIENT, NodeProcess, free_addresses, wait_until, write_surely
 

@@ -12,9 +12,9 @@ import pytest
 from click.testing import CliRunner
 
 from geraft import RaftNode, SqliteStorage, to_raft_app
+from geraft.calls.requests import Call, CallKind, SessionWrite
 from geraft.cli import main
 from geraft.client import retry, session
-from geraft.requests import Call, CallKind, SessionWrite
 from geraft.threads.native import monotonic
 
 PROGRAMS = Path(__file__).parent.parent / "integration" / "programs"

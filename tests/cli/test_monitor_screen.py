@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 from cli_processes import ForkedCluster, environment, geraft_command
-from looks import SOUND, gone, measured, node, took
+from cluster_samples import SOUND, gone, measured, node, took
 
 from geraft.cli.monitoring.picture import Look, picture_of
 from geraft.cli.monitoring.screen import HandOver, Leave, Page, Screen

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from looks import NONE, SOUND, gone, measured, node, took
+from cluster_samples import NONE, SOUND, gone, measured, node, took
 
 from geraft.cli.monitoring.picture import Look, happened, picture_of, quantiles
 from geraft.cli.status import connections

@@ -15,7 +15,7 @@ from geraft.cli import main
 from geraft.cli.cluster import free_addresses
 from geraft.cli.serve import Stopping
 from geraft.client import Client
-from geraft.opened import open as opened
+from geraft.opening import open as opened
 from geraft.storage import LOG_NAMES
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until

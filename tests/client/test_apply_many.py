@@ -13,7 +13,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent / "feeds"))
 from feed_nodes import cluster, single, words
 
 from geraft import Client, Config
-from geraft.client import many
+from geraft.client import write_batches as many
 from geraft.errors import CommandTooLarge, ConfigError, GeraftError, NodeStopped, Refused
 
 VERY_PATIENT = Config(acceptable_pause_seconds=10.0)

@@ -21,6 +21,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent / "transport"))
 from transport_harness import Peer, wait_until
 
 from geraft import kv
+from geraft.calls.requests import CallKind, Consistency, in_ms
 from geraft.client import Client
 from geraft.client.gateway import parse_seeds
 from geraft.client.retry import doubled
@@ -36,7 +37,6 @@ from geraft.errors import (
     ReadTimeout,
     Unreachable,
 )
-from geraft.requests import CallKind, Consistency, in_ms
 from geraft.testing.cluster import free_addresses
 from geraft.threads.waiters import TIMEOUT_SECONDS_MAX, finish
 

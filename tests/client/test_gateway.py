@@ -16,7 +16,7 @@ from geraft.client import Client, gateway
 from geraft.errors import ConfigError, GeraftError, NodeFull, NothingHappened, Unreachable
 from geraft.testing.cluster import free_addresses
 from geraft.transport import port
-from geraft.transport.caller_frames import CallerFrames
+from geraft.transport.call_server_frames import CallerFrames
 from geraft.transport.frames import FrameConnection
 from geraft.transport.wire import BadMessage
 

@@ -15,9 +15,9 @@ from group_server import GroupServer
 from test_client import assert_fails, free_address
 from transport_harness import Peer, wait_until
 
+from geraft.calls.requests import CallKind
 from geraft.client import Client, gateway
 from geraft.errors import ConfigError, GeraftError, UnknownGroup, Unreachable
-from geraft.requests import CallKind
 
 
 @pytest.fixture

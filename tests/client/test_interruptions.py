@@ -11,12 +11,12 @@ from itertools import count
 import pytest
 from interruptions import Interrupted, interrupted_at
 
+from geraft.calls.requests import CallKind, SessionWrite
 from geraft.client import Client
 from geraft.client.session import WriteSession
 from geraft.errors import GeraftError, NothingHappened
-from geraft.node import RaftNode
+from geraft.node.raft_node import RaftNode
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import CallKind, SessionWrite
 from geraft.simple import MemoryRepository, SimpleRaftApp, to_raft_app
 from geraft.storage import MemoryStorage
 from geraft.testing.cluster import free_addresses

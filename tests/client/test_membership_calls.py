@@ -11,9 +11,9 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parent.parent / "transport"))
 from transport_harness import MEMBERS, Peer
 
+from geraft.calls.requests import AdminRequest
 from geraft.client import Client
 from geraft.errors import GeraftError, MembershipPending, MembershipRefused, OutcomeUnknown, Unreachable
-from geraft.requests import AdminRequest
 from geraft.testing.cluster import free_addresses
 from geraft.threads.waiters import fail, finish
 

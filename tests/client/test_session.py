@@ -10,6 +10,7 @@ from typing import Any
 import gevent
 import pytest
 
+from geraft.calls.requests import Call, CallKind, SessionWrite
 from geraft.client.session import WriteSession
 from geraft.errors import (
     AccessDenied,
@@ -24,7 +25,6 @@ from geraft.errors import (
     SessionExpired,
 )
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import Call, CallKind, SessionWrite
 from geraft.threads.native import monotonic
 
 

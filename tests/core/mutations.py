@@ -140,14 +140,14 @@ MUTATIONS = (
     ),
     Mutation(
         "nothing expires while nobody writes",
-        "ticks.py",
+        "time_entries.py",
         "    if clock.is_due(raft.now, raft.configuration):",
         "    if False:",
         ("test_rule_15_the_app_hears_the_time_when_something_is_due",),
     ),
     Mutation(
         "an entry is written at every tick while something is due",
-        "ticks.py",
+        "time_entries.py",
         "raft.now < leader.tick_again_at_seconds or ",
         "",
         ("test_rule_15_the_app_hears_the_time_when_something_is_due",),
@@ -561,7 +561,7 @@ MUTATIONS = (
     ),
     Mutation(
         "who hands over vouches on for the time that runs out",
-        "sole_leader.py",
+        "exclusive_lease.py",
         "            _lose(raft, leader, sooner, effects)",
         "            pass",
         (
@@ -571,14 +571,14 @@ MUTATIONS = (
     ),
     Mutation(
         "whose time runs out looks only at ticks whether it ends sooner",
-        "sole_leader.py",
+        "exclusive_lease.py",
         " and not runs_out:",
         ":",
         ("test_rule_06_who_leaves_a_single_voter_behind_tells_that_its_time_is_over",),
     ),
     Mutation(
         "a leader hears too late that another may lead",
-        "sole_leader.py",
+        "exclusive_lease.py",
         "    return raft.lease_seconds * (1 - raft.settings.clock_drift_max) / 3",
         "    return -0.1",
         (
@@ -630,28 +630,28 @@ MUTATIONS = (
     ),
     Mutation(
         "one round is enough, however long it took",
-        "changes.py",
+        "membership_changes.py",
         "            if raft.now - way.began_at_seconds <= raft.settings.election_timeout_seconds:",
         "            if True:",
         ("test_rule_07_catching_up_goes_in_rounds",),
     ),
     Mutation(
         "who never answers is waited for without end",
-        "changes.py",
+        "membership_changes.py",
         "            if progress.heard_at_seconds < silent_since:",
         "            if False:",
         ("test_rule_07_who_does_not_catch_up_is_out_again",),
     ),
     Mutation(
         "two changes at once",
-        "changes.py",
+        "membership_changes.py",
         "    if leader.change is not None:\n        sentence",
         "    if False:\n        sentence",
         ("test_rule_07_one_change_at_a_time",),
     ),
     Mutation(
         "a step does not wait for the one before",
-        "changes.py",
+        "membership_changes.py",
         " max(leader.noop_index, raft.log.configuration_index) and leader.transfer is None",
         " leader.noop_index and leader.transfer is None",
         (
@@ -662,7 +662,7 @@ MUTATIONS = (
     ),
     Mutation(
         "a change does not wait for an entry of our term",
-        "changes.py",
+        "membership_changes.py",
         " max(leader.noop_index, raft.log.configuration_index) and leader.transfer is None",
         " raft.log.configuration_index and leader.transfer is None",
         ("test_rule_07_a_change_waits_for_an_entry_of_our_term",),
@@ -690,7 +690,7 @@ MUTATIONS = (
     ),
     Mutation(
         "nobody leaves the joint configuration",
-        "changes.py",
+        "membership_changes.py",
         "    if raft.configuration.outgoing:",
         "    if raft.configuration.outgoing and leader.change is not None:",
         ("test_rule_07_a_new_leader_leaves_the_joint_configuration_of_a_dead_one",),
@@ -711,7 +711,7 @@ MUTATIONS = (
     ),
     Mutation(
         "a change that takes the quorum is made",
-        "changes.py",
+        "membership_changes.py",
         "    if is_quorum(heard, step.quorum_groups):",
         "    if True:",
         ("test_rule_07_a_change_that_could_never_be_committed_is_refused",),
@@ -725,7 +725,7 @@ MUTATIONS = (
     ),
     Mutation(
         "a removed leader stays",
-        "changes.py",
+        "membership_changes.py",
         "            transfer.leave(raft, leader)",
         "            pass",
         ("test_rule_07_a_removed_leader_leads_until_that_is_committed_and_hands_over",),
@@ -1207,7 +1207,7 @@ MUTATIONS = (
     ),
     Mutation(
         "who forgot is made a learner by too few",
-        "changes.py",
+        "membership_changes.py",
         "    if not forgetful or not is_quorum(replication.heard_lately(raft, leader), configuration.quorum_groups):",
         "    if not forgetful:",
         ("test_rule_14_who_forgot_stays_a_voter_while_the_others_are_too_few",),
@@ -1221,14 +1221,14 @@ MUTATIONS = (
     ),
     Mutation(
         "who forgot stays a voter",
-        "changes.py",
+        "membership_changes.py",
         "        elif not _demote_forgetful(raft, leader):",
         "        else:",
         ("test_rule_14_who_forgot_becomes_a_learner_for_good",),
     ),
     Mutation(
         "who forgot becomes a voter again",
-        "changes.py",
+        "membership_changes.py",
         "    if forgetful := sorted(raft.forgetful & (change.target.voter_ids - raft.configuration.voter_ids)):",
         "    if forgetful := []:",
         ("test_rule_14_who_forgot_becomes_a_learner_for_good",),

@@ -19,7 +19,6 @@ from core_servers import (
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from geraft import records
 from geraft.core.effects import Role
 from geraft.core.election import start_pre_vote
 from geraft.core.entries import INDEX_MAX, ZERO, EntryBatch, EntryId, EntryKind
@@ -66,6 +65,7 @@ from geraft.core.messages import (
 from geraft.core.quorum import agreed_value, is_quorum
 from geraft.core.raft import Raft
 from geraft.pb import geraft_pb2 as pb
+from geraft.replicated import encoding as records
 
 # Quorum arithmetic ----------------------------------------------------------------------------------------------------
 

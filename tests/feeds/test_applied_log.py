@@ -9,10 +9,10 @@ from typing import Any
 from geraft.core.entries import EntryBatch, EntryKind, EntryTime
 from geraft.core.snapshots import Snapshot
 from geraft.feeds.items import FeedItem
-from geraft.records import encode_session_write
+from geraft.replicated.encoding import encode_session_write
+from geraft.replicated.sessions import SessionTable
 from geraft.runtime.applied_log import AppliedLog
-from geraft.runtime.recent import RecentEntries
-from geraft.sessions import SessionTable
+from geraft.runtime.recent_entries import RecentEntries
 from geraft.storage import MemoryStorage
 from geraft.storage.base import Identity
 
@@ -77,7 +77,7 @@ def test_entries_without_a_command_are_passed() -> None:
 
 
 def test_a_write_that_was_repeated_stands_there_once() -> None:
-    from geraft.sessions import Limits, opening
+    from geraft.replicated.sessions import Limits, opening
 
     written = encode_session_write(7, 1, 1, b"once")
     late = encode_session_write(9, 1, 1, b"of a session that expired")

@@ -67,7 +67,7 @@ from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
 from geraft.pb import geraft_pb2 as pb
-from geraft.records import BadRecord, decode_snapshot, encode_snapshot
+from geraft.replicated.encoding import BadRecord, decode_snapshot, encode_snapshot
 from geraft.testing.virtual import VirtualServer, bootstrap_batch, configuration_of
 from geraft.transport import wire
 

@@ -34,6 +34,7 @@ from absurd_messages import absurd_examples, tell_absurd_things
 from google.protobuf.message import DecodeError
 
 import geraft
+from geraft.calls.requests import INDEX_KINDS, CallKind, SessionWrite
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.membership import Configuration, Member
 from geraft.core.messages import (
@@ -51,8 +52,7 @@ from geraft.kv import KeyValueApp, compare_and_set, delete, get, list_pairs, put
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import read_answer
 from geraft.pb import geraft_pb2 as pb
-from geraft.records import BadRecord, decode_batch, encode_batch
-from geraft.requests import INDEX_KINDS, CallKind, SessionWrite
+from geraft.replicated.encoding import BadRecord, decode_batch, encode_batch
 from geraft.simple import FileRepository
 from geraft.sql import DatabaseApp, Statement
 from geraft.sql.statements import pack_statements, read_results
@@ -63,20 +63,22 @@ from geraft.testing import scenarios
 from geraft.testing.objects import Calls
 from geraft.testing.objects import record as record_calls
 from geraft.threads.waiters import finish
-from geraft.transport import call_server, caller_frames, feeds, frame_server, multiplexer, processes, wire
-from geraft.transport.accepted import MemberStreams
-from geraft.transport.access import Access
+from geraft.transport import call_server, frame_server, multiplexer, processes, wire
+from geraft.transport import call_server_frames as caller_frames
+from geraft.transport import feed_rpcs as feeds
+from geraft.transport.authorization import Access
 from geraft.transport.call_server import CallStreams
-from geraft.transport.caller_frames import CallerFrames
+from geraft.transport.call_server_frames import CallerFrames
 from geraft.transport.failures import error_from_failure, failure_from_error
 from geraft.transport.frame_server import FrameServer
 from geraft.transport.frames import PREFACE, FrameReader, frame
 from geraft.transport.grpc_mode import NativeMode, NativeOutbox
 from geraft.transport.inbound import Inbound
 from geraft.transport.keepalive import KeepAlive
+from geraft.transport.limits import Room, Rooms
 from geraft.transport.member_frames import MemberFrames
 from geraft.transport.peer import PeerLink
-from geraft.transport.places import Room, Rooms
+from geraft.transport.peer_inbound import MemberStreams
 from geraft.transport.processes import ProcessLink
 
 HERE = Path(__file__).resolve().parent

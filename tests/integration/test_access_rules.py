@@ -12,12 +12,12 @@ from click.testing import CliRunner
 from node_stories import PATIENT, Nodes
 
 from geraft import Client, RaftNode, SqliteStorage
+from geraft.calls.requests import Call, Caller, CallKind
 from geraft.cli import main
 from geraft.errors import AccessDenied, Rejected
 from geraft.feeds import AdminAct, FeedItem
 from geraft.kv import commands, watch
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import Call, Caller, CallKind
 from geraft.rights import AccessRule
 from geraft.security.identity import Identity, Role
 from geraft.service import run_in_grpc

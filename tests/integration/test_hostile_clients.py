@@ -16,12 +16,12 @@ from geraft import Client, RaftNode
 from geraft.core.entries import EntryBatch, EntryKind
 from geraft.kv import commands
 from geraft.pb import geraft_pb2 as pb
-from geraft.records import encode_batch
+from geraft.replicated.encoding import encode_batch
 from geraft.security.tls import Tls
 from geraft.service import run_in_grpc
 from geraft.testing.certificates import Certificates
-from geraft.transport.access import ROLES
-from geraft.transport.channels import Dialer, LazyChannel
+from geraft.transport.authorization import ROLES
+from geraft.transport.dialer import Dialer, LazyChannel
 
 sys.path.append(str(Path(__file__).parent.parent / "transport"))
 from wire_messages import Messages

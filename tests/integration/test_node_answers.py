@@ -13,9 +13,9 @@ import pytest
 from node_stories import BRISK, PATIENT, Heard, Nodes, key_value_app, running
 
 from geraft import Config, MakeSnapshot, MemoryRepository, MemoryStorage, RaftApp, RaftNode, signals, to_raft_app
+from geraft.calls.requests import Transfer
 from geraft.errors import NodeStopped, NoLeader, OutcomeUnknown, ReadFailed, ReadTimeout, TransferFailed
 from geraft.kv import KeyValueApp, decode_value, get, put
-from geraft.requests import Transfer
 from geraft.testing.cluster import wait_until
 from geraft.threads.native import monotonic
 

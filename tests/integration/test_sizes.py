@@ -15,7 +15,7 @@ from geraft.core.entries import EntryBatch, EntryKind
 from geraft.errors import AnswerLost, CommandTooLarge, GeraftError, Rejected
 from geraft.names import ID_CHARACTERS_MAX
 from geraft.pb import geraft_pb2 as pb
-from geraft.records import encode_batch, encode_session_write
+from geraft.replicated.encoding import encode_batch, encode_session_write
 from geraft.testing.cluster import free_addresses
 
 MESSAGE_BYTES = 2 * MIB

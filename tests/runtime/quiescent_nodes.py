@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from geraft.calls.requests import Call, CallKind, Consistency, RemoteCall
 from geraft.core.effects import Persist, Role
 from geraft.core.entries import Ballot, EntryId
 from geraft.core.events import Event, PeerConnected, PeerDisconnected, Persisted
@@ -21,7 +22,6 @@ from geraft.core.log import Log
 from geraft.core.messages import Heartbeat, PeerMessage
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
-from geraft.requests import Call, CallKind, Consistency, RemoteCall
 from geraft.runtime.apply_work import ApplyWork
 from geraft.runtime.news import TICK_DUE, WOKEN
 from geraft.runtime.node_loop import NodeLoop

@@ -17,9 +17,9 @@ from geraft.app import DiskRaftApp
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
 from geraft.errors import OutcomeUnknown, StorageCorrupt, StorageForeign
 from geraft.files import sync
-from geraft.records import encode_session_write
+from geraft.replicated.encoding import encode_session_write
+from geraft.replicated.sessions import Limits, SessionTable, closing, opening
 from geraft.runtime.app_disk import AppDisk
-from geraft.sessions import Limits, SessionTable, closing, opening
 from geraft.simple import FileRepository
 from geraft.storage.base import Identity, StoredState
 from geraft.testing.disk_apps import assert_survives_crashes

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 from runtime_parts import Gate, Journal, TamedStorage, in_thread, wait_until
 
-from geraft import MakeSnapshot, sessions
+from geraft import MakeSnapshot
+from geraft.calls.requests import Call, CallKind, SessionWrite
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
 from geraft.core.snapshots import Snapshot
 from geraft.errors import (
@@ -27,13 +28,13 @@ from geraft.errors import (
     StorageCorrupt,
 )
 from geraft.pb import geraft_pb2 as pb
-from geraft.records import encode_session_write
-from geraft.requests import Call, CallKind, SessionWrite
+from geraft.replicated import sessions
+from geraft.replicated.encoding import encode_session_write
 from geraft.runtime.applier import Applier
 from geraft.runtime.apply_work import ApplyWork, FetchWork
 from geraft.runtime.pending import Proposal
-from geraft.runtime.readers import Readers
-from geraft.runtime.snapshot_fetcher import SnapshotFetch
+from geraft.runtime.read_workers import Readers
+from geraft.runtime.snapshot_fetch import SnapshotFetch
 from geraft.storage.base import Identity
 from geraft.threads.native import monotonic
 

@@ -12,10 +12,12 @@ from typing import Any, get_args
 import pytest
 from quiescent_nodes import World
 
+from geraft.calls.requests import Call, CallKind
 from geraft.core.effects import Effect
 from geraft.errors import NodeStopped, OutcomeUnknown
-from geraft.requests import Call, CallKind
-from geraft.runtime import administration, calls, node_loop, watchdog
+from geraft.runtime import admin_requests as administration
+from geraft.runtime import call_handler as calls
+from geraft.runtime import node_loop, watchdog
 from geraft.runtime.callers import Callers
 from geraft.runtime.news import TICK_DUE
 from geraft.threads.waiters import Waiter

@@ -13,13 +13,13 @@ from quiescent_nodes import World
 from runtime_parts import wait_until
 from test_runtime_rules import Servers
 
+from geraft.calls.requests import Call, CallKind, Consistency
 from geraft.core.messages import Heartbeat
 from geraft.errors import StorageFailed
-from geraft.requests import Call, CallKind, Consistency
 from geraft.runtime import ticker
 from geraft.runtime.node_loop import TICK_RESOLUTION_SECONDS
 from geraft.runtime.ticker import Ticker
-from geraft.threads.watch import Pulse
+from geraft.threads.stalls import Pulse
 
 PULSE = Pulse(0, lambda stall: None)
 

@@ -110,7 +110,7 @@ def test_many_threads_make_the_first_calls_of_a_child_at_once(patch: str, patch_
 
 FORKED_AT_THE_WORST_MOMENT = """
 import os
-from geraft.threads.host import host_mailbox, natively
+from geraft.threads.user_hub import host_mailbox, natively
 
 host_mailbox()._awake = True  # a thread of ours has an answer, and is about to wake this hub
 child = os.fork()

@@ -16,11 +16,11 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from runtime_parts import PATIENT, QUICK, Journal, in_thread, wait_until
 
 from geraft import Client, Config, MemoryStorage, RaftHost, RaftNode, raft_server_options
+from geraft.calls.requests import Call, CallKind, Transfer
 from geraft.core import reads
 from geraft.core.effects import Role
 from geraft.errors import AddressInUse, ConfigError, NodeStopped, NoLeader, TransferFailed, UnknownGroup, Unreachable
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import Call, CallKind, Transfer
 from geraft.runtime.quiescence import AGAIN_SECONDS_MAX
 from geraft.service import grpc_executor
 from geraft.testing.cluster import free_addresses

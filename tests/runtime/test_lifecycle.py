@@ -23,6 +23,7 @@ from runtime_parts import (
 )
 
 from geraft import MemoryStorage, RaftNode, SqliteStorage, signals
+from geraft.calls.requests import Call, CallKind, Transfer
 from geraft.errors import (
     AddressInUse,
     BootstrapRefused,
@@ -35,7 +36,6 @@ from geraft.errors import (
     StorageForeign,
     StorageLocked,
 )
-from geraft.requests import Call, CallKind, Transfer
 from geraft.runtime import lifecycle, node_runtime
 from geraft.testing.cluster import free_addresses
 
@@ -519,7 +519,7 @@ def test_callers_beyond_the_wire_who_come_between_the_check_and_the_inbox_are_to
 
 
 def test_a_forwarded_call_that_comes_back_after_the_end_is_answered() -> None:
-    from geraft.requests import Call, CallKind
+    from geraft.calls.requests import Call, CallKind
     from geraft.threads.native import monotonic
 
     node = lone_node().start()
@@ -535,7 +535,8 @@ def test_a_forwarded_call_that_comes_back_after_the_end_is_answered() -> None:
 @pytest.mark.slow
 def test_memory_does_not_grow_while_the_app_is_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
     """Committed writes whose callers gave up are let go of, and so are reads and those who wanted a leader."""
-    from geraft.runtime import calls, node_loop
+    from geraft.runtime import call_handler as calls
+    from geraft.runtime import node_loop
 
     monkeypatch.setattr(node_loop, "SWEEP_SECONDS", 0.1)
     monkeypatch.setattr(calls, "SWEEP_GRACE_SECONDS", 0.2)

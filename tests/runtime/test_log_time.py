@@ -11,8 +11,7 @@ import pytest
 from runtime_parts import wait_until
 
 import geraft
-from geraft import LogTime, SimpleRaftApp, sessions
-from geraft.applied_time import AppliedTime, due_in_us
+from geraft import LogTime, SimpleRaftApp
 from geraft.core.entries import NO_TIME, Ballot, EntryBatch, EntryId, EntryKind, EntryTime
 from geraft.core.membership import Configuration, Member
 from geraft.core.raft import Raft
@@ -20,9 +19,11 @@ from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
 from geraft.errors import Refused
 from geraft.pb import geraft_pb2 as pb
+from geraft.replicated import sessions
+from geraft.replicated.applied_time import AppliedTime, due_in_us
 from geraft.runtime.applier import Applier
 from geraft.runtime.apply_work import ApplyWork, InstallWork, NoSnapshots
-from geraft.runtime.engine import Engine, raft_from
+from geraft.runtime.raft_driver import Engine, raft_from
 from geraft.simple import MemoryRepository, to_raft_app
 from geraft.storage import MemoryStorage
 from geraft.storage.base import StoredState

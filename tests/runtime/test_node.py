@@ -13,6 +13,7 @@ import pytest
 from runtime_parts import QUICK, Journal, lone_node, wait_until
 
 from geraft import Config, MemoryStorage, RaftNode, SqliteStorage
+from geraft.calls.requests import Call, CallKind, SessionWrite
 from geraft.errors import (
     CommandTooLarge,
     ConfigError,
@@ -25,7 +26,6 @@ from geraft.errors import (
     Rejected,
     TransferFailed,
 )
-from geraft.requests import Call, CallKind, SessionWrite
 from geraft.threads.native import monotonic
 
 

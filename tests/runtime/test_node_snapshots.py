@@ -24,6 +24,7 @@ from geraft import (
     SqliteStorage,
     signals,
 )
+from geraft.calls.requests import Call, CallKind, SessionWrite
 from geraft.cli import main
 from geraft.core.entries import Ballot, EntryBatch
 from geraft.errors import (
@@ -37,7 +38,6 @@ from geraft.errors import (
     StorageLocked,
     TransferFailed,
 )
-from geraft.requests import Call, CallKind, SessionWrite
 from geraft.runtime import watchdog
 from geraft.runtime.snapshot_manager import Delete
 from geraft.simple import to_raft_app

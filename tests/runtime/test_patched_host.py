@@ -379,7 +379,7 @@ def test_an_app_of_a_group_that_always_has_more_to_do_leaves_turns_to_the_views(
     """More comes in than it gets done, from other machines say: it must not keep the hub for itself."""
     run_alone("""
 from geraft.threads.pool import Pool
-from geraft.threads.kinds import threads_of_users
+from geraft.threads.backends import threads_of_users
 from geraft.threads.worker import Worker
 pool = Pool("apps", 2)
 pool.run_on(threads_of_users())

@@ -16,11 +16,11 @@ from geraft.core.events import SnapshotDamaged, SnapshotMade
 from geraft.core.membership import initial_configuration
 from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageCorrupt, StorageFailed
-from geraft.records import encode_session_write
+from geraft.replicated.encoding import encode_session_write
+from geraft.replicated.sessions import Limits, SessionTable, commands_applied, opening
 from geraft.runtime.logged_commands import LoggedCommands
 from geraft.runtime.snapshot_catalogue import measure
 from geraft.runtime.snapshot_manager import BATCH_BYTES, SnapshotManager
-from geraft.sessions import Limits, SessionTable, commands_applied, opening
 from geraft.storage import MemoryStorage
 from geraft.threads.waiters import Waiter
 

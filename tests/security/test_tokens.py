@@ -18,7 +18,7 @@ from geraft.security.tls import Tls
 from geraft.security.tokens import Token, digest_of, read_token, read_tokens, valid_token, write_tokens
 from geraft.simple import to_raft_app
 from geraft.testing.cluster import free_addresses, wait_until
-from geraft.transport.access import ProvenAccess, token_in
+from geraft.transport.authorization import ProvenAccess, token_in
 
 
 def test_tokens_are_read_as_they_were_written() -> None:

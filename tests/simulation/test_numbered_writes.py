@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from geraft.errors import GeraftError, SessionExpired
-from geraft.records import decode_session_write
-from geraft.sessions import Answer, SessionTable, _Session
+from geraft.replicated.encoding import decode_session_write
+from geraft.replicated.sessions import Answer, SessionTable, _Session
 from geraft.testing.simulation import Simulation, SimulationFailed
 
 Write = Callable[[bytes, int], bytes]

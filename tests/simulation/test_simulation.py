@@ -17,10 +17,10 @@ import pytest
 from campaign import CANDIDATES, WANTED, chosen
 
 import geraft
+from geraft.calls.requests import CallKind, Consistency, RemoteCall
 from geraft.core import raft as core
 from geraft.core import reads
 from geraft.objects.snapshots import items_of
-from geraft.requests import CallKind, Consistency, RemoteCall
 from geraft.runtime.pending import PendingReads
 from geraft.testing.objects import record
 from geraft.testing.simulation import Faults, Simulation, SimulationFailed

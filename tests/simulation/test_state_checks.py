@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from geraft.core.entries import StateHash
-from geraft.runtime.state_judge import StateJudge
-from geraft.sessions import SessionTable
+from geraft.replicated.sessions import SessionTable
+from geraft.runtime.state_hash_checker import StateJudge
 from geraft.testing.simulation import Simulation, SimulationFailed
 
 

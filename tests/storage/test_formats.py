@@ -17,7 +17,8 @@ from geraft.cli import main
 from geraft.core.entries import Ballot
 from geraft.errors import StorageCorrupt, StorageFormatTooNew
 from geraft.kv import KeyValueApp, commands
-from geraft.storage import holding, rocksdb, sqlite_schema
+from geraft.storage import rocksdb, sqlite_schema
+from geraft.storage import store_lock as holding
 
 FORMATS = Path(__file__).parent / "formats"
 STORES = sorted(path.name.removesuffix(".tar.xz") for path in FORMATS.glob("*.tar.xz"))

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from geraft.calls.requests import CallKind, SessionWrite
 from geraft.core.entries import INDEX_MAX, Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.membership import Configuration, Member
 from geraft.core.snapshots import Snapshot
 from geraft.errors import ConfigError, RecoveryRefused, SessionExpired, StorageLocked
-from geraft.node import RaftNode
+from geraft.node.raft_node import RaftNode
 from geraft.recovery import inspect, recover
-from geraft.requests import CallKind, SessionWrite
 from geraft.simple import SimpleRaftApp, to_raft_app
 from geraft.storage import FileStorage, MemoryStorage, RocksdbStorage, SqliteStorage
 from geraft.storage.base import Identity, RaftStorage

@@ -17,7 +17,7 @@ from geraft.errors import StorageFailed, StorageLocked
 from geraft.storage import FileStorage, RocksdbStorage, SqliteStorage, disk
 from geraft.storage.base import RaftStorage
 from geraft.storage.disk import DiskStorage
-from geraft.storage.holding import take_lock
+from geraft.storage.store_lock import take_lock
 
 STORES = {"log": FileStorage, "n1.db": SqliteStorage}
 """By the name of what each holds."""

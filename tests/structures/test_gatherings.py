@@ -15,7 +15,7 @@ import pytest
 from geraft import structures
 from geraft.errors import ConfigError, NoLeader, Refused
 from geraft.structures import Structures
-from geraft.structures.keeper import keeper_of
+from geraft.structures.lease_renewer import keeper_of
 from geraft.testing.cluster import wait_until
 
 

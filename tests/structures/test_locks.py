@@ -12,7 +12,8 @@ import pytest
 
 from geraft import signals
 from geraft.errors import LeaseLost, NoLeader, OutcomeUnknown, Refused
-from geraft.structures import Structures, claims, keeper
+from geraft.structures import Structures, claims
+from geraft.structures import lease_renewer as keeper
 from geraft.testing.cluster import wait_until
 
 

@@ -104,7 +104,7 @@ def test_it():
 """
     done = run_pytest(tmp_path, test, "--strict-markers", "-s")
     (loaded,) = [line.split()[1:] for line in done.stdout.splitlines() if line.startswith("loaded:")]
-    assert loaded == ["geraft", "geraft.lazy", "geraft.testing", PLUGIN]
+    assert loaded == ["geraft", "geraft.common", "geraft.common.lazy", "geraft.testing", PLUGIN]
 
 
 @pytest.mark.slow

@@ -8,8 +8,8 @@ import gevent
 import pytest
 from runtime_parts import PATCH, in_thread, run_script
 
+from geraft.calls.requests import Call, CallKind
 from geraft.errors import NodeStopped
-from geraft.requests import Call, CallKind
 from geraft.threads.hub import HubThread, acquire_hub
 from geraft.threads.native import monotonic
 

@@ -9,7 +9,7 @@ from collections import Counter
 import gevent
 import pytest
 
-from geraft.threads.kinds import HostGreenlets
+from geraft.threads.backends import HostGreenlets
 from geraft.threads.mailbox import Mailbox
 from geraft.threads.native import start_native_thread
 from geraft.threads.queues import Lock, Queue
@@ -76,10 +76,10 @@ def test_only_a_hub_that_lets_work_wait_for_long_stands_still(monkeypatch: pytes
     mailbox = Mailbox(gevent.get_hub(), ref=False)
     threads = HostGreenlets(mailbox)
     mailbox.post(lambda: None)
-    monkeypatch.setattr("geraft.threads.kinds.HUB_SILENT_SECONDS", 60.0)
+    monkeypatch.setattr("geraft.threads.backends.HUB_SILENT_SECONDS", 60.0)
     assert threads.why_silent == ""  # a busy hub always has something to do
     time.sleep(0.1)
-    monkeypatch.setattr("geraft.threads.kinds.HUB_SILENT_SECONDS", 0.1)
+    monkeypatch.setattr("geraft.threads.backends.HUB_SILENT_SECONDS", 0.1)
     assert "stands still" in threads.why_silent
     gevent.sleep(0.01)
     assert threads.why_silent == ""

@@ -12,8 +12,8 @@ import gevent
 import pytest
 from runtime_parts import in_thread, wait_until
 
+from geraft.calls.requests import Call, CallKind, RemoteCall
 from geraft.errors import OutcomeUnknown
-from geraft.requests import Call, CallKind, RemoteCall
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, fail, finish
 

@@ -13,7 +13,7 @@ from geraft.threads.hub import acquire_hub, release_hub
 from geraft.transport import failures
 from geraft.transport.groups import group_of, unknown_group
 from geraft.transport.grpc_mode import mode_for
-from geraft.transport.listening import server_options
+from geraft.transport.grpc_server import server_options
 from geraft.transport.server import RaftHandlers
 from geraft.transport.services import Services
 

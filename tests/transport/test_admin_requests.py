@@ -7,6 +7,7 @@ import grpc
 import pytest
 from transport_harness import MEMBERS, Peer, wait_until
 
+from geraft.calls.requests import AdminRequest, Change, Transfer
 from geraft.core.membership import (
     AddServer,
     DemoteServer,
@@ -18,7 +19,6 @@ from geraft.core.membership import (
 )
 from geraft.errors import CatchUpFailed, GeraftError, MembershipPending, MembershipRefused, NotLeader, OutcomeUnknown
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import AdminRequest, Change, Transfer
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import finish
 from geraft.transport import failures, transport

@@ -17,20 +17,20 @@ from group_server import GroupServer
 from transport_harness import MESSAGE_BYTES_MAX, OpenStream, Peer, open_framed, wait_until
 
 from geraft import Client, errors
+from geraft.calls.requests import Call, CallKind, Consistency, SessionWrite
 from geraft.errors import GeraftError, NotLeader, OutcomeUnknown, ProposalDropped, Unreachable
 from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
-from geraft.requests import Call, CallKind, Consistency, SessionWrite
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import finish
+from geraft.transport import call_client as calls_module
 from geraft.transport import call_server
-from geraft.transport import calls as calls_module
 from geraft.transport.budget import Budget, Share
+from geraft.transport.call_client_frames import FramedCalls, WaitingCalls
 from geraft.transport.call_server import CallSession
-from geraft.transport.caller_frames import AnswerOutbox
-from geraft.transport.channels import Dialer
+from geraft.transport.call_server_frames import AnswerOutbox
+from geraft.transport.dialer import Dialer
 from geraft.transport.failures import FAILURE_KEY, error_from_failure, failure_from_error
-from geraft.transport.framed_calls import FramedCalls, WaitingCalls
 from geraft.transport.frames import PREFACE, FrameOutbox, frame
 from geraft.transport.grpc_calls import GrpcCalls
 

@@ -75,8 +75,8 @@ def test_a_process_that_forks_while_grpc_is_loaded_has_children_that_can_load_it
     program = """
 import os, sys, threading, time
 from geraft import Client
-from geraft.forks import load_grpc
-from geraft.transport.late import grpc
+from geraft.common.forks import load_grpc
+from geraft.transport.lazy_grpc import grpc
 threading.Thread(target=load_grpc).start()
 while "grpc" not in sys.modules:
     time.sleep(0.0001)

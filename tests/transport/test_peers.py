@@ -31,9 +31,9 @@ from geraft.core.messages import (
 from geraft.errors import AddressInUse, ConfigError
 from geraft.testing.cluster import free_addresses
 from geraft.transport import port
-from geraft.transport.framed_streams import FramedStreams
 from geraft.transport.grpc_mode import sleep
 from geraft.transport.grpc_streams import GrpcStreams
+from geraft.transport.peer_streams_frames import FramedStreams
 
 HERE = Path(__file__).parent
 

@@ -21,26 +21,30 @@ import pytest
 from transport_harness import CLUSTER, CONFIG, Peer, batch, wait_until
 from wire_messages import Messages
 
-from geraft import forks
+from geraft.calls.requests import Call, CallKind
+from geraft.common import forks
 from geraft.core.entries import EntryId
 from geraft.core.messages import AppendEntries, Heartbeat, HeartbeatReply, RequestVote, RequestVoteReply
 from geraft.errors import AddressInUse
 from geraft.names import split_address
 from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
-from geraft.requests import Call, CallKind
 from geraft.testing.cluster import free_addresses
 from geraft.threads.hub import acquire_hub, release_hub
 from geraft.threads.native import monotonic
-from geraft.transport import accepted, channels, framed_streams, listening, port, site
-from geraft.transport.beside import connect_beside
-from geraft.transport.channels import Dialer
-from geraft.transport.framed_calls import FramedCalls
+from geraft.transport import dialer as channels
+from geraft.transport import grpc_server as listening
+from geraft.transport import peer_inbound as accepted
+from geraft.transport import peer_streams_frames as framed_streams
+from geraft.transport import port, site
+from geraft.transport.call_client_frames import FramedCalls
+from geraft.transport.dialer import Dialer
 from geraft.transport.frames import HEAD, PREFACE, frame
 from geraft.transport.grpc_mode import mode_for, sleep
 from geraft.transport.server import RaftServer
 from geraft.transport.site import Site, _Connection
 from geraft.transport.transport import Transport
+from geraft.transport.unix_socket import connect_beside
 
 MESSAGES = Messages(CLUSTER)
 BAD = {

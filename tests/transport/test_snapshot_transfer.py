@@ -23,7 +23,7 @@ from geraft.errors import StorageCorrupt
 from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
 from geraft.runtime.snapshot_catalogue import measure
-from geraft.runtime.snapshot_fetcher import FetchCancelled, FetchFailed, SnapshotFetch
+from geraft.runtime.snapshot_fetch import FetchCancelled, FetchFailed, SnapshotFetch
 from geraft.testing.cluster import wait_until
 from geraft.threads.native import start_native_thread
 from geraft.threads.waiters import Waiter, finish
@@ -291,7 +291,7 @@ def test_a_snapshot_is_asked_for_by_rpc(holder: Holder) -> None:
 
 
 def test_members_of_a_record_survive_the_wire() -> None:
-    from geraft.records import BadRecord, decode_snapshot, encode_snapshot
+    from geraft.replicated.encoding import BadRecord, decode_snapshot, encode_snapshot
 
     snapshot = held_record_of(b"x")
     assert decode_snapshot(encode_snapshot(snapshot)) == replace(snapshot, sessions=b"")

@@ -20,22 +20,24 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from transport_harness import CLUSTER, Peer, Process, batch, wait_until
 from wire_messages import Messages
 
+from geraft.calls.requests import READ_KINDS
 from geraft.client import Client
 from geraft.core.messages import AppendEntries, HeartbeatReply
 from geraft.errors import AccessDenied, ConfigError
 from geraft.names import split_address
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import READ_KINDS
 from geraft.security import authority
 from geraft.security.authority import Authority, write_credentials
 from geraft.security.identity import CLIENT_ROLES, Identity, Role
 from geraft.security.tls import Tls
 from geraft.service import run_in_grpc
 from geraft.testing.certificates import Certificates
-from geraft.transport import framed_streams, gate, port, processes
-from geraft.transport.access import ROLES
-from geraft.transport.acts import CHARACTERS_MAX
-from geraft.transport.channels import Dialer, LazyChannel
+from geraft.transport import peer_streams_frames as framed_streams
+from geraft.transport import port, processes
+from geraft.transport import tls_terminator as gate
+from geraft.transport.audit_log import CHARACTERS_MAX
+from geraft.transport.authorization import ROLES
+from geraft.transport.dialer import Dialer, LazyChannel
 from geraft.transport.frames import PREFACE, frame
 from geraft.transport.health import HEALTH_SERVICE, REFLECTION_SERVICE
 

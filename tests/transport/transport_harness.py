@@ -9,6 +9,7 @@ from typing import Any
 
 import gevent
 
+from geraft.calls.requests import INDEX_KINDS, AdminRequest, Call, CallKind, Transfer
 from geraft.config import Config
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
 from geraft.core.membership import Configuration, Member, Refusal
@@ -23,14 +24,13 @@ from geraft.core.messages import (
 )
 from geraft.errors import GeraftError
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import INDEX_KINDS, AdminRequest, Call, CallKind, Transfer
 from geraft.security.tls import Tls
 from geraft.testing import cluster
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.waiters import fail, finish
-from geraft.transport.calls import CallStream
-from geraft.transport.channels import Dialer, LazyChannel, channel_options
-from geraft.transport.framed_calls import FramedCalls
+from geraft.transport.call_client import CallStream
+from geraft.transport.call_client_frames import FramedCalls
+from geraft.transport.dialer import Dialer, LazyChannel, channel_options
 from geraft.transport.grpc_calls import GrpcCalls
 from geraft.transport.grpc_mode import mode_for
 from geraft.transport.keepalive import QuiesceNote

@@ -6,7 +6,7 @@ from typing import Any
 
 from geraft.core.entries import INDEX_MAX, EntryBatch, EntryKind
 from geraft.pb import geraft_pb2 as pb
-from geraft.records import encode_batch
+from geraft.replicated.encoding import encode_batch
 
 UNKNOWN_KIND = pb.EntryBatch(term=1, first_index=2, kind=9, commands=[b"x"]).SerializeToString()  # type: ignore[arg-type]
 

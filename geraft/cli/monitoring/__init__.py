@@ -9,5 +9,5 @@ columns     what a row tells of a member, and what rows are sorted by
 screen      Screen: what is shown, and what each key does to it
 view        the screen as lines of text
 terminal    Terminal: keys as they are pressed; it is given back as it was
-session     brings them together, until somebody leaves
+interactive brings them together, until somebody leaves
 """

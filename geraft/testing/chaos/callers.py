@@ -18,7 +18,7 @@ from geraft.testing.chaos.history import Journal
 from geraft.testing.models import CompareAndSet, Delete, Get, KeyValueInput, Put, call_key_value
 
 if TYPE_CHECKING:
-    from geraft.node import RaftNode
+    from geraft.node.raft_node import RaftNode
 
 END_FILE = "callers-end"
 """As soon as it is there, the callers within the nodes make no further call."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from geraft.calls.requests import Call, CallKind, Consistency, RemoteCall
 from geraft.errors import NothingHappened
-from geraft.requests import Call, CallKind, Consistency, RemoteCall
 from geraft.testing.simulation.referee import Referee
 from geraft.testing.simulation.register import Cell, cell_of
 from geraft.testing.simulation.world import World

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+from geraft.calls.requests import READ_KINDS, Call, Change, RemoteCall
 from geraft.core.effects import Effect, Persist, Role, Send
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
 from geraft.core.events import Event
@@ -26,8 +27,7 @@ from geraft.core.messages import (
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.errors import ConfigError, NodeStopped, NoLeader, NotLeader, OutcomeUnknown, StorageFailed, Unreachable
-from geraft.requests import READ_KINDS, Call, Change, RemoteCall
-from geraft.sessions import Limits
+from geraft.replicated.sessions import Limits
 from geraft.testing.scenarios import show_effect, show_message, show_persist
 from geraft.testing.simulation.agenda import Agenda
 from geraft.testing.simulation.app_under_test import AppFactory, Commands, Comparison, can_fold, simple_app_of

@@ -11,7 +11,7 @@ from geraft.core.effects import CompactLog, Persist, RecordSnapshot
 from geraft.core.entries import Ballot, EntryBatch, EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageFailed
-from geraft.runtime.log_writer import ForgetSnapshot
+from geraft.runtime.log_io import ForgetSnapshot
 from geraft.simple import MemoryRepository
 from geraft.storage.base import StoredState
 from geraft.storage.memory import MemoryStorage

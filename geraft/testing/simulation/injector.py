@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
+from geraft.calls.requests import Transfer
 from geraft.core.effects import Role
 from geraft.core.events import PeerConnected, PeerDisconnected, PeerGone
 from geraft.core.membership import (
@@ -19,7 +20,6 @@ from geraft.core.membership import (
 from geraft.core.messages import AppendEntries, PeerMessage
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
-from geraft.requests import Transfer
 from geraft.testing.simulation.faults import Faults
 from geraft.testing.simulation.server import SimulatedServer
 from geraft.testing.simulation.world import Injector, World

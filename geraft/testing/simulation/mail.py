@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from geraft.calls.requests import AdminRequest, Call
 from geraft.config import MIB
 from geraft.core.entries import EntryId
 from geraft.core.messages import PeerMessage
 from geraft.core.snapshots import Snapshot
 from geraft.errors import NotLeader, OutcomeUnknown
-from geraft.requests import AdminRequest, Call
 from geraft.runtime.lifecycle import Network
 from geraft.runtime.mail import Mail, QuiesceMail
 from geraft.testing.simulation.disk import with_a_bit_turned

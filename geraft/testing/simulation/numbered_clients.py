@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from geraft.calls.requests import CallKind, RemoteCall, SessionWrite
 from geraft.errors import AnswerForgotten, NothingHappened, OutcomeUnknown, SessionExpired
 from geraft.pb import geraft_pb2 as pb
-from geraft.requests import CallKind, RemoteCall, SessionWrite
 from geraft.testing.simulation.clients import KEYS
 from geraft.testing.simulation.referee import Referee
 from geraft.testing.simulation.register import cell_of

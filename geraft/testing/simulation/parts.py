@@ -14,19 +14,19 @@ from blinker import Signal
 
 from geraft import signals
 from geraft.app import MakeSnapshot, RaftApp
+from geraft.calls.requests import Call
 from geraft.core.entries import EntryBatch, StateHash
 from geraft.core.events import EntriesLoaded, Persisted
 from geraft.core.snapshots import Snapshot
 from geraft.errors import ReadTimeout, StorageCorrupt, StorageFailed
-from geraft.requests import Call
 from geraft.runtime.applier import Applier
 from geraft.runtime.apply_work import FetchWork
-from geraft.runtime.dispatcher import Dispatcher
-from geraft.runtime.readers import Readers
+from geraft.runtime.node_components import Parts
+from geraft.runtime.read_workers import Readers
 from geraft.runtime.settings import PartSettings
-from geraft.runtime.snapshot_fetcher import SnapshotFetch
+from geraft.runtime.signal_dispatcher import Dispatcher
+from geraft.runtime.snapshot_fetch import SnapshotFetch
 from geraft.runtime.snapshot_manager import Fold, SnapshotManager
-from geraft.runtime.wiring import Parts
 from geraft.simple import to_raft_app
 from geraft.storage.base import StoredState
 from geraft.testing.simulation.own_disk import RegistersOnDisk

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from geraft.calls.requests import Call, Consistency, RemoteCall, Transfer
 from geraft.core.effects import Persist
 from geraft.core.entries import EntryBatch, EntryId
 from geraft.core.events import SettingsChanged
@@ -21,9 +22,8 @@ from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
 from geraft.errors import BootstrapRefused, StorageCorrupt, StorageFailed
 from geraft.feeds.items import Page
-from geraft.requests import Call, Consistency, RemoteCall, Transfer
+from geraft.runtime.inline_reads import LocalReads
 from geraft.runtime.lifecycle import Lifecycle, Start
-from geraft.runtime.local_reads import LocalReads
 from geraft.runtime.news import TICK_DUE, WOKEN
 from geraft.runtime.settings import PartSettings
 from geraft.storage.base import Identity, StoredState

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from geraft.calls.requests import Call, RemoteCall, Transfer
 from geraft.core.effects import Role
 from geraft.core.entries import EntryId
 from geraft.core.membership import Member, MembershipChange
@@ -21,9 +22,8 @@ from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageFailed
 from geraft.feeds.items import Page
-from geraft.requests import Call, RemoteCall, Transfer
+from geraft.replicated.sessions import Limits
 from geraft.runtime.node_loop import NodeLoop
-from geraft.sessions import Limits
 from geraft.testing.simulation.agenda import Agenda
 from geraft.testing.simulation.app_under_test import AppFactory, AppUnderTest, Commands, Comparison
 from geraft.testing.simulation.disk import SimulatedDisk, SimulatedFiles

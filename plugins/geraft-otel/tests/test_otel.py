@@ -56,7 +56,7 @@ def steps_of(spans: InMemorySpanExporter) -> dict[str, set[Any]]:
     found: dict[str, set[Any]] = {}
     for span in spans.get_finished_spans():
         if span.attributes:
-            found.setdefault(span.name, set()).add(span.attributes["geraft.node"])
+            found.setdefault(span.name, set()).add(span.attributes["geraft.node.raft_node"])
     return found
 
 

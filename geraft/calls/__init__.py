@@ -1,0 +1,4 @@
+"""Requests of callers to a node.
+
+Files: fresh_reads, requests.
+"""

@@ -1,0 +1,4 @@
+"""Helpers that all packages share.
+
+Files: forks, lazy, logs.
+"""

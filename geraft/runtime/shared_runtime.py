@@ -1,0 +1,203 @@
+"""What the nodes of many groups share in one process: a hub, native threads, a server, and one link to each peer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import gevent
+from gevent import monkey
+
+from geraft.common.logs import Logger
+from geraft.config import Config
+from geraft.errors import GeraftError, NodeForked, NodeStopped
+from geraft.runtime.ticker import SharedTicker
+from geraft.security.tls import Tls
+from geraft.storage.base import RaftStorage
+from geraft.threads.backends import NATIVE, Threads, threads_of_users
+from geraft.threads.hub import HubThread, acquire_hub, release_hub
+from geraft.threads.native import fork_generation, monotonic, native_ident, native_rlock
+from geraft.threads.pool import Pool
+from geraft.threads.stalls import Pulse, Stall, watch
+from geraft.threads.uwsgi import check_threads_run
+from geraft.transport import port
+from geraft.transport.grpc_mode import mode_for
+from geraft.transport.hosted import HostedHandler, HostedServer
+from geraft.transport.multiplexer import Multiplexer
+from geraft.transport.server import RaftServer
+from geraft.transport.site import Site
+from geraft.transport.visits import Wsgi
+
+log = Logger(__name__)
+
+
+class SharedRuntime:
+    """Started before its nodes, and stopped after them.
+
+    storage_pool: on whose threads the log stores work; app_pool: on whose the apps, and receivers of signals, do.
+    quiesce_after_seconds: for so long a group has been idle before it quiesces; 0 for never.
+    """
+
+    def __init__(
+        self,
+        listen: str,
+        config: Config,
+        *,
+        dial: Mapping[str, str] | None = None,
+        tls: Tls | None = None,
+        insecure: bool = False,
+        hosted_handler: HostedHandler | None = None,
+        pages: Wsgi | None = None,
+        storage_threads_max: int,
+        app_threads_max: int,
+        quiesce_after_seconds: float,
+    ) -> None:
+        self.config = config
+        self.dial = dict(dial or {})
+        self._tls = tls
+        self._insecure = insecure
+        self.quiesce_after_seconds = quiesce_after_seconds
+        self.storage_pool = Pool("geraft log writers", storage_threads_max)
+        self.app_pool = Pool("geraft apps", app_threads_max)
+        self.threads: Threads = NATIVE  # on which the code of users runs
+        self._listen = listen
+        self._hosted_handler = hosted_handler
+        self._pages = pages
+        self._lock = native_rlock()
+        self._generation = fork_generation()
+        self._hub: HubThread | None = None
+        self._multiplexer: Multiplexer | None = None
+        self._server: RaftServer | HostedServer | None = None
+        self.ticker = SharedTicker(config.heartbeat_interval_seconds / 2)
+        self.tell_stalls: set[Callable[[Stall], None]] = set()
+        """Of the nodes that run: told when the hub, or all of this process, stands still."""
+        self._greenlets: list[gevent.Greenlet[[], None]] = []
+        self._state = "was not started"
+
+    def pool_of(self, storage: RaftStorage) -> Pool:
+        """The pool on whose threads the store may work."""
+        return self.storage_pool if storage.native or not monkey.is_module_patched("threading") else self.app_pool
+
+    def start(self, timeout_seconds: float) -> None:
+        """Listen. Raises AddressInUse, ConfigError, GrpcHubTaken; nothing stays behind then."""
+        with self._lock:
+            if self._state != "was not started":
+                raise NodeStopped(f"the host {self._state}: it starts once; make a new RaftHost")
+            self._state = "is starting"
+            self._generation = fork_generation()
+        try:
+            self.threads = threads_of_users()
+            self.app_pool.run_on(self.threads)
+            check_threads_run()
+            hub = self._hub = acquire_hub()
+            mode = mode_for(hub)
+            multiplexer = self._multiplexer = Multiplexer(
+                hub, self.config, self._tls, hosted=self._hosted_handler is not None
+            )
+            if self._hosted_handler is None:
+                self._server = RaftServer(
+                    multiplexer.handlers,
+                    mode,
+                    self._listen,
+                    self.config,
+                    multiplexer.rooms.places_max,
+                    hub=hub if port.OWN else None,
+                    site=Site(multiplexer.health, multiplexer.access, self._pages, self.threads.start).serve,
+                    tls=self._tls,
+                    access=multiplexer.access,
+                    insecure=self._insecure,
+                )
+            else:
+                guarded = [multiplexer.access.guarding(handler) for handler in multiplexer.handlers()]
+                self._server = HostedServer(self._hosted_handler, guarded, mode, self._listen, self.config, self._tls)
+            self._server.start()
+            multiplexer.address = self._server.address
+            hub.call(self._begin, timeout_seconds=timeout_seconds)
+            self._state = "runs"
+        except BaseException:
+            self._state = "failed"
+            self._let_go(5.0)
+            raise
+
+    def _begin(self) -> None:
+        """On the hub."""
+        assert self._multiplexer is not None
+        self.ticker.pulse = pulse = Pulse(
+            native_ident(), self._stalled, self.threads, self.config.acceptable_pause_seconds
+        )
+        watch.add(pulse)
+        self._greenlets = [gevent.spawn(self._multiplexer.run), gevent.spawn(self.ticker.run)]
+        self._multiplexer.health.tell({"": True})
+
+    def _stalled(self, stall: Stall) -> None:
+        """In the watch's thread."""
+        for tell in list(self.tell_stalls):
+            tell(stall)
+
+    @property
+    def running(self) -> bool:
+        return self._state == "runs" and self._generation == fork_generation()
+
+    @property
+    def state(self) -> str:
+        """In words, as the end of a sentence."""
+        return self._state
+
+    def check(self) -> None:
+        """Raises NodeStopped, or NodeForked in a forked child, unless it runs."""
+        if self._generation != fork_generation() and self._state != "was not started":
+            raise NodeForked("this host was started before a fork and does not run in the child: start one there")
+        if self._state != "runs":
+            raise NodeStopped(f"the host {self._state}: start it before its nodes")
+
+    @property
+    def hub(self) -> HubThread:
+        self.check()
+        assert self._hub is not None
+        return self._hub
+
+    @property
+    def multiplexer(self) -> Multiplexer:
+        self.check()
+        assert self._multiplexer is not None
+        return self._multiplexer
+
+    @property
+    def address(self) -> str:
+        return self._server.address if self._server is not None and self._server.address else self._listen
+
+    def say_unhealthy(self) -> None:
+        """To whoever watches the health service, before anything is let go of."""
+        if self._multiplexer is not None:
+            self._multiplexer.health.tell({"": False})
+
+    def stop(self, timeout_seconds: float) -> None:
+        """After the nodes: let go of everything. Ends within about timeout_seconds; again is no error."""
+        with self._lock:
+            if self._state != "runs" or self._generation != fork_generation():
+                return
+            self._state = "was stopped"
+        self._let_go(timeout_seconds)
+
+    def _let_go(self, timeout_seconds: float) -> None:
+        deadline = monotonic() + timeout_seconds
+        quarter_seconds = timeout_seconds / 4
+        hub, multiplexer, server = self._hub, self._multiplexer, self._server
+        if self.ticker.pulse is not None:
+            watch.discard(self.ticker.pulse)
+        steps: list[Callable[[], object]] = []
+        if hub is not None:
+            steps.append(lambda: hub.call(gevent.killall, self._greenlets, timeout_seconds=quarter_seconds))
+        if hub is not None and multiplexer is not None:
+            steps.append(multiplexer.health.end)
+            steps.append(lambda: mode_for(hub).call(multiplexer.close, timeout_seconds=quarter_seconds))
+        if server is not None:
+            steps.append(lambda: server.stop(min(0.5, quarter_seconds), 2 * quarter_seconds))
+        for step in steps:
+            try:
+                step()
+            except GeraftError as error:  # what comes after it must end all the same: others still take us for alive
+                log.warning("the host did not stop in time: %s", error)
+        self.storage_pool.end_soon()
+        self.app_pool.end_soon()
+        if hub is not None:
+            release_hub(hub, max(deadline - monotonic(), 0.1))

@@ -1,0 +1,166 @@
+"""Feeds over the wire: how a node serves their consumers, and how a client asks for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from itertools import groupby, starmap
+from typing import Any
+
+from geraft.app import LogTime
+from geraft.calls.requests import in_ms
+from geraft.config import ENVELOPE_BYTES
+from geraft.core.entries import EntryTime
+from geraft.errors import ConfigError, GeraftError
+from geraft.feeds.items import AdminAct, Ask, Compacted, FeedItem, Page
+from geraft.names import check_id
+from geraft.pb import geraft_pb2 as pb
+from geraft.replicated.applied_time import log_time_of
+from geraft.security.identity import Role
+from geraft.transport import failures, wire
+from geraft.transport.authorization import Access, limited_client
+from geraft.transport.rpcs import Context, within
+from geraft.transport.services import Services
+from geraft.transport.wire import BadMessage
+
+WAIT_SECONDS_MAX = 30.0
+"""For so long a consumer waits at a time at most."""
+ITEM_BYTES = 20
+"""What a command takes in an answer beside its own bytes and those of its reply, at most."""
+FAILURE_BYTES = 8192
+"""The same of an error in place of the reply."""
+
+
+class FeedRpcs:
+    """Serves ReadFeed, and ReadSignals. message_bytes_max: of an answer."""
+
+    def __init__(self, services: Services, message_bytes_max: int, access: Access) -> None:
+        self._access = access
+        self._services = services
+        self._bytes_max = message_bytes_max - ENVELOPE_BYTES
+
+    def read_feed(self, encoded: bytes, context: Context) -> bytes:
+        ask = decode_ask(wire.parse(pb.ReadFeedReq.FromString, encoded))
+        wait_seconds = within(context, min(ask.wait_seconds, WAIT_SECONDS_MAX))
+        identity = self._access.caller(context)
+        if ask.acts:
+            self._access.check(Role.ADMIN, "read what admins did", identity)
+        client = limited_client(identity) or ask.client
+        page = self._services.read_feed(ask._replace(wait_seconds=wait_seconds, client=client))
+        return encode_page(page, self._bytes_max)
+
+    def read_signals(self, encoded: bytes, context: Context) -> bytes:
+        record = wire.parse(pb.ReadSignalsReq.FromString, encoded)
+        wait_seconds = within(context, min(record.timeout_ms / 1000, WAIT_SECONDS_MAX))
+        return self._services.read_signals(record.after, wait_seconds).SerializeToString()
+
+
+def checked_mark(record: pb.FeedMark) -> pb.FeedMark:
+    """Raises BadMessage for what can't stand in the log."""
+    try:
+        check_id(record.name, "the name of a feed")
+        if record.store_id:
+            check_id(record.store_id, "the id of a store")
+    except ConfigError as error:
+        raise BadMessage(str(error)) from None
+    wire.checked_index(record.index)
+    return record
+
+
+def encode_ask(ask: Ask) -> pb.ReadFeedReq:
+    return pb.ReadFeedReq(
+        mark=ask.mark,
+        of_node=ask.of_node,
+        after=ask.after,
+        bytes_max=ask.bytes_max,
+        timeout_ms=in_ms(ask.wait_seconds) if ask.wait_seconds else 0,
+        client=ask.client,
+        acts=ask.acts,
+    )
+
+
+def decode_ask(record: pb.ReadFeedReq) -> Ask:
+    """Raises BadMessage."""
+    mark = checked_mark(record.mark) if record.HasField("mark") else None
+    after, wait_seconds = wire.checked_index(record.after), record.timeout_ms / 1000
+    return Ask(mark, record.of_node, after, record.bytes_max, wait_seconds, record.client, record.acts)
+
+
+def encode_page(page: Page, bytes_max: int) -> bytes:
+    """As much of the page as fits. A reply that has no room beside its command is left out, as if it were not known."""
+    items = page.items
+    count = _fitting(items, bytes_max)
+    record = pb.ReadFeedRep(mark=page.mark, upto=page.upto, generation=page.generation)
+    if count < len(items):
+        items = items[:count] or [items[0]._replace(result=None)]
+        record.upto = items[-1].index
+    if page.compacted is not None:
+        record.compacted_index = page.compacted.index
+    record.entries.extend(starmap(_encode_entries, groupby(items, _what_they_share)))
+    return record.SerializeToString()
+
+
+def _fitting(items: Sequence[FeedItem], bytes_max: int) -> int:
+    """How many of them a message of that size holds."""
+    left = bytes_max
+    for count, (_, _, _, command, result) in enumerate(items):
+        left -= len(command) + ITEM_BYTES
+        if result is not None:
+            left -= len(result) if isinstance(result, bytes) else FAILURE_BYTES
+        if left < 0:
+            return count
+    return len(items)
+
+
+def _what_they_share(item: FeedItem) -> tuple[int, LogTime, bool, bool]:
+    return item.term, item.time, item.result is not None, isinstance(item, AdminAct)
+
+
+def _encode_entries(shared: tuple[int, LogTime, bool, bool], items: Iterable[FeedItem]) -> pb.AppliedEntries:
+    term, time, is_known, are_acts = shared
+    indexes, _, _, commands, results = zip(*items, strict=True)
+    record = pb.AppliedEntries(
+        term=term,
+        elapsed_us=round(time.elapsed_seconds * 1_000_000),
+        wall_us=round(time.wall_seconds * 1_000_000),
+        generation=time.generation,
+        indexes=indexes,
+        commands=commands,
+        acts=are_acts,
+    )
+    if is_known:
+        try:
+            record.replies.extend(results)
+        except TypeError:  # an error is among them
+            del record.replies[:]
+            record.replies.extend([result if isinstance(result, bytes) else b"" for result in results])
+            for position, result in enumerate(results):
+                if isinstance(result, GeraftError):
+                    record.failed.append(position)
+                    record.failures.append(failures.failure_from_error(result))
+    return record
+
+
+def decode_page(record: pb.ReadFeedRep) -> Page:
+    """Raises BadMessage."""
+    items: list[FeedItem] = []
+    for entries in record.entries:
+        indexes, commands = entries.indexes, entries.commands
+        results: list[Any] = list(entries.replies) or [None] * len(commands)
+        if not len(indexes) == len(commands) == len(results) or len(entries.failed) != len(entries.failures):
+            raise BadMessage(f"{len(commands)} commands with {len(indexes)} indexes and {len(results)} replies")
+        for position, failure in zip(entries.failed, entries.failures, strict=True):
+            if position >= len(results):
+                raise BadMessage(f"a failure of command {position} of {len(commands)}")
+            results[position] = failures.error_from_failure(failure)
+        term, time = entries.term, log_time_of(EntryTime(entries.elapsed_us, entries.wall_us), entries.generation)
+        wire.checked_index(max(indexes, default=0))
+        kind = AdminAct if entries.acts else FeedItem
+        items += [kind(index, term, time, *each) for index, *each in zip(indexes, commands, results, strict=True)]
+    compacted = Compacted(wire.checked_index(record.compacted_index)) if record.compacted_index else None
+    mark = record.mark if record.HasField("mark") else None
+    return Page(items, wire.checked_index(record.upto), compacted, mark, record.generation)
+
+
+def ask_by(ask_node: Callable[[str, Any, Any], Any], ask: Ask) -> Page:
+    """The answer of a node that is reached so: ask_node(method, request, type of the answer)."""
+    return decode_page(ask_node("ReadFeed", encode_ask(ask), pb.ReadFeedRep))

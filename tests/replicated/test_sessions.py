@@ -1,0 +1,396 @@
+"""A numbered write is applied once and keeps its first answer; what is kept and what expires, the log alone decides."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from geraft.core.entries import EntryBatch, EntryKind
+from geraft.errors import (
+    AnswerForgotten,
+    AnswerLost,
+    GeraftError,
+    ProposalDropped,
+    Refused,
+    Rejected,
+    SessionExpired,
+)
+from geraft.pb import geraft_pb2 as pb
+from geraft.replicated.encoding import BadRecord, encode_session_write
+from geraft.replicated.sessions import Answer, Limits, SessionTable, closing, commands_applied, expiring_all, opening
+
+DEFAULT = Limits()
+
+
+class Log:
+    """A table with its app, which answers each command with how many it was given before."""
+
+    def __init__(self, limits: Limits = DEFAULT) -> None:
+        self.table = SessionTable()
+        self.limits = limits
+        self.index = 10
+        self.given: list[tuple[bytes, int]] = []
+
+    def write_app(self, command: bytes, index: int) -> bytes:
+        self.given.append((command, index))
+        return b"%s %d" % (command, len(self.given))
+
+    def put(self, command: bytes) -> Answer | GeraftError:
+        self.index += 1
+        return self.table.apply(self.index, command, self.write_app)
+
+    def open(self) -> int:
+        answer = self.put(opening(self.limits))
+        assert isinstance(answer, Answer)
+        return answer.index
+
+    def write(self, session: int, number: int, answered_below: int = 1, command: bytes = b"c") -> Answer | GeraftError:
+        return self.put(encode_session_write(session, number, answered_below, command))
+
+
+def test_a_session_has_the_name_that_the_entry_gives_it_and_no_other_can_take_it() -> None:
+    log = Log()
+    opened = log.put(opening(DEFAULT, name=2**64 - 1))
+    assert isinstance(opened, Answer) and opened.reply is not None
+    assert pb.OpenSessionRep.FromString(opened.reply) == pb.OpenSessionRep(session=2**64 - 1, index=11)
+    log.write(2**64 - 1, 1)
+    assert isinstance(log.put(opening(DEFAULT, name=2**64 - 1)), ProposalDropped)
+    assert log.write(2**64 - 1, 1) == Answer(12, b"c 1"), "what is known of its writes stays"
+    assert len(log.table) == 1 and len(log.given) == 1
+
+
+def test_an_entry_without_a_name_names_the_session_by_its_index() -> None:
+    log = Log()
+    assert [log.open(), log.open()] == [11, 12]
+
+
+def test_every_session_expires_where_another_cluster_begins() -> None:
+    log = Log()
+    old = [log.open(), log.open()]
+    log.put(expiring_all())
+    assert all(isinstance(log.write(session, 1), SessionExpired) for session in old)
+    assert isinstance(log.write(log.open(), 1), Answer)
+
+
+def test_a_repeated_write_is_not_applied_again_and_gets_its_first_answer() -> None:
+    log = Log()
+    session, other = log.open(), log.open()
+    first = log.write(session, 1, command=b"a")
+    assert first == Answer(13, b"a 1")
+    assert log.write(other, 1, command=b"b") == Answer(14, b"b 2")  # numbers are those of a session
+    assert log.write(session, 2, command=b"c") == Answer(15, b"c 3")
+    assert [log.write(session, 1, command=b"a") for _ in range(3)] == [first] * 3
+    assert log.given == [(b"a", 13), (b"b", 14), (b"c", 15)]
+
+
+def test_writes_of_one_session_may_arrive_in_any_order() -> None:
+    log = Log()
+    session = log.open()
+    answers = {number: log.write(session, number) for number in (3, 1, 4, 2)}
+    assert {number: log.write(session, number) for number in (1, 2, 3, 4)} == answers
+    assert len(log.given) == 4
+
+
+def test_acknowledged_answers_are_forgotten_and_their_writes_never_applied_again() -> None:
+    log = Log()
+    session = log.open()
+    kept = [log.write(session, number) for number in range(1, 6)]
+    assert log.write(session, 6, answered_below=4) == Answer(17, b"c 6")
+    for number in (1, 2, 3):
+        assert isinstance(log.write(session, number), Rejected)
+    assert [log.write(session, number) for number in (4, 5)] == kept[3:]
+    assert isinstance(log.write(session, 10**15, answered_below=10**15), Answer)  # far ahead, in no time
+    assert isinstance(log.write(session, 5), Rejected)
+    assert len(log.given) == 7
+    assert len(log.table.encode()) < 100
+
+
+def test_an_acknowledgement_never_goes_back() -> None:
+    log = Log()
+    session = log.open()
+    log.write(session, 5, answered_below=5)
+    assert isinstance(log.write(session, 4, answered_below=1), Rejected)
+
+
+def test_writes_too_far_ahead_of_the_lowest_unanswered_one_are_refused_and_taken_later() -> None:
+    log = Log(Limits(writes_max=3))
+    session = log.open()
+    for number in (1, 2, 3):
+        assert isinstance(log.write(session, number), Answer)
+    assert isinstance(log.write(session, 4), ProposalDropped)
+    assert isinstance(log.write(session, 4, answered_below=2), Answer)
+    assert len(log.given) == 4
+
+
+def test_an_answer_without_room_is_not_kept_but_its_write_stays_known() -> None:
+    log = Log(Limits(answer_bytes_max=7))
+    session = log.open()
+    assert log.write(session, 1) == Answer(12, b"c 1")  # three bytes
+    assert log.write(session, 2, command=b"large") == Answer(13, b"large 2")  # seven more
+    assert log.write(session, 3) == Answer(14, b"c 3")
+    assert log.write(session, 2, command=b"large") == Answer(13, None)
+    assert log.write(session, 3) == Answer(14, b"c 3")
+    assert log.write(session, 4, answered_below=4, command=b"la 4 b") == Answer(17, b"la 4 b 4")  # more than all
+    assert log.write(session, 5, answered_below=5, command=b"cde") == Answer(18, b"cde 5")  # what was kept made room
+    assert log.write(session, 5, answered_below=5) == Answer(18, b"cde 5")
+    assert len(log.given) == 5
+
+
+def test_an_answer_that_is_lost_stays_lost_and_its_write_is_not_applied_again() -> None:
+    log = Log()
+    session = log.open()
+    write = encode_session_write(session, 1, 1, b"c")
+    assert log.table.apply(50, write, lambda command, index: AnswerLost("no bytes")) == Answer(50, None)
+    assert log.put(write) == Answer(50, None)
+    assert not log.given
+
+
+def test_a_refusal_is_remembered_like_an_answer() -> None:
+    log = Log(Limits(answer_bytes_max=10))
+    session = log.open()
+    write = encode_session_write(session, 1, 1, b"c")
+    refused = Answer(50, None, "too poor")
+    assert log.table.apply(50, write, lambda command, index: Refused("too poor")) == refused
+    assert log.put(write) == refused
+    log.table = SessionTable.decode(log.table.encode())
+    assert log.put(write) == refused
+    assert log.write(session, 2) == Answer(14, b"c 1")
+    assert log.write(session, 2) == Answer(14, None), "the refusal takes room like an answer"
+    assert len(log.given) == 1
+
+
+def test_the_session_used_longest_ago_expires_when_there_are_too_many() -> None:
+    log = Log(Limits(sessions_max=3))
+    first, second, third = log.open(), log.open(), log.open()
+    assert all(isinstance(log.write(session, 1), Answer) for session in (second, first, third))
+    assert isinstance(log.write(second, 1), Answer)  # a repeated write is a use like any other
+    fourth = log.open()
+    expired = log.write(first, 2)
+    assert isinstance(expired, SessionExpired) and f"session {first} has expired" in str(expired)
+    assert all(isinstance(log.write(session, 2), Answer) for session in (second, third, fourth))
+    assert len(log.table) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("writes", [0, 1])
+def test_who_opens_sessions_in_a_loop_expires_his_own_and_not_those_of_others_who_write(writes: int) -> None:
+    log = Log(Limits(sessions_max=100))
+    others = [log.open() for _ in range(50)]
+    for number in range(1, writes + 2):
+        for session in others:
+            log.write(session, number)
+    for _ in range(2000):
+        session = log.open()
+        for number in range(1, writes + 1):
+            assert isinstance(log.write(session, number), Answer), "who opened one gets to use it"
+    assert all(isinstance(log.write(session, writes + 2), Answer) for session in others)
+    assert len(log.table) == 100
+
+
+def test_who_writes_for_the_first_time_finds_a_place_among_many_who_have_written_for_long() -> None:
+    log = Log(Limits(sessions_max=100))
+    for session in [log.open() for _ in range(100)]:  # whose clients are gone, perhaps
+        for number in (1, 2, 3):
+            log.write(session, number)
+    new = [log.open() for _ in range(20)]
+    assert all(isinstance(log.write(session, number), Answer) for number in (1, 2, 3) for session in new)
+
+
+def test_all_sessions_together_have_a_bound_and_who_takes_the_most_loses_answers_first() -> None:
+    log = Log(Limits(table_bytes_max=100_000))
+    modest = [log.open() for _ in range(20)]
+    kept = [log.write(session, 1, command=b"small") for session in modest]
+    greedy = [log.open() for _ in range(20)]
+    for number in range(1, 10):
+        for session in greedy:
+            assert isinstance(log.write(session, number, command=bytes(5000)), Answer)
+            assert len(log.table.encode()) <= 100_000
+    assert [log.write(session, 1, command=b"small") for session in modest] == kept
+    again = [log.write(session, number) for session in greedy for number in range(1, 10)]
+    assert all(isinstance(answer, Answer) for answer in again), "each write stays known"
+    assert len(log.given) == 20 + 9 * 20, "and none is applied again"
+    assert any(isinstance(answer, Answer) and answer.reply is None for answer in again)
+
+
+@pytest.mark.slow
+def test_sessions_with_very_many_unacknowledged_writes_expire_before_the_table_grows_too_large() -> None:
+    log = Log(Limits(table_bytes_max=100_000))
+    modest = log.open()
+    log.write(modest, 1)
+    greedy = [log.open() for _ in range(10)]
+    for number in range(1, 301):
+        for session in greedy:
+            log.write(session, number, command=b"")
+        assert len(log.table.encode()) <= 100_000
+    assert len(log.table) < 11
+    assert isinstance(log.write(modest, 2), Answer)
+
+
+def test_the_limits_are_those_of_the_entry_that_opens() -> None:
+    log = Log(Limits(sessions_max=10))
+    old = [log.open() for _ in range(10)]
+    log.limits = Limits(sessions_max=2, writes_max=1)
+    new = log.open()
+    assert len(log.table) == 2
+    assert isinstance(log.write(new, 2), ProposalDropped)
+    assert isinstance(log.write(old[-1], 2), Answer)
+
+
+def test_a_closed_session_is_gone_and_closing_again_is_no_error() -> None:
+    log = Log()
+    session = log.open()
+    log.write(session, 1)
+    assert isinstance(log.put(closing(session)), Answer) and isinstance(log.put(closing(session)), Answer)
+    assert isinstance(log.write(session, 1), SessionExpired)
+    assert len(log.table) == 0 and len(log.given) == 1
+
+
+def test_an_exception_of_the_app_leaves_the_write_to_be_tried_again() -> None:
+    log = Log()
+    session = log.open()
+
+    def fail(command: bytes, index: int) -> bytes:
+        raise OSError("database is down")
+
+    with pytest.raises(OSError, match="database is down"):
+        log.table.apply(50, encode_session_write(session, 1, 1, b"c"), fail)
+    assert log.table.apply(50, encode_session_write(session, 1, 1, b"c"), log.write_app) == Answer(50, b"c 1")
+
+
+def test_bytes_that_are_no_table_are_told() -> None:
+    with pytest.raises(BadRecord, match="not a table of sessions"):
+        SessionTable.decode(b"\xff\xff\xff")
+    assert len(SessionTable.decode(b"")) == 0
+    assert issubclass(AnswerForgotten, GeraftError)
+
+
+# For any log
+
+steps = st.one_of(
+    st.tuples(
+        st.just("open"),
+        st.integers(1, 4),
+        st.integers(1, 5),
+        st.sampled_from([0, 5, 1000]),
+        st.sampled_from([400, 600, 1000, 100_000]),
+    ),
+    st.tuples(st.just("write"), st.integers(0, 7), st.integers(1, 9), st.integers(0, 9)),
+    st.tuples(st.just("write"), st.integers(0, 7), st.integers(1, 9), st.just(0)),
+    st.tuples(st.just("close"), st.integers(0, 7)),
+    st.tuples(st.just("plain")),
+)
+
+
+def batches_of(story: list[tuple[Any, ...]]) -> list[EntryBatch]:
+    """The story as a log; a step names the sessions in the order in which they were opened."""
+    opened: list[int] = []
+    batches = []
+    for index, step in enumerate(story, 1):
+        kind = EntryKind.SESSION
+        session = opened[step[1] % len(opened)] if len(step) > 1 and opened else 999
+        match step:
+            case "open", *limits:
+                command = opening(Limits(*limits))
+                opened.append(index)
+            case "write", _, number, answered_below:
+                command = encode_session_write(session, number, answered_below, b"%d %d" % (session, number))
+            case "close", _:
+                command = closing(session)
+            case _:
+                kind, command = EntryKind.COMMAND, b"plain %d" % index
+        batches.append(EntryBatch(term=1, first_index=index, kind=kind, commands=(command,)))
+    return batches
+
+
+def play(
+    table: SessionTable, batches: list[EntryBatch]
+) -> tuple[list[Answer | tuple[type[GeraftError], str]], list[bytes], list[bytes]]:
+    """Outcomes, what the app was given, and the table after each entry."""
+    outcomes: list[Answer | tuple[type[GeraftError], str]] = []
+    given: list[bytes] = []
+    tables = []
+
+    def write(command: bytes, index: int) -> bytes:
+        given.append(command)
+        return b"%d" % index
+
+    for batch in batches:
+        if batch.kind is EntryKind.SESSION:
+            outcome = table.apply(batch.first_index, batch.commands[0], write)
+            outcomes.append((type(outcome), str(outcome)) if isinstance(outcome, GeraftError) else outcome)
+        else:
+            given += batch.commands
+        tables.append(table.encode())
+    return outcomes, given, tables
+
+
+@given(st.lists(steps, max_size=60))
+@pytest.mark.slow
+def test_no_number_of_a_session_is_ever_applied_twice(story: list[tuple[Any, ...]]) -> None:
+    _, given, _ = play(SessionTable(), batches_of(story))
+    numbered = [command for command in given if not command.startswith(b"plain")]
+    assert len(set(numbered)) == len(numbered)
+
+
+@given(st.lists(steps, max_size=60), st.data())
+@pytest.mark.slow
+def test_a_table_restored_at_any_index_goes_on_as_the_one_that_never_stopped(
+    story: list[tuple[Any, ...]], data: st.DataObject
+) -> None:
+    batches = batches_of(story)
+    outcomes, given, tables = play(SessionTable(), batches)
+    cut = data.draw(st.integers(0, len(batches)))
+    head_outcomes, head_given, head_tables = play(SessionTable(), batches[:cut])
+    restored = SessionTable.decode(head_tables[-1] if head_tables else b"")
+    rest_outcomes, rest_given, rest_tables = play(restored, batches[cut:])
+    assert head_outcomes + rest_outcomes == outcomes
+    assert head_given + rest_given == given
+    assert head_tables + rest_tables == tables
+
+
+@given(st.lists(steps, max_size=60), st.data())
+@pytest.mark.slow
+def test_folding_gives_the_app_what_applying_gave_it(story: list[tuple[Any, ...]], data: st.DataObject) -> None:
+    batches = batches_of(story)
+    _, given, tables = play(SessionTable(), batches)
+    cut = data.draw(st.integers(0, len(batches)))
+    _, head, _ = play(SessionTable(), batches[:cut])
+    folded = commands_applied(SessionTable.decode(tables[cut - 1] if cut else b""), batches[cut:])
+    assert head + folded == given
+
+
+def test_which_sessions_expire_does_not_depend_on_replies() -> None:
+    """Who folds the log knows none, and must give the app the same commands."""
+    commands = [opening(Limits(table_bytes_max=2000)) for _ in range(3)]
+    for number in range(1, 10):
+        commands += [encode_session_write(session, number, 1, b"%d" % number) for session in (1, 2, 3)]
+    given: list[bytes] = []
+
+    def write(command: bytes, index: int) -> bytes:
+        given.append(command)
+        return bytes(100)
+
+    table = SessionTable()
+    outcomes = [table.apply(index, command, write) for index, command in enumerate(commands, 1)]
+    assert any(isinstance(outcome, SessionExpired) for outcome in outcomes)
+    log = [EntryBatch(term=1, first_index=1, kind=EntryKind.SESSION, commands=tuple(commands))]
+    assert commands_applied(SessionTable(), log) == given
+
+
+@given(st.lists(steps, max_size=60))
+@pytest.mark.slow
+def test_what_is_kept_stays_within_the_limits(story: list[tuple[Any, ...]]) -> None:
+    table = SessionTable()
+    play(table, batches_of(story))
+    for session in table._sessions.values():
+        assert len(session.answers) <= session.writes_max
+        assert session.answer_bytes == sum(len(a.reply) for a in session.answers.values() if a.reply is not None)
+        assert session.answer_bytes <= session.answer_bytes_max
+        assert all(number >= session.answered_below for number in session.answers)
+    assert table._reply_bytes == sum(session.answer_bytes for session in table._sessions.values())
+    assert table._answers == sum(len(session.answers) for session in table._sessions.values())
+    assert table._records_bytes <= table._bytes_max // 2 or not table._sessions
+    assert table._reply_bytes + table._records_bytes <= table._bytes_max

@@ -1,0 +1,296 @@
+"""Signals go out in order, and no receiver can hurt the node."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from runtime_parts import PATIENT, Gate, lone_node, wait_until
+
+from geraft import RaftNode, signals
+from geraft.runtime import signal_dispatcher as dispatcher
+from geraft.runtime.signal_dispatcher import Dispatcher
+from geraft.threads.pool import Pool
+
+# A test that is over within a moment drops what it has connected as fast as one who forgot to hold it.
+pytestmark = pytest.mark.filterwarnings("ignore:nobody holds this receiver")
+
+
+class Sender:
+    pass
+
+
+@pytest.fixture(params=["its own threads", "those of a host"])
+def running(request: pytest.FixtureRequest) -> Iterator[Dispatcher]:
+    crashes: list[BaseException] = []
+    pool = Pool("receivers", 8) if request.param == "those of a host" else None
+    running = Dispatcher(Sender(), crashes.append, pool)
+    running.start()
+    yield running
+    assert running.stop(20) and crashes == []
+    if pool is not None:
+        pool.end_soon()
+
+
+def test_receivers_hear_their_sender_in_order(running: Dispatcher) -> None:
+    heard: list[Any] = []
+
+    def role(sender: object, *, new_role: str, **_: Any) -> None:
+        heard.append((sender, new_role))
+
+    def leader(sender: object, *, leader_id: str, **_: Any) -> None:
+        heard.append((sender, leader_id))
+
+    def other(sender: object, **_: Any) -> None:
+        heard.append("not for us")
+
+    stranger = Sender()
+    signals.role_changed.connect(role, sender=running._sender)
+    signals.leader_changed.connect(leader, sender=running._sender)
+    signals.leader_changed.connect(other, sender=stranger)
+    running.send(signals.role_changed, old_role="follower", new_role="candidate", term=2)
+    running.send(signals.leader_changed, leader_id="n1", term=2)
+    running.send(signals.role_changed, old_role="candidate", new_role="leader", term=2)
+    wait_until(lambda: len(heard) == 3)
+    assert heard == [(running._sender, "candidate"), (running._sender, "n1"), (running._sender, "leader")]
+
+
+@pytest.mark.parametrize("error", [ValueError("bad receiver"), SystemExit(1)])
+def test_a_receiver_that_raises_is_logged_and_the_next_one_hears(
+    running: Dispatcher, error: BaseException, caplog: pytest.LogCaptureFixture
+) -> None:
+    heard: list[int] = []
+
+    def bad(sender: object, **_: Any) -> None:
+        raise error
+
+    def good(sender: object, *, term: int, **_: Any) -> None:
+        heard.append(term)
+
+    signals.role_changed.connect(bad, sender=running._sender)
+    signals.role_changed.connect(good, sender=running._sender)
+    with caplog.at_level(logging.ERROR):
+        running.send(signals.role_changed, old_role="", new_role="", term=1)
+        running.send(signals.role_changed, old_role="", new_role="", term=2)
+        wait_until(lambda: heard == [1, 2])
+    assert "a receiver of the signal role_changed raised" in caplog.text
+
+
+def test_commits_that_wait_are_told_as_one_but_not_across_another_signal(running: Dispatcher) -> None:
+    gate, heard = Gate(), []
+    gate.close()
+
+    def committed(sender: object, *, first_index: int, last_index: int, **_: Any) -> None:
+        gate()
+        heard.append((first_index, last_index))
+
+    def role(sender: object, *, term: int, **_: Any) -> None:
+        heard.append(term)
+
+    signals.committed.connect(committed, sender=running._sender)
+    signals.role_changed.connect(role, sender=running._sender)
+    running.send(signals.committed, first_index=1, last_index=1)
+    assert gate.held.wait(20)
+    for first, last in ((2, 4), (5, 5), (6, 9)):
+        running.send(signals.committed, first_index=first, last_index=last)
+    running.send(signals.role_changed, old_role="", new_role="", term=7)
+    running.send(signals.committed, first_index=10, last_index=10)
+    gate.open()
+    wait_until(lambda: len(heard) == 4)
+    assert heard == [(1, 1), (2, 9), 7, (10, 10)]
+
+
+def test_a_slow_receiver_costs_signals_and_not_memory(
+    running: Dispatcher, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(dispatcher, "QUEUE_MAX", 5)
+    gate, heard = Gate(), []
+    gate.close()
+
+    def slow(sender: object, *, term: int, **_: Any) -> None:
+        gate()
+        heard.append(term)
+
+    signals.role_changed.connect(slow, sender=running._sender)
+    running.send(signals.role_changed, old_role="", new_role="", term=0)
+    assert gate.held.wait(20)
+    with caplog.at_level(logging.WARNING):
+        for term in range(1, 100):
+            running.send(signals.role_changed, old_role="", new_role="", term=term)
+    assert caplog.text.count("too slow") == 1
+    gate.open()
+    wait_until(lambda: len(heard) == 6)
+    assert heard == [0, 95, 96, 97, 98, 99], "the last ones tell how things stand"
+
+
+class Heard:
+    """A receiver that notes the terms that it hears, and that may be stopped at a gate."""
+
+    def __init__(self, dispatcher: Dispatcher, *of: Any) -> None:
+        self.gate = Gate()
+        self.terms: list[int] = []
+        for signal in of or (signals.role_changed,):
+            signal.connect(self.hear, sender=dispatcher._sender)
+
+    def hear(self, sender: object, *, term: int = 0, **_: Any) -> None:
+        self.gate()
+        self.terms.append(term)
+
+
+def send(dispatcher: Dispatcher, *terms: int) -> None:
+    for term in terms:
+        dispatcher.send(signals.role_changed, old_role="", new_role="", term=term)
+
+
+def test_who_blocks_gets_a_queue_of_its_own_and_the_others_hear_on(
+    running: Dispatcher, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(dispatcher, "RECEIVER_QUEUE_MAX", 5)
+    slow, other = Heard(running), Heard(running)
+    slow.gate.close()
+    send(running, 0)
+    assert slow.gate.held.wait(20)
+    with caplog.at_level(logging.WARNING):
+        send(running, *range(1, 21))
+        wait_until(lambda: running.look_after() or other.terms == list(range(21)))
+        (told,) = running.receivers
+        assert told.name == "test_signal_dispatcher.Heard.hear"
+        assert (told.waiting, told.dropped, told.failed) == (5, 15, 0) and told.busy_seconds > 0
+    assert caplog.text.count("gets a thread of its own") == 1
+    assert caplog.text.count("some signals are dropped for the receiver") == 1
+    slow.gate.open()
+    wait_until(lambda: len(slow.terms) == 6)
+    assert slow.terms == [0, 16, 17, 18, 19, 20], "the last ones tell how things stand"
+    wait_until(lambda: running.receivers[0].busy_seconds == 0)
+    send(running, 21)
+    wait_until(lambda: (slow.terms[-1], other.terms[-1]) == (21, 21))
+
+
+@pytest.mark.slow
+def test_several_that_block_harm_nobody_and_the_node_ends_though_they_never_return(running: Dispatcher) -> None:
+    stuck = [Heard(running, signals.role_changed, signals.node_stopped) for _ in range(3)]
+    other = Heard(running, signals.role_changed, signals.node_stopped)
+    for one in stuck:
+        one.gate.close()
+    send(running, 1, 2)
+    wait_until(lambda: running.look_after() or other.terms == [1, 2])
+    running.send(signals.node_stopped, cause=None)
+    running.end_soon()
+    assert not running.wait_until_ended(1.0), "they hang"
+    assert other.terms == [1, 2, 0], "but all others have heard the end"
+    for one in stuck:
+        one.gate.open()
+    wait_until(lambda: all(one.terms == [1, 2, 0] for one in stuck))
+
+
+def test_who_works_for_the_only_leader_hears_of_its_end_before_all_that_waits(running: Dispatcher) -> None:
+    slow, heard = Heard(running), []
+    slow.gate.close()
+
+    def tell(name: str) -> Any:
+        def note(sender: object, **_: Any) -> None:
+            heard.append(name)
+
+        getattr(signals, name).connect(note, sender=running._sender)
+        return note
+
+    kept = [tell(name) for name in ("leader_changed", "leader_confirmed", "leader_lost")]
+    send(running, 1)
+    assert slow.gate.held.wait(20)
+    for _ in range(100):
+        running.send(signals.leader_changed, leader_id="", term=1)
+    running.send(signals.leader_confirmed, term=2)
+    running.send(signals.leader_lost, term=2, seconds_left=0.3)
+    slow.gate.open()
+    wait_until(lambda: len(heard) == 102)
+    assert heard[:2] == ["leader_confirmed", "leader_lost"] and kept
+
+
+def test_progress_that_waits_for_a_slow_receiver_is_told_as_one(running: Dispatcher) -> None:
+    gate, heard = Gate(), []
+    gate.close()
+
+    def slow(sender: object, *, first_index: int, last_index: int, **_: Any) -> None:
+        gate()
+        heard.append((first_index, last_index))
+
+    signals.applied.connect(slow, sender=running._sender)
+    running.send(signals.applied, first_index=1, last_index=1)
+    assert gate.held.wait(20)
+    for index in range(2, 500):
+        running.send(signals.applied, first_index=index, last_index=index)
+        running.look_after()
+    gate.open()
+    wait_until(lambda: heard and heard[-1][1] == 499)
+    assert heard[0] == (1, 1) and len(heard) < 10
+    assert all(last + 1 == first for (_, last), (first, _) in itertools.pairwise(heard)), "none left out"
+
+
+def test_who_is_disconnected_hears_nothing_more_of_what_had_waited(running: Dispatcher) -> None:
+    slow, other = Heard(running), Heard(running)
+    slow.gate.close()
+    send(running, 1, 2)
+    wait_until(lambda: running.look_after() or other.terms == [1, 2])
+    signals.role_changed.disconnect(slow.hear, sender=running._sender)
+    slow.gate.open()
+    wait_until(lambda: running.receivers == ())
+    assert slow.terms == [1]
+
+
+def test_who_raised_is_told_of_in_status(running: Dispatcher) -> None:
+    def bad(sender: object, **_: Any) -> None:
+        raise ValueError("bad receiver")
+
+    signals.role_changed.connect(bad, sender=running._sender)
+    send(running, 1, 2)
+    wait_until(lambda: running.receivers and running.receivers[0].failed == 2)
+    assert "bad" in running.receivers[0].name
+
+
+@pytest.mark.slow
+def test_a_receiver_that_floods_its_node_or_blocks_costs_no_election_and_no_commit() -> None:
+    node = lone_node(config=PATIENT)
+    heard: list[int] = []
+    gate = Gate()
+    gate.close()
+
+    def flood(sender: RaftNode, *, last_index: int, **_: Any) -> None:
+        if last_index < 300:
+            sender.commit(b"more", 30)  # which is committed, and heard of
+
+    def block(sender: object, **_: Any) -> None:
+        gate()
+
+    def hear(sender: object, *, last_index: int, **_: Any) -> None:
+        heard.append(last_index)
+
+    for receiver in (flood, block, hear):
+        signals.committed.connect(receiver, sender=node)
+    with node:
+        node.wait_for_leader(20)
+        term = node.status().term
+        for _ in range(20):
+            assert node.apply(b"x", 5)
+        wait_until(lambda: heard and heard[-1] >= 300)
+        status = node.status()
+        assert (status.role, status.term) == ("leader", term)
+        assert any("block" in receiver.name and receiver.busy_seconds > 0 for receiver in status.receivers)
+        gate.open()
+
+
+def test_a_node_goes_on_while_a_receiver_is_stuck() -> None:
+    gate, node = Gate(), lone_node()
+    gate.close()
+
+    def stuck(sender: object, **_: Any) -> None:
+        gate()
+
+    signals.role_changed.connect(stuck, sender=node)
+    node.start()
+    assert gate.held.wait(20)
+    assert node.apply(b"x", 30)
+    gate.open()
+    node.stop()
