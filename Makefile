@@ -1,4 +1,4 @@
-# Everything runs in .venv, which is made on first use. Another interpreter: make PYTHON=/path/to/python3.12 ...
+# Everything runs in .venv, which is created at the first use. Another interpreter: make PYTHON=/path/to/python3.12 ...
 SHELL := /bin/sh
 VENV := .venv
 PYTHON ?= $(shell tools/find-python)
@@ -7,15 +7,16 @@ BIN := $(VENV)/bin
 # compiles what is imported: all modules of all packages would take longer than the rest of the installation.
 # Setuptools would warn of each package that it is installed as a link to its sources.
 INSTALL := -m pip --disable-pip-version-check --quiet install --no-build-isolation --no-compile
-# Where the environment forbids to keep what was compiled, each of many hundred processes would do it again.
+# If the environment forbids stored bytecode, each of many hundred processes would compile everything again.
 unexport PYTHONDONTWRITEBYTECODE
 VERSIONS := 3.11 3.12 3.13
-# The files of tests are shared out among four processes, as many tests wait for most of their time; each stays whole,
-# as its tests may share a cluster. tests/conftest.py says which come first.
+# Four processes share the test files, since many tests wait for most of their time. A file stays whole, because its
+# tests may share a cluster. tests/conftest.py orders the files.
 SIDE_BY_SIDE := -n 4 --dist loadfile --no-loadscope-reorder --max-worker-restart 2
 
 .DEFAULT_GOAL := help
-.PHONY: help demo page test tests test-fast test-long test-all prove fuzz lint types verify fix proto bench bench-peers docs release clean
+.PHONY: help demo page test tests test-fast test-rest test-long test-pythons prove fuzz lint types fix proto bench \
+	bench-peers docs release clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -23,33 +24,42 @@ help: ## Show this list
 demo: $(VENV)/runtime ## Three nodes on real disks: kill the leader under load, lose nothing (about 20 s)
 	$(BIN)/geraft demo
 
-page: $(VENV)/runtime ## Three nodes, and the page that shows them to a browser; Ctrl-C ends it
+page: $(VENV)/runtime ## Three temporary nodes and their web page, until Ctrl-C
 	@$(BIN)/python -c "import geraft_web" 2>/dev/null || PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e plugins/geraft-web
 	$(BIN)/geraft web --try --open
 
-test: verify ## What CI runs: lint, types and every test but the long ones
+test: $(VENV)/dev ## Lint, types, and the most important tests: about four minutes on two cores
+	@$(MAKE) --no-print-directory --jobs 2 lint types tests
 
-test-fast: $(VENV)/dev ## The tests to run while working: without the slow ones
+# Without bytecode, each of the four processes would compile all modules at the first run.
+tests: $(VENV)/dev
+	@[ -d tests/__pycache__ ] || $(BIN)/python -m pytest -q --collect-only >/dev/null || true
+	$(BIN)/python -m pytest -q -m "not long and (not slow or essential)" $(SIDE_BY_SIDE)
+
+test-rest: $(VENV)/dev ## All other tests, except those that take minutes each: about ten minutes
+	$(BIN)/python -m pytest -q -m "slow and not essential and not long" $(SIDE_BY_SIDE)
+
+test-fast: $(VENV)/dev ## The tests to run while working: those that take less than half a second each
 	$(BIN)/python -m pytest -q -m "not slow and not long" $(SIDE_BY_SIDE)
 
-test-long: $(VENV)/dev ## The tests that take minutes each, which nothing else runs
+test-long: $(VENV)/dev ## The tests that take minutes each; no other command runs them
 	$(BIN)/python -m pytest -q -m long --timeout 1800
 
 prove: $(VENV)/runtime ## 20,000 seeds of the simulator and 10 minutes of chaos: about an hour (ARGS="--seeds 1000" for less)
 	$(BIN)/python tools/prove $(ARGS)
 
-fuzz: $(VENV)/dev ## Almost right bytes for everything that decodes bytes: about five minutes (ARGS="--seconds 300" for more)
+fuzz: $(VENV)/dev ## Almost valid bytes for everything that decodes bytes: about five minutes (ARGS="--seconds 300" for more)
 	$(BIN)/python tests/fuzz/fuzzing.py $(ARGS)
 
-test-all: ## The tests on each of Python 3.11, 3.12 and 3.13 that this machine has
-	@for version in $(VERSIONS); do \
+test-pythons: ## Process ends, forks, servers and threads on the other supported Pythons (MARKS="not long": all tests)
+	@for version in $(filter-out $(shell $(PYTHON) -c 'import sys; print("%d.%d" % sys.version_info[:2])'),$(VERSIONS)); do \
 		python=$$(tools/find-python $$version); \
-		if [ -z "$$python" ]; then echo "== Python $$version: skipped, none that runs was found"; continue; fi; \
+		if [ -z "$$python" ]; then echo "== Python $$version: skipped, this machine has none"; continue; fi; \
 		echo "== Python $$version: $$python"; \
-		[ -x $(VENV)-$$version/bin/pip ] || tools/make-venv "$$python" $(VENV)-$$version || exit 1; \
+		[ -f $(VENV)-$$version/made ] || tools/make-venv "$$python" $(VENV)-$$version || exit 1; \
 		PYTHONWARNINGS=ignore $(VENV)-$$version/bin/python $(INSTALL) -e '.[suite,rocksdb]' \
 			$(addprefix -e ,$(dir $(wildcard plugins/*/setup.cfg))) || exit 1; \
-		$(VENV)-$$version/bin/python -m pytest -q -m "not long" $(SIDE_BY_SIDE) || exit 1; \
+		$(VENV)-$$version/bin/python -m pytest -q -m "$(or $(MARKS),interpreter and not long)" $(SIDE_BY_SIDE) || exit 1; \
 	done
 
 lint: $(VENV)/dev ## Style and formatting; changes nothing
@@ -59,25 +69,17 @@ lint: $(VENV)/dev ## Style and formatting; changes nothing
 types: $(VENV)/dev ## mypy --strict
 	$(BIN)/mypy
 
-verify: $(VENV)/dev ## lint, types and every test but the long ones, side by side; changes nothing
-	@$(MAKE) --no-print-directory --jobs 2 lint types tests
-
-# At first there is no bytecode, and each of four processes would make all of it.
-tests: $(VENV)/dev
-	@[ -d tests/__pycache__ ] || $(BIN)/python -m pytest -q --collect-only >/dev/null || true
-	$(BIN)/python -m pytest -q -m "not long" $(SIDE_BY_SIDE)
-
-fix: $(VENV)/dev ## Rewrite the sources: what ruff can repair, and formatting
+fix: $(VENV)/dev ## Format the sources, and repair what ruff can
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
 proto: $(VENV)/dev ## Generate geraft/pb from proto/
 	$(BIN)/python tools/generate_code.py .
 
-bench: $(VENV)/runtime ## Writes and reads per second, beside what the parts can do without Raft: some five minutes
+bench: $(VENV)/runtime ## Writes and reads per second, compared with the parts without Raft: some five minutes
 	$(BIN)/python benchmarks/writes.py $(ARGS)
 
-bench-peers: $(VENV)/peers ## The same of etcd, ZooKeeper and PySyncObj, called from Python: some ten minutes
+bench-peers: $(VENV)/peers ## The same for etcd, ZooKeeper and PySyncObj, called from Python: some ten minutes
 	$(BIN)/python benchmarks/peers.py $(ARGS)
 
 docs: $(VENV)/docs ## The pages of docs/ and the reference as HTML, in build/docs
@@ -87,21 +89,21 @@ docs: $(VENV)/docs ## The pages of docs/ and the reference as HTML, in build/doc
 release: $(VENV)/release ## Build the packages, check them, and run the demo from the wheel (VERSION=1.2.0 cuts and tags it)
 	$(BIN)/python tools/release $(VERSION)
 
-clean: ## Remove the environments and what tools left behind
+clean: ## Remove the environments and all generated files
 	rm -rf $(VENV) $(addprefix $(VENV)-,$(VERSIONS)) *.egg-info build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-$(BIN)/pip:
+$(VENV)/made:
 	tools/make-venv "$(PYTHON)" $(VENV)
 
-$(VENV)/runtime: setup.cfg pyproject.toml | $(BIN)/pip
+$(VENV)/runtime: setup.cfg pyproject.toml | $(VENV)/made
 	PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e .
 	@touch $@
 
-$(VENV)/dev: setup.cfg pyproject.toml $(wildcard plugins/*/setup.cfg) | $(BIN)/pip
+$(VENV)/dev: setup.cfg pyproject.toml $(wildcard plugins/*/setup.cfg) | $(VENV)/made
 	PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e '.[dev]' $(addprefix -e ,$(dir $(wildcard plugins/*/setup.cfg)))
 	@touch $@ $(VENV)/runtime
 
-$(VENV)/docs $(VENV)/peers $(VENV)/release: $(VENV)/%: setup.cfg pyproject.toml | $(BIN)/pip
+$(VENV)/docs $(VENV)/peers $(VENV)/release: $(VENV)/%: setup.cfg pyproject.toml | $(VENV)/made
 	PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e '.[$*]'
 	@touch $@

@@ -1,4 +1,4 @@
-"""What setup.cfg can't say: a package index has no files beside the README, so links to them become text there."""
+"""The package description: the README, with its relative links as text, since an index shows no other page."""
 
 import re
 from pathlib import Path

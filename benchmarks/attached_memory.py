@@ -1,9 +1,9 @@
-"""What memory the workers of a site take that share a node: Flask under gunicorn, with and without geraft.
+"""Memory of web workers that share a node: Flask under gunicorn, with and without geraft.
 
     python benchmarks/attached_memory.py [--workers 5]
 
-One worker runs the node, the others are attached to it. Prints for each what is its own, and with its part of what it
-shares with the others (PSS).
+One worker runs the node, the others are attached to it. Prints for each the memory of its own, and the proportional set
+size (PSS), which includes its part of shared memory.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ os.rename(file.name, f"up{os.getpid()}")
 
 @contextmanager
 def workers_of(site: str, count: int) -> Iterator[dict[int, str]]:
-    """By process: which one runs the node, as the worker has it."""
+    """Return the role of each worker process: whether it runs the node."""
     with tempfile.TemporaryDirectory() as folder:
         (Path(folder) / "site_of_workers.py").write_text(site)
         (address,) = free_addresses(1)
@@ -60,7 +60,7 @@ def workers_of(site: str, count: int) -> Iterator[dict[int, str]]:
 
 
 def megabytes(process: int) -> tuple[float, float]:
-    """Its own, and with its part of what is shared."""
+    """Return the memory of the process itself, and its proportional set size."""
     found = dict(re.findall(r"^(\w+): +(\d+) kB$", Path(f"/proc/{process}/smaps_rollup").read_text(), re.MULTILINE))
     own = int(found["Private_Clean"]) + int(found["Private_Dirty"])
     return own / 1024, int(found["Pss"]) / 1024

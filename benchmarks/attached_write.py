@@ -1,4 +1,4 @@
-"""What it costs to be attached: writes by the process that runs a node, and by one that has opened the same directory.
+"""Cost of being attached: writes by the process that runs a node, and by one that has opened the same directory.
 
     python benchmarks/attached_write.py [--callers 64] [--writes 20000] [--turns 5] [--threads]
 
@@ -37,7 +37,8 @@ def run_all(run: Callable[[], None], callers: int, native: bool) -> None:
 
 
 def serve(pipe: Connection, id: str, folder: str, members: dict[str, str], role: str) -> None:
-    """Open the directory, and write whenever told to: how many, by how many callers, native threads or not."""
+    """Open the directory, and write as each message of the pipe says: number of writes, number of callers, native
+    threads or not."""
     node = open_node(id, folder, members, role=role)
     pipe.send(node.wait_for_leader(30.0))
     while (wanted := pipe.recv()) is not None:

@@ -1,10 +1,10 @@
-"""How soon writes go on when the process of the leader is killed.
+"""The pause of writes when the leader's process is killed.
 
     python benchmarks/failover.py [--kills 50] [--leases]
 
-Three nodes, each in a process of its own that writes all the time, and a client that does so without a node. The leader
-is killed, and started again, again and again. Prints after how many seconds the first write was answered, by a node and
-by the client. --leases: somebody reads under leases meanwhile, so that the followers have promised their silence.
+Three nodes, each in its own process, write all the time, and so does a client without a node. The leader is killed and
+started again, again and again. Prints the seconds until the first write was answered, for a node and for the client.
+--leases: reads under leases during the test, so that followers have granted leases when the leader dies.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from geraft.testing.cluster import free_addresses, wait_until
 
 
 def write_on(pipe: Connection, id: str, folder: str, members: dict[str, str], leases: bool) -> None:
-    """Say when each write was answered, and who leads. id: of the node of this process; "" for a client without one."""
+    """Report when each write was answered, and the leader. id: of the node in this process; "" for a client without
+    one."""
     writer = open_node(id, folder, members, role="own") if id else geraft.Client(list(members.values()))
     while True:
         try:
@@ -43,8 +44,8 @@ def write_on(pipe: Connection, id: str, folder: str, members: dict[str, str], le
 
 
 class Listener:
-    """What the processes tell. leader: the id and the process of who leads. killed_at: when the last one was killed.
-    wrote: which of the nodes have written since."""
+    """Reports of the processes. leader: id and process of the leader. killed_at: time of the last kill. wrote: the
+    nodes that have written since."""
 
     def __init__(self) -> None:
         self.leader = ("", 0)
@@ -73,7 +74,7 @@ def main() -> None:
             hear(start(write_on, id, folder, members, given.leases), partial(listener.hear, id))
         for _ in range(given.kills):
             wait_until("all take part", lambda: listener.leader[0] and listener.wrote >= set(IDS), 60.0)
-            time.sleep(2.0)  # a node that has just begun may keep silent for a while
+            time.sleep(2.0)  # a new node may still respect a lease
             id, pid = listener.leader
             os.kill(pid, signal.SIGKILL)
             listener.killed_at = time.monotonic()

@@ -1,16 +1,15 @@
-"""How far a feed lags behind the writes, and what it costs: from the call of a write until a consumer has the command.
+"""The lag of a feed behind the writes, and its cost: the time from a write until a consumer has the command.
 
     python benchmarks/feed_lag.py [--rate 20000] [--callers 40] [--commands 50] [--nodes 3] [--through node]
 
-Three nodes on SQLite, each in a process of its own. With --nodes 1 the leader has the machine to itself, as where each
-node has one of its own; the work that it has with followers is missing then. The callers are greenlets of the leader's
-process, each of which hands in some commands at a time with apply_many. The consumer is a thread of that process, or
-with --through client a process without a node. Each command carries the time at which it was called, by a clock that
-all processes share.
+Three nodes on SQLite, each in its own process. With --nodes 1 the leader has the machine to itself, as if each node had
+one, but has no work with followers. The callers are greenlets of the leader's process; each sends several commands at a
+time with apply_many. The consumer is a thread of that process, or with --through client a process without a node. Each
+command carries the time of its call, by a clock that all processes share.
 
-In turns without and with a feed: prints the rate that came about, how long after its call each write was answered, and
-its command came to the consumer, and the CPU time that the processes of leader and followers took for each. At last the
-medians of the turns as ratios. A machine that can't do the rate says so by a lower one.
+Turns without and with a feed alternate. Prints the rate, the time from each call until the write was answered and until
+the consumer had the command, and the CPU time of leader and followers for each command; at the end the medians of the
+ratios. On a machine that is too slow, the rate is lower than requested.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ class Turn(NamedTuple):
 
 
 def follow(pipe: Connection, id: str, folder: str, members: dict[str, str]) -> None:
-    """Run a node, and tell its CPU time whenever asked for it."""
+    """Run a node, and report its CPU time on request."""
     with open_node(id, folder, members):
         pipe.send(0.0)
         while pipe.recv():
@@ -53,7 +52,7 @@ def follow(pipe: Connection, id: str, folder: str, members: dict[str, str]) -> N
 
 
 def consume(feed: Feed) -> list[float]:
-    """The milliseconds that each command took to come."""
+    """Return the milliseconds until the consumer had each command."""
     lags: list[float] = []
     for batch in feed.batches():
         now = time.monotonic()
@@ -69,7 +68,7 @@ def consume_outside(pipe: Connection, members: dict[str, str]) -> None:
 
 
 def write(node: geraft.OpenedNode, callers: int, commands: int, rate: float, seconds: float) -> list[float]:
-    """The milliseconds until each command was answered."""
+    """Return the milliseconds until each command was answered."""
     latencies: list[float] = []
     started = time.monotonic()
     pause = callers * commands / rate
@@ -82,7 +81,7 @@ def write(node: geraft.OpenedNode, callers: int, commands: int, rate: float, sec
             answers = node.apply_many([b"%020.6f" % called + FILL] * commands, 30.0)
             assert answers == [b""] * commands
             latencies.extend([(time.monotonic() - called) * 1000] * commands)
-            due = max(due + pause, called)  # what could not be written in time is left out
+            due = max(due + pause, called)  # calls that could not be made in time are skipped
 
     gevent.joinall([gevent.spawn(call_on, number) for number in range(callers)], raise_error=True)
     return latencies

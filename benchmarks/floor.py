@@ -1,10 +1,10 @@
-"""What a node's parts can do without Raft: the yardstick of writes.py.
+"""Writes through the parts of a node without Raft: the reference for writes.py.
 
     python benchmarks/floor.py [--callers 64] [--writes 60000] [--json]
 
-A leader and two followers, each in a process of its own. A write is answered once two of the three have synced it, in
-SQLite with synchronous=FULL. Batches, sockets and threads are as in a node; there are no terms and no checks, and
-nobody could go on after a crash. So no log that is safe is faster with these parts.
+A leader and two followers, each in its own process. A write is answered once two of the three have synced it, in SQLite
+with synchronous=FULL. Batches, sockets and threads are as in a node; terms, checks and recovery after a crash are
+missing. So a safe log made of these parts can't be faster.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ import gevent
 import gevent.socket
 
 HEAD = struct.Struct("<IQI")
-"""Of a batch on its way: the bytes that follow, its first index, and how many commands they are."""
+"""Head of a batch on the wire: number of bytes that follow, first index, number of commands."""
 DONE = struct.Struct("<Q")
-"""The answer: the last index that is on disk."""
+"""The acknowledgement: the last index on disk."""
 COMMAND = b"k%04d" + b"x" * 100
 
 Batch = tuple[int, int, bytes]
@@ -47,7 +47,7 @@ class Log:
         self._database.execute("CREATE TABLE batches (first_index INTEGER PRIMARY KEY, count INTEGER, commands BLOB)")
 
     def write_next(self, waiting: SimpleQueue[Batch]) -> int:
-        """All that waits, once there is anything, in one transaction. Gives the last index."""
+        """Wait for batches, write all of them in one transaction, and return the last index."""
         batches = [waiting.get()]
         while not waiting.empty():
             batches.append(waiting.get())
@@ -59,7 +59,7 @@ class Log:
 
 
 def received(connection: Any, size: int, rest: bytearray) -> bytes:
-    """The next bytes of the connection, of which `rest` has those that came too early."""
+    """Return the next `size` bytes of the connection. `rest` holds bytes that were received too early."""
     while len(rest) < size:
         chunk = connection.recv(256 * 1024)
         if not chunk:
@@ -71,7 +71,7 @@ def received(connection: Any, size: int, rest: bytearray) -> bytes:
 
 
 def follow(pipe: Connection, path: str) -> None:
-    """The hub reads batches; a thread writes them, and tells the leader by itself."""
+    """Run a follower: the hub reads batches, and a thread writes and acknowledges them."""
     listener = socket.create_server(("127.0.0.1", 0))
     pipe.send(listener.getsockname()[1])
     connection, _ = listener.accept()
@@ -103,7 +103,8 @@ class Waiting:
 
 
 class Leader:
-    """Callers are greenlets of the thread that makes it. The loop has a hub of its own, log and app have threads."""
+    """The leader. Callers are greenlets of the thread that creates it. The loop has its own hub; log and app have
+    threads."""
 
     def __init__(self, ports: list[int], path: str) -> None:
         self._ports = ports
@@ -169,7 +170,7 @@ class Leader:
 
     def _hear(self, number: int, connection: Any) -> None:
         rest = bytearray()
-        with contextlib.suppress(EOFError):  # at the end
+        with contextlib.suppress(EOFError):  # raised at the end
             while True:
                 (self._on_disk[number],) = DONE.unpack(received(connection, DONE.size, rest))
                 self._commit()
@@ -229,7 +230,7 @@ def main() -> None:
     sys.stdout.flush()
     for follower in multiprocessing.active_children():
         follower.terminate()
-    os._exit(0)  # the threads of the leader run greenlets, and an interpreter that ends meanwhile may crash
+    os._exit(0)  # threads of the leader still run greenlets, which may crash an interpreter that ends
 
 
 if __name__ == "__main__":

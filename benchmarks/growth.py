@@ -1,143 +1,274 @@
-"""How costs grow with what a cluster holds, with the size of values, and with the number of nodes.
+"""Growth of costs with the amount of data: each operation at three sizes.
 
-    python benchmarks/growth.py [--values 1000,10000,100000,1000000] [--plot growth.svg]
+    python benchmarks/growth.py [--only TEXT]
 
-First one node with a key-value store, SQLite and synchronous=FULL, which gets more and more values of 100 bytes, each
-under a key of its own, a thousand at a time: how fast it takes them, what they take in memory and on disk, how long a
-snapshot takes, and how long it is from a start until the node answers. Then `geraft bench write` with 64 callers.
+Prints a row for each cost, with its exponent of growth between the smallest and the largest size: 0 if the cost does
+not depend on the size, 1 if it is proportional, 2 if ten times the data cost a hundred times as much. Other load on the
+machine affects the times, and the exponents less. --only: the rows whose operation contains this text.
 
---plot: draw it too, which needs matplotlib.
+Each size is measured in new processes, with SqliteStorage and synchronous=FULL. Needs Linux, for the peak memory.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import statistics
 import tempfile
+import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from math import log
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from nodes import bench, open_node, resident_bytes, size_below, start
+from nodes import IDS, SPAWN, Noted, bench, lead, open_node, start
+from writes import floor
 
-from geraft.errors import GeraftError
-from geraft.kv import KeyValueApp, get, put
+from geraft import Config, RaftHost, SqliteStorage, to_raft_app
+from geraft.kv import KeyValueApp, put, read_pairs
+from geraft.kv.listing import read_page
+from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 
 MB = 1_000_000
-AT_A_TIME = 1000
-WRITERS = 4
-VALUE_BYTES = (10, 100, 1_000, 10_000, 100_000, 1_000_000)
-NODES = (1, 3, 5, 7)
+AT_A_TIME = 10_000
+ROUNDS = 5
 
-Points = list[tuple[int, float]]
+Costs = dict[str, float]
+"""By name and unit."""
 
 
-def grow(pipe: Connection, folder: str, members: dict[str, str], first: int, last: int) -> None:
-    """Start the node that holds `first` values, and give it more until it has `last`."""
+@contextmanager
+def one_node(app: Any) -> Iterator[Any]:
+    members = {"n1": free_addresses(1)[0]}
+    with tempfile.TemporaryDirectory(dir=".") as folder, open_node("n1", folder, members, app) as opened:
+        yield opened
+
+
+@contextmanager
+def writing(write: Callable[[int], object]) -> Iterator[list[float]]:
+    """Call write(0), write(1) and so on in a thread; return the list of the times that the calls took."""
+    took: list[float] = []
+    over = threading.Event()
+
+    def work() -> None:
+        while not over.wait(0.002):
+            began = time.perf_counter()
+            write(len(took))
+            took.append(time.perf_counter() - began)
+
+    writer = threading.Thread(target=work)
+    writer.start()
+    try:
+        yield took
+    finally:
+        over.set()
+        writer.join()
+
+
+def seconds_of(run: Callable[[], object]) -> float:
     began = time.perf_counter()
-    with open_node("n1", folder, members, KeyValueApp) as node:
-        node.read(get("0"), timeout_seconds=600)
-        found = {"start_seconds": time.perf_counter() - began}
-
-        def write(number: int) -> None:
-            commands = [put(str(one), os.urandom(100)) for one in range(number, min(number + AT_A_TIME, last))]
-            answers = node.apply_many(commands, timeout_seconds=600)
-            if failed := [one for one in answers if isinstance(one, GeraftError)]:
-                raise failed[0]
-
-        if last > first:
-            began = time.perf_counter()
-            with ThreadPoolExecutor(WRITERS) as pool:
-                list(pool.map(write, range(first, last, AT_A_TIME)))
-            found["writes_per_second"] = (last - first) / (time.perf_counter() - began)
-            began = time.perf_counter()
-            node.take_snapshot(600)
-            found["snapshot_seconds"] = time.perf_counter() - began
-            newest = max((Path(folder) / "n1").rglob("snapshots/*"), key=lambda file: file.stat().st_mtime)
-            found["snapshot_bytes"] = newest.stat().st_size
-            found["disk_bytes"] = size_below(Path(folder))
-            found["memory_bytes"] = resident_bytes()
-    pipe.send(found)
+    run()
+    return time.perf_counter() - began
 
 
-def grown(sizes: list[int]) -> list[dict[str, Any]]:
-    rows = []
-    with tempfile.TemporaryDirectory(dir=".") as made:
-        members = {"n1": free_addresses(1)[0]}
-        for first, last in zip([0, *sizes], [*sizes, sizes[-1]], strict=True):
-            found = start(grow, made, members, first, last).recv()
-            if rows:
-                rows[-1]["start_seconds"] = found["start_seconds"]
-            if last > first:
-                rows.append({**found, "values": last})
-    print("  values   writes/s  memory MB  disk MB  snapshot MB/s  start s")
-    for row in rows:
-        speed = row["snapshot_bytes"] / MB / row["snapshot_seconds"]
-        print(
-            f"{row['values']:8,}{row['writes_per_second']:11,.0f}{row['memory_bytes'] / MB:11,.0f}"
-            f"{row['disk_bytes'] / MB:9,.0f}{speed:15,.0f}{row['start_seconds']:9.2f}"
-        )
-    return rows
+def memory(field: str) -> int:
+    """Return a field of this process's memory in bytes: VmRSS for the present, VmHWM for the peak."""
+    lines = Path("/proc/self/status").read_text().splitlines()
+    return next(int(line.split()[1]) * 1024 for line in lines if line.startswith(field))
 
 
-def by_value_size() -> Points:
-    rows = []
-    print("\nvalue bytes   writes/s     MB/s")
-    for size in VALUE_BYTES:
-        rate = bench("write", "--value-bytes", size, "--operations", min(40_000, 400 * MB // max(size, 1000) // 4))
-        rows.append((size, rate["operations_per_second"]))
-        print(f"{size:11,}{rows[-1][1]:11,.0f}{rows[-1][1] * size / MB:9,.1f}")
-    return rows
+def forget_peak_memory() -> None:
+    Path("/proc/self/clear_refs").write_text("5")
 
 
-def by_nodes() -> Points:
-    rows = []
-    print("\nnodes   writes/s, all on this machine")
-    for nodes in NODES:
-        rows.append((nodes, bench("write", "--nodes", nodes, "--operations", 30_000)["operations_per_second"]))
-        print(f"{nodes:5}{rows[-1][1]:11,.0f}")
-    return rows
+# Operations: each returns the costs for one size -------------------------------------------------------------------
 
 
-def draw(path: str, curves: dict[str, Points]) -> None:
-    import matplotlib
+def dict_of_structures(items: int) -> Costs:
+    empty_bytes = memory("VmRSS")
+    with one_node(Structures) as store:
+        found, beside = store.dict("items"), store.dict("beside")
+        for first in range(0, items, AT_A_TIME):
+            found.update({f"key {number}": number for number in range(first, min(first + AT_A_TIME, items))})
+        read_seconds = min(seconds_of(lambda: sum(1 for _ in found.items())) for _ in range(2))
+        state_bytes = memory("VmRSS") - empty_bytes
+        forget_peak_memory()
+        slowest = []
+        for _ in range(3):
+            with writing(partial(beside.__setitem__, "key")) as took:
+                store.node.take_snapshot(600)
+                time.sleep(0.2)  # some writes, however short the snapshot is
+            slowest.append(max(took))
+        return {
+            "read all items, s": read_seconds,
+            "slowest write beside a snapshot, ms": 1000 * min(slowest),
+            "memory, MB": state_bytes / MB,
+            "peak during a snapshot, to that": (memory("VmHWM") - empty_bytes) / state_bytes,
+        }
 
-    matplotlib.use("svg")
-    matplotlib.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "geraft", "font.size": 9})
-    from matplotlib import pyplot
 
-    figure, places = pyplot.subplots(2, 2, figsize=(8, 5.5), layout="constrained")
-    for place, (title, points) in zip(places.flat, curves.items(), strict=True):
-        place.plot([x for x, _ in points], [y for _, y in points], marker="o", color="#2b6cb0")
-        place.set_title(title, fontsize=9)
-        place.set_ylim(0, 1.1 * max(y for _, y in points))
-        place.grid(alpha=0.3)
-        if points[-1][0] > 100:
-            place.set_xscale("log")
-    figure.savefig(path, metadata={"Date": None})
+def pages_of_keys(keys: int) -> Costs:
+    with one_node(KeyValueApp) as node:
+        for first in range(0, keys, AT_A_TIME):
+            last = min(first + AT_A_TIME, keys)
+            node.apply_many([put(f"key {number:07}", bytes(100)) for number in range(first, last)], 600)
+        pages, after = [], None
+        with writing(lambda number: node.apply(put(f"new {number}", b""), 60)):
+            for _ in range(20):
+                began = time.perf_counter()
+                after = read_page(node.read, after=after, limit=25).next
+                pages.append(time.perf_counter() - began)
+                time.sleep(0.01)
+        return {
+            "a page of 25 keys while keys arrive, ms": 1000 * statistics.median(pages),
+            "list all keys, s": seconds_of(lambda: sum(1 for _ in read_pairs(node))),
+        }
+
+
+def list_of_large_values(values: int) -> Costs:
+    with one_node(KeyValueApp) as node:
+        for number in range(values):
+            node.apply(put(f"key {number:03}", bytes(MB)), 60)
+        return {
+            "list all values of 1 MB, s": min(seconds_of(lambda: sum(1 for _ in read_pairs(node))) for _ in range(3))
+        }
+
+
+def follow_or_lead(pipe: Connection, id: str, folder: str, members: dict[str, str], size: int) -> None:
+    """Run a node. The first one writes large commands, beside small ones. Sends the median time and the peak memory."""
+    with open_node(id, folder, members, Noted) as node:
+        if id == IDS[0]:
+            lead(node)
+        pipe.send("runs")
+        pipe.recv()
+        before_bytes = memory("VmRSS")
+        forget_peak_memory()
+        seconds = 0.0
+        if id == IDS[0]:
+            with writing(lambda number: node.apply(b"small", timeout_seconds=60)):
+                commands = (os.urandom(size) for _ in range(ROUNDS))
+                seconds = statistics.median(seconds_of(partial(node.apply, one, 60)) for one in commands)
+        else:
+            pipe.recv()
+        pipe.send((seconds, memory("VmHWM") - before_bytes))
+        pipe.recv()
+
+
+def large_command(size: int) -> Costs:
+    members = dict(zip(IDS, free_addresses(3), strict=True))
+    with tempfile.TemporaryDirectory(dir=".") as folder:
+        leader, *followers = pipes = [start(follow_or_lead, id, folder, members, size) for id in IDS]
+        for pipe in pipes:
+            pipe.recv()
+        for pipe in pipes:
+            pipe.send("begin")
+        found = [leader.recv()]
+        for pipe in followers:
+            pipe.send("end")
+            found.append(pipe.recv())
+        for pipe in pipes:
+            pipe.send("stop")
+    return {
+        "beside other writes, ms": 1000 * found[0][0],
+        "peak memory of a node, MB": max(peak_bytes for _, peak_bytes in found) / MB,
+    }
+
+
+def locks_of_a_process(count: int) -> Costs:
+    with one_node(Structures) as store:
+        locks = [store.lock(f"lock {number}") for number in range(count)]
+        acquire_seconds = seconds_of(lambda: [lock.acquire() for lock in locks])
+        time.sleep(5)  # a third of a lease: then one command renews all
+        before = time.process_time()
+        time.sleep(15)
+        renewals = (time.process_time() - before) / 15
+        return {
+            "acquire all, s": acquire_seconds,
+            "renewals, % of a core": 100 * renewals,
+            "release all, s": seconds_of(lambda: [lock.release() for lock in locks]),
+        }
+
+
+def groups_of_a_process(count: int) -> Costs:
+    members = {"n1": free_addresses(1)[0]}
+
+    def start_all() -> None:
+        for number in range(count):
+            storage = SqliteStorage(f"{folder}/{number}.db")
+            host.node(f"g{number}", to_raft_app(KeyValueApp()), storage, id="n1", bootstrap=members).start()
+        for node in host.nodes.values():
+            node.wait_for_leader(60)
+
+    with tempfile.TemporaryDirectory(dir=".") as folder, RaftHost(members["n1"], config=Config()) as host:
+        before = time.process_time()
+        seconds = seconds_of(start_all)
+        return {"start, s": seconds, "start, s of CPU time": time.process_time() - before}
+
+
+def callers_of_the_leader(callers: int) -> Costs:
+    ours = bench("write", "--callers", callers, "--operations", 20 * callers)["operations_per_second"]
+    return {
+        "time of a write, ms": 1000 * callers / ours,
+        "the same, to that of its parts without Raft": floor(callers)["operations_per_second"] / ours,
+    }
+
+
+def value_through_client(size: int) -> Costs:
+    found = bench("write", "--callers", 1, "--through", "client", "--value-bytes", size, "--operations", 200)
+    return {"time of a write, ms": found["p50_ms"]}
+
+
+class Operation(NamedTuple):
+    measure: Callable[[int], Costs]
+    unit: str
+    sizes: tuple[int, int, int]
+
+
+OPERATIONS = {
+    "dict": Operation(dict_of_structures, "items", (10_000, 100_000, 1_000_000)),
+    "key-value store": Operation(pages_of_keys, "keys", (2_000, 20_000, 200_000)),
+    "large values": Operation(list_of_large_values, "values of 1 MB", (2, 20, 200)),
+    "large command": Operation(large_command, "bytes", (MB, 4 * MB, 15 * MB)),
+    "locks of a process": Operation(locks_of_a_process, "locks", (10, 100, 1_000)),
+    "groups of a process": Operation(groups_of_a_process, "groups", (10, 100, 1_000)),
+    "callers of the leader": Operation(callers_of_the_leader, "callers", (8, 64, 512)),
+    "one write through Client": Operation(value_through_client, "bytes", (100, 1_000, 10_000)),
+}
+
+
+def send_costs(pipe: Connection, name: str, size: int) -> None:
+    pipe.send(OPERATIONS[name].measure(size))
+
+
+def measure(name: str, size: int) -> Costs:
+    """Measure one size in a process of its own."""
+    ours, theirs = SPAWN.Pipe()
+    process = SPAWN.Process(target=send_costs, args=(theirs, name, size))
+    process.start()
+    theirs.close()
+    costs: Costs = ours.recv()
+    process.join()
+    return costs
 
 
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("--values", default="1000,10000,100000,1000000")
-    arguments.add_argument("--plot", default="", metavar="FILE")
+    arguments.add_argument("--only", default="", metavar="TEXT")
     given = arguments.parse_args()
-    rows, sizes, nodes = grown([int(one) for one in given.values.split(",")]), by_value_size(), by_nodes()
-    if given.plot:
-        draw(
-            given.plot,
-            {
-                "writes/s, by the values that the node holds": [
-                    (row["values"], row["writes_per_second"]) for row in rows
-                ],
-                "seconds from a start until it answers": [(row["values"], row["start_seconds"]) for row in rows],
-                "MB/s, by the bytes of a value": [(size, size * rate / MB) for size, rate in sizes],
-                "writes/s, by the nodes on one machine": nodes,
-            },
-        )
+    for name, (_, unit, sizes) in OPERATIONS.items():
+        if given.only not in name:
+            continue
+        print(f"{name + ', ' + unit:50}{sizes[0]:>12,}{sizes[1]:>12,}{sizes[2]:>12,}   growth", flush=True)
+        found = [measure(name, size) for size in sizes]
+        for cost in found[0]:
+            values = [each[cost] for each in found]
+            exponent = log(values[-1] / values[0]) / log(sizes[-1] / sizes[0])
+            print(f"  {cost:48}" + "".join(f"{value:12,.2f}" for value in values) + f"{exponent:9.2f}", flush=True)
 
 
 if __name__ == "__main__":

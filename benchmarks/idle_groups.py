@@ -1,11 +1,10 @@
-"""What many idle groups cost: three processes, each with a node of every group, on SQLite.
+"""Costs of many idle groups: three processes, each with a node of every group, on SQLite.
 
     python benchmarks/idle_groups.py [--groups 1000] [--seconds 10] [--awake]
 
-Tells how long it took until every group had a leader and was quiescent, what each process then used of a core and of
-memory, how long a write to a group takes that is quiescent, and how long groups are without a leader when a process is
-killed.
---awake: groups never quiesce, for comparison.
+Prints the time until every group had a leader and was quiescent, CPU time and memory of each process after that, the
+time of a write to a quiescent group, and how long groups had no leader after a process was killed.
+--awake: groups never become quiescent, for comparison.
 """
 
 from __future__ import annotations
@@ -28,10 +27,10 @@ IDS = ("n1", "n2", "n3")
 
 
 def serve(pipe: Connection, id: str, members: dict[str, str], groups: int, folder: str, quiesce_after: float) -> None:
-    """One process: starts its nodes, then answers what it is asked."""
+    """Run the nodes of one process, and answer requests of the main process."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    leaders: dict[str, str] = {}  # by group, as its node here learned last
+    leaders: dict[str, str] = {}  # by group: the last leader that its node in this process reported
 
     def note(node: RaftNode, leader_id: str, term: int) -> None:
         leaders[node.group] = leader_id
@@ -53,7 +52,7 @@ def serve(pipe: Connection, id: str, members: dict[str, str], groups: int, folde
 
 def answer(asked: tuple[str, Any], nodes: dict[str, RaftNode], leaders: dict[str, str], id: str) -> Any:
     match asked:
-        case ("led", _):  # asked while elections are under way: costs no node anything
+        case ("led", _):  # requested during elections, so it must not load the nodes
             now = leaders.copy()
             return sum(map(bool, now.values())), [group for group, leader in now.items() if leader == id]
         case ("who is awake", _):
@@ -85,7 +84,8 @@ def ask(pipes: list[Connection], kind: str, argument: Any = None) -> list[Any]:
 
 
 def wait_until_led(pipes: list[Connection], groups: int, limit_seconds: float) -> tuple[float, list[list[str]]]:
-    """Until every group has a leader in one of the processes, and each node knows one; also which groups each leads."""
+    """Wait until every group has a leader in one of the processes, and each node knows it. Return also the groups that
+    each process leads."""
     started = time.monotonic()
     while True:
         states = ask(pipes, "led")

@@ -1,10 +1,10 @@
-"""How long programs take to start: those of users, as a ratio to `python -c pass`.
+"""Start times of programs, as a ratio to `python -c pass`.
 
     python benchmarks/imports.py [--runs 20] [--tree DIRECTORY ...] [--only TEXT]
 
-Prints medians of the CPU time and of the time until the program has ended; for `geraft serve`, until the node answers.
-The programs take turns, so that they share what else the machine does. Several checkouts of geraft are compared.
-`python -X importtime` shows what is imported, and at what cost; tests/test_imports.py says what may be.
+Prints medians of the CPU time, and of the time until the program has ended; for `geraft serve`, until the node answers.
+The programs run in turns, so that other load affects all of them. --tree compares several checkouts of geraft.
+`python -X importtime` shows the imported modules and their cost; tests/test_imports.py lists the allowed ones.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ PROGRAMS = {
 
 
 def start_seconds(arguments: list[str], tree: Path) -> tuple[float, float]:
-    """CPU time and time that passed, of one run."""
+    """Return CPU time and elapsed time of one run."""
     with tempfile.TemporaryDirectory() as directory:
         serves = "serve" in arguments
         began = time.perf_counter()
@@ -68,7 +68,7 @@ def main() -> None:
     for number in range(arguments.runs + 1):
         for (name, tree), times in runs.items():
             taken = start_seconds(PROGRAMS[name], tree)
-            if number:  # the first one compiles
+            if number:  # the first run compiles the modules
                 times.append(taken)
     for tree in arguments.tree:
         print(f"\n{tree}\n{'':44}{'CPU, ms':>9}{'ratio':>7}{'time, ms':>10}{'ratio':>7}")

@@ -1,9 +1,9 @@
-"""Reads in the process of the leader, beside calls of process_read itself: of a key-value store with 100-byte values.
+"""Reads in the leader's process, compared with direct calls of process_read, on a key-value store with 100-byte values.
 
     python benchmarks/local_read.py [--reads 20000] [--turns 5]
 
-Prints microseconds per read, the fastest turn of each kind, and as a ratio to process_read. The node is alone, so that
-a linearizable read shows what threads cost, without a network.
+Prints microseconds per read in the fastest turn of each kind, and the ratio to process_read. The cluster has a single
+node, so a linearizable read shows the cost of threads without a network.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the other benchmarks share: an app that does next to nothing, and nodes in processes of their own."""
+"""Shared by the benchmarks: an app that does almost nothing, and nodes in their own processes."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ from typing import Any
 import geraft
 from geraft.errors import GeraftError
 
+os.environ.setdefault("GERAFT_PLUGINS_OFF", "all")  # those installed here are not part of what is measured
 IDS = ("n1", "n2", "n3")
 SPAWN = multiprocessing.get_context("spawn")
 
 
 class Noted(geraft.SimpleRaftApp):
-    """As little as an app can do."""
+    """The least work that an app can do."""
 
     def __init__(self) -> None:
         self.last = b""
@@ -42,7 +43,7 @@ class Noted(geraft.SimpleRaftApp):
 
 
 class Raw(geraft.SimpleRaftApp):
-    """As little as an app can do with a key and a value."""
+    """The least work that an app with keys and values can do."""
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes] = {}
@@ -64,32 +65,32 @@ class Raw(geraft.SimpleRaftApp):
 
 
 def open_node(id: str, folder: str, members: dict[str, str], app: Any = Noted, role: Any = "") -> Any:
-    """The node of that id, or the object that stands for its app."""
+    """Return the node, or the replicated object if the app is one."""
     return geraft.open(os.path.join(folder, id), app, id=id, members=members, role=role)
 
 
 def start(run: Callable[..., None], *arguments: object) -> Connection:
-    """Have another process run(pipe, *arguments); gives the other end of the pipe."""
+    """Run run(pipe, *arguments) in another process, and return the other end of the pipe."""
     ours, theirs = SPAWN.Pipe()
     SPAWN.Process(target=run, args=(theirs, *arguments), daemon=True).start()
     return ours
 
 
 def hear(pipe: Connection, told: Callable[..., None]) -> None:
-    """Call told with each thing that another process says, in a thread, until that process ends."""
+    """Call `told` with each message of another process, in a thread, until that process ends."""
 
     def listen() -> None:
         try:
             while True:
                 told(*pipe.recv())
         except EOFError:
-            pass  # it was killed
+            pass  # the process was killed
 
     threading.Thread(target=listen, daemon=True).start()
 
 
 def follow(pipe: Connection, id: str, folder: str, members: dict[str, str], app: Any = Noted) -> None:
-    """Run a node until the pipe says something."""
+    """Run a node until a message arrives through the pipe."""
     with open_node(id, folder, members, app):
         pipe.send("runs")
         pipe.recv()
@@ -105,14 +106,14 @@ def lead(node: geraft.OpenedNode) -> None:
 
 
 def bench(what: str, *options: object) -> dict[str, Any]:
-    """What `geraft bench` measures, as its --json tells."""
+    """Return the results of `geraft bench --json`."""
     command = [sys.executable, "-m", "geraft", "bench", what, "--json", *map(str, options)]
     answer: dict[str, Any] = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     return answer
 
 
 def resident_bytes() -> int:
-    """What this process takes of the memory."""
+    """Return the resident memory of this process."""
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 

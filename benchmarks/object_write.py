@@ -1,11 +1,10 @@
-"""What objects cost: a dict written by 64 callers by bytes, through a method of an object, and as one of Structures.
+"""Costs of objects: a dict written by 64 callers with bytes, through a method of an object, and as a structure.
 
     python benchmarks/object_write.py [--callers 64] [--writes 5000] [--turns 15]
 
-Three clusters of three nodes on SQLite, side by side in the same three processes, are written to in short turns, forth
-and back, as the machine is faster at one moment than at the next; the callers are greenlets of the process in which all
-leaders run. Prints writes per second and the CPU time that this process spent on each, and how both compare: medians,
-those of ratios within a turn.
+Three clusters of three nodes on SQLite share the same three processes. They are written to in short turns, in
+alternating order, because the speed of the machine varies. The callers are greenlets of the process that runs all
+leaders. Prints writes per second, the CPU time of this process for each, and the medians of the ratios within a turn.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ def follow(pipe: Connection, id: str, folder: str, members: list[dict[str, str]]
 
 
 def measure(write: Callable[[int], object], callers: int, writes: int) -> tuple[float, float]:
-    """Writes per second, and microseconds of CPU for each in this process."""
+    """Return writes per second, and the CPU time of this process for each in microseconds."""
     numbers = iter(range(writes))
 
     def call_on() -> None:

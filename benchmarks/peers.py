@@ -1,12 +1,13 @@
-"""What other replicated stores do on this machine when Python calls them, beside geraft: `make bench-peers`.
+"""Other replicated stores on this machine, called from Python, compared with geraft: `make bench-peers`.
 
     python benchmarks/peers.py [--rounds 3] [--seconds 5]
 
-Three servers each, on loopback and on one disk, and values of 100 bytes. etcd and ZooKeeper sync them, as geraft does;
-PySyncObj keeps them in memory. Each store has the machine to itself while it is measured, and they take turns. A figure
-is the median of the rounds, with the least and the most; a ratio is the median of the rounds' ratios.
+Three servers each, on loopback and one disk, with values of 100 bytes. etcd and ZooKeeper sync them, as geraft does;
+PySyncObj keeps them in memory. The stores are measured in turns, each alone on the machine. A figure is the median of
+the rounds, with minimum and maximum; a ratio is the median of the ratios of each round.
 
-etcd and ZooKeeper come from Debian's packages. Whoever is missing is left out, with the command that installs him.
+etcd and ZooKeeper come from Debian's packages. A store that is not installed is left out, with the command that
+installs it.
 """
 
 from __future__ import annotations
@@ -40,10 +41,10 @@ KEYS = 1000
 START_SECONDS = 60.0
 CALL_SECONDS = 30.0
 ON_THEIR_WAY = 2000
-"""Writes that a caller hands in before the first is answered, where he need not wait for each."""
+"""Writes that one caller submits before the first is answered, where the store allows that."""
 
 Operation = Callable[[int], object]
-"""Writes or reads the key of that number, and returns when it is answered. For one thread."""
+"""Writes or reads the key with that number, and returns when it is answered. For one thread."""
 
 
 class Figure(NamedTuple):
@@ -52,14 +53,14 @@ class Figure(NamedTuple):
 
 
 class Store(ABC):
-    """A cluster of three. missing: how to get what it needs; "" if it is there."""
+    """A cluster of three servers. missing: the command that installs it; "" if it is installed."""
 
     name: str
     missing = ""
 
     @abstractmethod
     def start(self, folder: Path) -> None:
-        """Begin to run it there."""
+        """Start the servers, with their data in the folder."""
 
     @abstractmethod
     def stop(self) -> None: ...
@@ -68,12 +69,12 @@ class Store(ABC):
     def writer(self) -> Operation: ...
 
     def reader(self) -> Operation | None:
-        """Of what was acknowledged last; None where that is not to be had."""
+        """Return an operation that reads the last acknowledged value; None if the store has none."""
         return None
 
     def measure(self, seconds: float) -> dict[str, Figure]:
         wait_until_it_writes(self.writer())
-        load([self.writer() for _ in range(16)], seconds)  # Java is slow at first
+        load([self.writer() for _ in range(16)], seconds)  # warms up Java
         found = {}
         for what, make in (("writes", self.writer), ("reads", self.reader)):
             for callers in (1, 64):
@@ -84,7 +85,7 @@ class Store(ABC):
 
 
 class Servers(Store):
-    """Servers that are programs by themselves."""
+    """A store whose servers are separate programs."""
 
     def __init__(self) -> None:
         self._processes: list[subprocess.Popen[bytes]] = []
@@ -119,7 +120,7 @@ class Etcd(Servers):
             }
             options = [f"--{key}={value}" for key, value in given.items()]
             self.run(["etcd", *options], folder / f"log{number}", ETCD_UNSUPPORTED_ARCH="arm64")
-        self._address = min(clients, key=self._seconds_for_one)  # the leader's: others hand on to it
+        self._address = min(clients, key=self._seconds_for_one)  # the leader's
 
     def _seconds_for_one(self, address: str) -> float:
         self._address = address
@@ -128,7 +129,7 @@ class Etcd(Servers):
         return load([write], 0.2).p50_ms
 
     def _call(self, method: str) -> Any:
-        """The plain method, without a library around it: nothing in Python is faster."""
+        """Return the gRPC method without a client library, which is the fastest way in Python."""
         import grpc
 
         channel = grpc.insecure_channel(self._address, [("grpc.use_local_subchannel_pool", 1)])
@@ -139,7 +140,7 @@ class Etcd(Servers):
         return lambda number: put(b"\x0a\x08%08d%b" % (number, value), timeout=CALL_SECONDS)
 
     def reader(self) -> Operation:
-        get = self._call("Range")  # linearizable, if not told otherwise
+        get = self._call("Range")  # linearizable by default
         return lambda number: get(b"\x0a\x08%08d" % number, timeout=CALL_SECONDS)
 
 
@@ -166,7 +167,7 @@ class ZooKeeper(Servers):
     def _client(self) -> Any:
         from kazoo.client import KazooClient
 
-        logging.getLogger("kazoo").setLevel(logging.CRITICAL)  # it tells of each port that is not open yet
+        logging.getLogger("kazoo").setLevel(logging.CRITICAL)  # it logs each port that is not open yet
         client = KazooClient(self._hosts, timeout=10)
         client.start(START_SECONDS)
         client.ensure_path("/key")
@@ -181,7 +182,7 @@ class ZooKeeper(Servers):
         client = self._client()
 
         def read(number: int) -> None:
-            client.sync("/key")  # else it may be what a server has that is behind
+            client.sync("/key")  # otherwise a server that lags could answer
             client.get("/key")
 
         return read
@@ -216,10 +217,10 @@ def run_pysyncobj(pipe: Connection, own: str, others: list[str], in_batches: boo
 
 
 class PySyncObj(Store):
-    """Sends each write at once, which callers who wait need: by default it would collect them for 0.1 s."""
+    """Sends each write at once, which is best for callers that wait. By default PySyncObj collects writes for 0.1 s."""
 
     name = "PySyncObj, in memory"
-    missing = "" if find_spec("pysyncobj") else "pip install pysyncobj"
+    missing = "" if find_spec("pysyncobj") else "`pip install pysyncobj`"
     in_batches = False
 
     def start(self, folder: Path) -> None:
@@ -241,7 +242,7 @@ class PySyncObj(Store):
 
 
 class PySyncObjPipelined(PySyncObj):
-    """As it comes: with much to do at a time that is faster."""
+    """PySyncObj with its default settings, which are faster for many writes at a time."""
 
     in_batches = True
 
@@ -282,7 +283,7 @@ def wait_until_it_writes(write: Operation) -> None:
 
 
 def load(operations: list[Operation], seconds: float) -> Figure:
-    """Each in a thread of its own, one call after the other."""
+    """Run each operation repeatedly in its own thread."""
     latencies: list[float] = []
     end = time.perf_counter() + seconds
 
@@ -316,7 +317,8 @@ def of_geraft(through: str, what: str, callers: int, *, threads: bool) -> dict[s
 
 
 def run_raw(pipe: Connection, id: str, folder: str, members: dict[str, str]) -> None:
-    """A node whose app is a dict. Told for how many seconds, it leads, and says what it writes in one; None ends it."""
+    """Run a node whose app is a dict. For each number of seconds received, write for this time and send the rate; None
+    ends it."""
     with open_node(id, folder, members, Raw) as node:
         pipe.send("runs")
         while (seconds := pipe.recv()) is not None:
@@ -326,7 +328,7 @@ def run_raw(pipe: Connection, id: str, folder: str, members: dict[str, str]) -> 
 
 
 def rate_of_many(node: geraft.OpenedNode, seconds: float) -> float:
-    """Two threads hand in half of the writes each, by apply_many."""
+    """Return the rate of two threads that write with apply_many."""
     commands = [b"%d=%b" % (number % KEYS, VALUE) for number in range(ON_THEIR_WAY // 2)]
     end = time.perf_counter() + seconds
 
@@ -343,7 +345,7 @@ def rate_of_many(node: geraft.OpenedNode, seconds: float) -> float:
 
 
 def geraft_pipelined(seconds: float) -> dict[str, Figure]:
-    """A dict on each node, as for PySyncObj; each write is an entry, and answered by itself."""
+    """Measure a dict on each node, as for PySyncObj. Each write is an entry with its own answer."""
     members = dict(zip(IDS, free_addresses(3), strict=True))
     with tempfile.TemporaryDirectory(dir=".", ignore_cleanup_errors=True) as folder:
         pipes = [start(run_raw, id, str(Path(folder).resolve()), members) for id in IDS]
@@ -359,7 +361,8 @@ def geraft_pipelined(seconds: float) -> dict[str, Figure]:
 
 
 def measure_geraft(note: Callable[[str, dict[str, Figure]], None], seconds: float) -> None:
-    """By greenlets where there are many callers, as they take less; etcd is faster by threads, and has those."""
+    """Measure geraft. Many callers are greenlets, which cost less than threads; etcd is faster with threads, and gets
+    those."""
     for through, name in (("node", "geraft, node"), ("client", "geraft, Client")):
         for what in ("write", "read"):
             for callers in (1, 64):
@@ -369,7 +372,7 @@ def measure_geraft(note: Callable[[str, dict[str, Figure]], None], seconds: floa
 
 
 Found = dict[str, dict[str, list[Figure]]]
-"""What was measured of each store, by case; one of each round."""
+"""The figures of each round, by store and case."""
 
 
 def print_tables(found: Found) -> None:

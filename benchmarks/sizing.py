@@ -1,7 +1,7 @@
-"""What state costs a node: disk and memory for each value, a snapshot, a restart.
+"""Costs of state: memory and disk for each value, the time of a snapshot and of a restart.
 
-One node, SqliteStorage with synchronous=FULL, a key-value store; 64 threads write. Memory is what the process grows by,
-with the newest entries, which are kept there too. How busy the machine is changes the times alone.
+One node with a key-value store, SqliteStorage and synchronous=FULL; 64 threads write. The memory is the growth of the
+process, which includes the cache of new entries. Other load on the machine affects only the times.
 """
 
 from __future__ import annotations

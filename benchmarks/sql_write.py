@@ -1,10 +1,10 @@
-"""What a replicated database costs: rows per second, beside those into a local SQLite file that syncs each.
+"""Costs of a replicated database: rows per second, compared with a local SQLite file that syncs each row.
 
     python benchmarks/sql_write.py [--seconds 3] [--turns 3] [--rows 1000]
 
-Three nodes in processes of their own, with their logs synced; the callers are greenlets of the leader's process. Single
-inserts with 1 and 64 callers, and executemany, in turns with the same on a file in WAL mode with synchronous=FULL and
-one connection. Prints the medians.
+Three nodes in their own processes, with synced logs; the callers are greenlets of the leader's process. Single inserts
+with 1 and 64 callers, and executemany, take turns with the same on a file in WAL mode with synchronous=FULL and one
+connection. Prints the medians.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def rate(write: Callable[[], int], callers: int, seconds: float) -> float:
     def run() -> None:
         nonlocal count
         while time.perf_counter() < began + seconds:
-            written = write()  # before the sum is read, as others write meanwhile
+            written = write()  # before the sum is read, as other greenlets change it during the write
             count += written
 
     gevent.joinall([gevent.spawn(run) for _ in range(callers)], raise_error=True)

@@ -1,10 +1,10 @@
-"""How fast the log stores write: one batch at a time, as the log writer of a node does.
+"""Speed of the log stores: one batch at a time, as the log writer of a node writes.
 
     python benchmarks/storage_write.py [--seconds 2] [--rounds 3] [--directory DIR] [--storage sqlite-full file rocksdb]
 
-Prints, for each store and each batch size: batches and entries per second, the time that one write takes, and the CPU
-time of this process for it. The stores take turns in each round, so that they share what else the machine does. Use a
-directory on the disk that the log will live on: a tmpfs has no disk to wait for.
+Prints for each store and batch size: batches and entries per second, the time of one write, and its CPU time. The
+stores take turns in each round, so that other load affects all of them. Choose a directory on the disk that the log
+will use: a tmpfs does not wait for a disk.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ STORAGES: dict[str, Callable[[Path], RaftStorage]] = {
 
 
 def write_times(storage: RaftStorage, batch_entries: int, seconds: float) -> tuple[list[float], float]:
-    """Seconds that each write took, and CPU seconds of all. Making the batch counts in the latter, encoding in both."""
+    """Return the seconds of each write, and the CPU time of all in seconds. Both include encoding; the CPU time also
+    includes creating the batches."""
     storage.open()
     command = bytes(range(ENTRY_BYTES))
     times: list[float] = []

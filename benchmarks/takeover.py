@@ -1,10 +1,10 @@
-"""How soon another process runs the node of a directory when the one that ran it is killed, and callers go on.
+"""The pause of writes when the process that runs the node of a directory is killed, and another one takes over.
 
     python benchmarks/takeover.py [--kills 20] [--alone]
 
-Four processes open the directory of n1 and write; the one that runs the node is killed, and another one started, again
-and again. Two more nodes run beside it, unless it is alone. Prints after how many seconds another process ran the node,
-and after how many the first write was answered that had begun after the kill.
+Four processes open the directory of n1 and write. The one that runs the node is killed, and another one started, again
+and again. Two more nodes run beside it, unless --alone is given. Prints the seconds until another process ran the node,
+and until the first write was answered that had begun after the kill.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PROCESSES = 4
 
 
 def write_on(pipe: Connection, id: str, folder: str, members: dict[str, str]) -> None:
-    """Tell when this process begins to run the node, and of each write when it began and ended."""
+    """Report when this process begins to run the node, and the start and end of each write."""
     node = open_node(id, folder, members)
 
     def tell() -> None:
@@ -44,8 +44,8 @@ def write_on(pipe: Connection, id: str, folder: str, members: dict[str, str]) ->
 
 
 class Listener:
-    """What the processes tell. runs: who runs the node, and since when. answered: when a write was first answered that
-    began after `since`."""
+    """Reports of the processes. runs: the process that runs the node, and since when. answered: when the first write
+    was answered that began after `since`."""
 
     def __init__(self) -> None:
         self.runs = (0, 0.0)
@@ -75,7 +75,7 @@ def main() -> None:
             hear(start(write_on, ids[0], folder, members), listener.hear)
         for _ in range(given.kills):
             wait_until("a process runs the node", lambda: listener.runs[0], 60.0)
-            time.sleep(2.0)  # so that the new process has opened the directory, too
+            time.sleep(2.0)  # until the new process has opened the directory
             pid, _ = listener.runs
             listener.runs, listener.answered, listener.since = (0, 0.0), 0.0, time.monotonic()
             os.kill(pid, signal.SIGKILL)

@@ -1,8 +1,8 @@
-"""The whole write path beside what its parts can do without Raft (floor.py), in turns on one machine: `make bench`.
+"""The whole write path, compared with its parts without Raft (floor.py), in turns on one machine: `make bench`.
 
     python benchmarks/writes.py [--rounds 3] [--callers 1,8,64,512,2000]
 
-Each figure is the median of the rounds, with the least and the most; a ratio is that to the floor of the same round.
+Each figure is the median of the rounds, with minimum and maximum; a ratio is that to the floor of the same round.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ RUN pip install --no-cache-dir "$(echo /wheels/geraft-*.whl)[tls,fsspec]" /wheel
 USER 10001
 VOLUME /data
 EXPOSE 7001
-# SIGTERM has the node hand leadership over before it ends.
+# On SIGTERM the node transfers leadership before it ends.
 STOPSIGNAL SIGTERM
 HEALTHCHECK --start-period=60s CMD ["python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:7001/health', timeout=5)"]
 ENTRYPOINT ["geraft"]

@@ -1,6 +1,6 @@
 # docker compose --file deploy/compose.yaml up --build
-# Three nodes on one machine, to try the image: real ones stand on three. Nobody outside reaches this network, so the nodes go
-# without certificates. Ask them from within: docker compose exec n1 geraft kv put color green --seeds cluster:7001
+# Three nodes on one machine, to try the image. In production use three machines. This network can't be reached from outside,
+# so the nodes need no certificates. Run commands inside: docker compose exec n1 geraft kv put color green --seeds cluster:7001
 x-node: &node
   build: {context: .., dockerfile: deploy/Dockerfile}
   image: geraft

@@ -18,7 +18,7 @@ extensions = ["myst_parser", "sphinx.ext.autodoc"]
 
 # The tree itself is the source, so links between pages work here, in the site, and in whatever shows Markdown.
 root_doc = "docs/index"
-include_patterns = ["docs/**.md", "plugins/*/README.md", "benchmarks/README.md", "tests/README.md", "*.md"]
+include_patterns = ["docs/**.md", "plugins/*/README.md", "*/README.md", "*.md"]
 exclude_patterns = [
     ".*",
     "build",

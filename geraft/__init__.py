@@ -1,6 +1,6 @@
 """geraft: a Raft toolkit on gevent whose whole API is plain blocking calls.
 
-What stands here is loaded when it is first used, and the modules of geraft as well: `import geraft` costs nothing.
+Public names and modules are imported at their first use, so `import geraft` is fast.
 """
 
 TYPE_CHECKING = False  # as in typing, which would take longer to import than all of this
@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from geraft.app import DiskRaftApp, LogTime, MakeSnapshot, RaftApp
     from geraft.calls.requests import Consistency
     from geraft.client import Client
+    from geraft.common.versions import __version__ as __version__
     from geraft.config import Config
     from geraft.core.membership import Member
     from geraft.errors import Refused
@@ -35,7 +36,6 @@ if TYPE_CHECKING:
     from geraft.storage import FileStorage, MemoryStorage, RocksdbStorage, SqliteStorage
     from geraft.storage.base import RaftStorage
     from geraft.threads.per_process import PerProcess
-    from geraft.versions import __version__ as __version__
 
 __all__ = [
     "Client",
@@ -77,9 +77,9 @@ __all__ = [
 ]
 
 if not TYPE_CHECKING:
-    from geraft.common.lazy import lazily
+    from geraft.common.lazy import lazy_exports
 
-    __getattr__, __dir__ = lazily(
+    __getattr__, __dir__ = lazy_exports(
         globals(),
         {
             "geraft.app": ["DiskRaftApp", "LogTime", "MakeSnapshot", "RaftApp"],
@@ -108,6 +108,6 @@ if not TYPE_CHECKING:
             ],
             "geraft.storage": ["FileStorage", "MemoryStorage", "RocksdbStorage", "SqliteStorage"],
             "geraft.storage.base": ["RaftStorage"],
-            "geraft.versions": ["__version__"],
+            "geraft.common.versions": ["__version__"],
         },
     )

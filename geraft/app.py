@@ -1,4 +1,4 @@
-"""What users write: their state machine."""
+"""RaftApp: the interface of a replicated state machine, which users implement. SimpleRaftApp is its short form."""
 
 from __future__ import annotations
 
@@ -9,22 +9,24 @@ from typing import Any, NamedTuple, Self
 
 
 class MakeSnapshot(Enum):
-    """What process_write may ask for beside its answer."""
+    """Snapshot request that process_write returns with its answer."""
 
     NONE = "none"
     COPY = "copy"
-    """Copy the state as it is now: copy_snapshot is called. An app without one has just made the snapshot itself."""
+    """Copy the present state: the node calls copy_snapshot. Without that method the app must have stored the snapshot
+    within process_write."""
     FOLD = "fold"
-    """Rebuild a snapshot from the last one and the log, beside the normal work."""
+    """Build the snapshot from the previous one and the log, in the background."""
 
 
 class LogTime(NamedTuple):
-    """The time of an entry of the log: the same on every node, and never earlier than that of the entry before.
+    """Time of a log entry, equal on every node.
 
-    elapsed_seconds: for so long the cluster has had a leader. For everything that has a duration: no clock that is set
-    right, and no time without a leader, makes it jump. wall_seconds: Unix time, for calendars. generation: rises when a
-    cluster is made anew, of one store or of a backup. Entries that are lost by it give their indexes to others, so what
-    must never recur needs the generation beside it.
+    elapsed_seconds: total time for which the cluster has had a leader. Use it for durations: it never decreases, and
+    neither a clock adjustment nor a time without a leader makes it jump.
+    wall_seconds: Unix time, for dates. It decreases if a majority of the clocks was ahead and is corrected.
+    generation: rises each time the cluster is recovered from a single store or restored from a backup. The indexes of
+    entries lost by that are used again, so an identifier that must stay unique needs the generation beside the index.
     """
 
     elapsed_seconds: float = 0.0
@@ -32,198 +34,232 @@ class LogTime(NamedTuple):
     generation: int = 0
 
 
-class Question(bytes):
-    """A request that only reads. Who would write it is refused at once: to the app it may look like a command."""
+class ReadOnlyRequest(bytes):
+    """A read request. apply and commit reject it, as the app could take its bytes for a command."""
 
 
 class RaftApp(ABC):
-    """The state machine that every node runs over the same log. Seven plain blocking methods, and some optional ones.
+    """State machine to which every node applies the same log. Has seven required methods, which may all block.
 
-    process_write, install_snapshot, save_snapshot and copy_snapshot are called by one thread of the node, one at a
-    time; process_read by a few others, at any time beside it; fold_snapshot, open_snapshot and delete_snapshot by
-    others again. Guard what they share with a lock. None is ever called on the node's hub, so blocking delays no
-    heartbeat. In a process patched by gevent all of them run as greenlets of the hub in which the node was started.
+    Threads: process_write, install_snapshot, save_snapshot and copy_snapshot run on one thread of the node, one at a
+    time. process_read runs on several other threads, concurrently with them. fold_snapshot, open_snapshot and
+    delete_snapshot run on further threads. Protect shared data with a lock. No method runs on the node's hub, so
+    blocking delays no heartbeat. In a process patched by gevent, all methods run as greenlets of the hub in which the
+    node was started.
 
-    The same log must give the same state on every node: process_write may depend on nothing but the state, the command,
-    the index and the time that time_passed told last (no clock, no random numbers, no set order).
+    Determinism: the same log must give the same state on every node. process_write may depend only on the state, the
+    command, the index and the last time given to time_passed: not on clocks, random numbers or the order of a set.
     """
 
     durable_snapshots: bool = True
-    """Whether stored snapshots outlive the process. A node with a log on disk refuses an app that says no: the log is
-    cut behind its snapshots, so that the state would be gone after a restart."""
+    """Whether stored snapshots survive the end of the process. A node with a log on disk rejects an app with False: the
+    log is compacted up to the snapshots, so a restart would lose the state."""
 
     reads_in_callers: bool = True
-    """Whether process_read may run in the thread or greenlet that called RaftNode.read, where it needs nobody else.
+    """Whether process_read may run in the thread or greenlet that calls RaftNode.read, if no other node is needed.
 
-    That costs a fraction, but no timeout ends it. False for one that takes long, or may hang."""
+    This is many times faster, but the timeout of the read can't interrupt it. Set False if process_read is slow or may
+    hang."""
 
     snapshots_directory: str = ""
-    """The directory of stored snapshots, "" if they are no files. A node deletes what is not its own there, so no other
-    one may run with the same."""
+    """Directory of the stored snapshots, "" if they are not files. A node deletes all snapshots there that it has not
+    recorded, so each node needs a directory of its own."""
 
     state_hash_version: int = 1
-    """Let it rise when equal states get another state_hash than before: nodes of two releases are not compared then."""
+    """Increase this when a release of the app changes state_hash: nodes compare hashes of equal versions only."""
 
     @abstractmethod
     def process_read(self, request: bytes) -> bytes:
-        """Answer a read; must not change the state. What it raises reaches the caller as ReadFailed."""
+        """Answer a read without changing the state. An exception reaches the caller as ReadFailed."""
 
     @abstractmethod
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
-        """Apply the command at entry_index (ascending, with gaps where the log holds entries of geraft's own).
+        """Apply the command and return (reply, snapshot request).
 
-        Answers (reply, snapshot request). Raise geraft.Refused for a command that can't be applied: the entry is done
-        then, on every node alike, and its caller gets that exception with its sentence. Any other exception means that
-        this node can't apply the entry *now* (a full disk, a lost database): it is asked again with growing pauses
-        until it succeeds, while the node goes on voting and replicating.
+        entry_index: ascending, with gaps where the log holds entries without a command of the app.
 
-        Whatever is raised must leave the state as it was, or the entry is applied twice. So store no snapshot in here
-        after the state has changed, unless you answer without a snapshot request when that fails: copy_snapshot is the
-        better place.
+        Raise geraft.Refused for a command that can't be applied: that is the final result of the entry on every node,
+        and the caller gets the exception. Any other exception means that this node can't apply the entry at present (a
+        full disk, a lost database): the node repeats the call with growing pauses until it succeeds, and goes on voting
+        and replicating.
+
+        Every exception must leave the state unchanged, or the entry is applied twice. So store snapshots in
+        copy_snapshot. If you store one here, after the state has changed, catch its errors and return without a
+        snapshot request.
         """
 
     @abstractmethod
     def install_snapshot(self, snapshot_index: int | None) -> None:
-        """Become the state of the snapshot; None: become the empty state, from which the log is applied anew."""
+        """Replace the state by that of the snapshot; None: by the empty state, to which the whole log is applied."""
 
     @abstractmethod
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
-        """Make the snapshot of snapshot_index out of an older one and the commands that came since.
+        """Make the snapshot of snapshot_index from an older snapshot and the commands after it.
 
-        Those that process_write refused are among them, and are to be refused again.
+        requests includes the commands that process_write refused: refuse them again.
         """
 
     @abstractmethod
     def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
-        """Store the snapshot that arrives in chunks."""
+        """Store a snapshot, received in chunks from the leader."""
 
     @abstractmethod
     def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
-        """Give the stored snapshot in chunks."""
+        """Return the stored snapshot in chunks."""
 
     @abstractmethod
     def delete_snapshot(self, snapshot_index: int) -> None:
-        """Drop the stored snapshot; none there is no error."""
+        """Delete the stored snapshot; no error if there is none."""
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
-        """Hear the time of the log, and let expire what is due by then. Called by the thread of process_write.
+        """Expire everything that is due at this log time. Does nothing by default.
 
-        Comes before the commands of entry_index and the entries written together with it, if their time is later than
-        that of the entry before; also for entries without a command. So on every node the same things expire at the
-        same entry. To judge a read, keep the time, also in snapshots. What it raises is treated as what process_write
-        raises. This one does nothing.
+        Called on the thread of process_write, before the commands of entry_index and the entries written together with
+        it, if their time is later than that of the previous entry; also for entries without a command. So the same
+        items expire at the same entry on every node. If reads depend on the time, store it in the state, and in
+        snapshots too. An exception has the same effect as one of process_write.
 
-        A node copies the state of an app that has such a method, and never folds it: a fold knows no times.
+        A node makes snapshots of an app with this method by copy_snapshot only, as fold_snapshot gets no times.
+        """
+        return None
+
+    def feature_level_raised(self, level: int) -> None:
+        """Apply the entries that follow by the rules of this feature level (docs/upgrades.md). Does nothing by default.
+
+        Called on the thread of process_write: between two entries when the cluster's level rises, and before the first
+        entry after the state was installed, opened or emptied. The level is a property of the log, so it is the same at
+        the same entry on every node, also on replay. An app whose rules depend on the level stores the last value, and
+        uses the rules of level 1 before the first call, as the method is called for levels from 2 on only. An exception
+        has the same effect as one of process_write, and at the start of a node as one of install_snapshot.
+
+        A node makes snapshots of an app with this method by copy_snapshot only, as fold_snapshot gets no levels.
         """
         return None
 
     def next_deadline(self) -> float | None:
-        """Say at which elapsed_seconds time_passed is to be called next, though nobody writes; None for never.
+        """Return the elapsed_seconds at which time_passed must be called even if there are no writes; None for never.
 
-        Asked after each few entries, by the thread of process_write. The leader then writes an entry without a command
-        when it is time, at most one a heartbeat. This one gives None.
+        Called after every few entries, on the thread of process_write. At that time the leader appends an entry without
+        a command, at most one per heartbeat interval. Returns None by default.
         """
         return None
 
     def state_hash(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
-        """Give a hash of the state after entry_index: equal states give equal ones. So nodes find out if theirs differ.
+        """Return a hash of the state after entry_index, by which the nodes detect that their states differ.
 
-        Called by the thread of process_write, at the same entries on all nodes: every Config.state_check_entries. The
-        next writes wait for it. So keep a hash while you write, or give a function, which is called beside them. anew:
-        make it of the whole state, as the last ones have differed, and what was kept may be what is wrong. Any bytes
-        will do; for a small state those of its snapshot, if equal states have equal ones. None: there is none now.
+        Equal states must have equal hashes. Any bytes will do; for a small state its snapshot, if equal states have
+        equal snapshots. None: no hash is available this time.
 
-        An app without such a method is not compared.
+        Called on the thread of process_write, at the same entries on all nodes: every Config.state_check_entries. The
+        next writes wait for the call. So update the hash with each write, or return a function, which is called in the
+        background. anew: compute the hash from the whole state, as the last hashes differed and an incrementally
+        updated hash may be the cause.
+
+        The state of an app without this method is not compared.
         """
         return None
 
     def keep_beside(self, path: str) -> None:
-        """Hear of a directory beside the log, "" if that is in memory. Called when the node is made.
+        """Receive the path of a directory beside the log, "" for a log in memory. Called when the node is created.
 
-        An app that was given no place for its snapshots may keep them there. This one does nothing.
+        An app without a configured place for its snapshots may store them there. By default the call is passed on to
+        every RaftApp among the attributes, so an app that wraps another one need not do it.
         """
-        return None
+        for held in vars(self).values():
+            if isinstance(held, RaftApp):
+                held.keep_beside(path)
 
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None] | None:
-        """Take hold of the state as it is, after entry snapshot_index, and give a function that stores it durably.
+        """Copy the state after entry snapshot_index in memory, and return a function that stores the copy durably.
 
-        Called between two process_write, which wait for it; the function is called on another thread, beside the next
-        ones. What either raises is told (signal snapshot_failed, status), and the next snapshot request tries again:
-        the entry stays applied, with its answer. This one gives None: the app can't copy, or does so within
-        process_write.
+        Called between two calls of process_write, which wait for it. The returned function runs on another thread,
+        concurrently with later writes. An exception of either is reported by the signal snapshot_failed and in the
+        status, and the next snapshot request tries again; the entry stays applied and keeps its answer. Returns None by
+        default: the app can't copy its state, or stores snapshots within process_write.
         """
         return None
 
     def list_snapshots(self) -> Sequence[int]:
-        """The indexes of all stored snapshots: at its start a node deletes those that it never came to record.
+        """Return the indexes of all stored snapshots. At its start a node deletes those that it never recorded.
 
-        This one names none, so that what a crash left behind stays.
+        Empty by default, which keeps snapshots left over from a crash.
         """
         return ()
 
 
 class DiskRaftApp(RaftApp):
-    """A state machine whose state is on a disk of its own, so that a node which starts goes on with it.
+    """State machine that stores its state on disk, so that a restarted node continues with that state.
 
-    Any other app gets the newest snapshot at each start, and then every entry since. This one says what it has, and
-    gets what comes after; no entry twice. For that it keeps a few small records of the node's beside its state: how far
-    that reaches, and what else must fit to it, as the sessions of clients.
+    At each start any other app gets the newest snapshot and all entries after it. A DiskRaftApp gets only the entries
+    that its state lacks, and none twice. For this it stores a few small records of the node beside its state: the index
+    up to which entries are applied, and data that must match it, such as the sessions of clients.
 
-    All that it writes between two calls of commit is one transaction, and the records belong to it. So a crash leaves
-    the state after some commit, with the records of that one. It may be an older commit: nothing waits for the disk
-    here, as the log has the entries. If the log has them no more, or others in their place, the node tells so, and the
-    app is given the newest snapshot after all. Followers that lag need those too, and the log is cut behind them.
+    All writes between two calls of commit, and the records, form one transaction. So after a crash the app has the
+    state of some commit with the records of that commit. It may be an older one: commit need not wait for the disk, as
+    the log still has the entries. If the log has dropped or replaced them, the node logs that and installs the newest
+    snapshot. Snapshots are needed for lagging followers too, and the log is compacted up to them.
 
-    Two rules come to those of RaftApp. install_snapshot drops all records, not later than it changes the state. And the
-    function that stores what copy_snapshot has copied syncs the state up to there: a loss of power may take the state
-    back, but not behind a snapshot.
+    Two rules in addition to those of RaftApp: install_snapshot deletes all records, at the latest when it changes the
+    state. And the function returned by copy_snapshot syncs the state up to that index to disk, so that a power failure
+    can't set the state back to before a snapshot.
     """
 
     @abstractmethod
     def open(self) -> Mapping[str, bytes]:
-        """Open the state, as the last commit left it, and give its records; none for a new one.
+        """Open the state of the last commit and return its records; none for a new state.
 
-        Called once, at the start of the node, when it holds its log; every other method but keep_beside comes later.
+        Called once, at the start of the node, when it has locked its log, before every other method but keep_beside.
         """
 
     @abstractmethod
     def commit(self, records: Mapping[str, bytes | None], entry_index: int) -> None:
-        """Keep all that was written since the last commit, up to entry_index, and the records, in one step.
+        """Store all writes since the last commit, up to entry_index, and the records, in one transaction.
 
-        records: by name. Each replaces the one of its name, None deletes it, and the others stay. Called after each
-        group of entries, before their callers get an answer. Whatever it raises, it is called again with the same
-        records, and must then keep all the same: what a failed transaction took along, the app has to do once more.
+        records: by name. Each replaces the record of its name, None deletes it, and the others stay. Called after each
+        group of entries, before their callers get an answer. After any exception the node calls it again with the same
+        records, and the app must then store the same writes: it repeats those that a failed transaction rolled back.
         """
 
     @abstractmethod
     def close(self) -> None:
-        """Let go of the state; what was not committed is given up. Called at the node's end, unless that is a crash."""
+        """Close the state and roll back uncommitted writes. Called when the node stops, but not after a crash."""
 
 
 class AppHandle(ABC):
-    """What people hold of an app that has an interface of its own: geraft.open takes the class, and gives an object."""
+    """Interface of an app with methods of its own, such as geraft.sql.Database. geraft.open takes the class and returns
+    an object of it."""
 
     @classmethod
     @abstractmethod
     def make_app(cls) -> RaftApp:
-        """The app for a node that starts in this process."""
+        """Return the app for a node that starts in this process."""
 
     @classmethod
     @abstractmethod
     def of_node(cls, node: Any) -> Self:
-        """The object that stands for the app of this OpenedNode, and ends the node with itself."""
+        """Return the handle for the app of this OpenedNode. Closing the handle stops the node."""
 
 
 def handle_class(factory: object) -> type[AppHandle] | None:
-    """What was given in place of a factory of apps, if it is a class of handles."""
+    """The argument itself if it is a class of AppHandle, else None."""
     return factory if isinstance(factory, type) and issubclass(factory, AppHandle) else None
 
 
-def hears_time(app: RaftApp) -> bool:
-    """Whether the app has a time_passed of its own."""
+def overrides_time_passed(app: RaftApp) -> bool:
+    """Whether the app overrides time_passed."""
     return getattr(app.time_passed, "__func__", None) is not RaftApp.time_passed
 
 
-def hashes_state(app: RaftApp) -> bool:
-    """Whether the app has a state_hash of its own."""
+def overrides_feature_level_raised(app: RaftApp) -> bool:
+    """Whether the app overrides feature_level_raised."""
+    return getattr(app.feature_level_raised, "__func__", None) is not RaftApp.feature_level_raised
+
+
+def needs_copied_snapshots(app: RaftApp) -> bool:
+    """Whether the state depends on log time or feature level, neither of which fold_snapshot gets."""
+    return overrides_time_passed(app) or overrides_feature_level_raised(app)
+
+
+def overrides_state_hash(app: RaftApp) -> bool:
+    """Whether the app overrides state_hash."""
     return getattr(app.state_hash, "__func__", None) is not RaftApp.state_hash

@@ -3,138 +3,162 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+import os
+import re
+from collections.abc import Callable, Mapping
 from dataclasses import Field, dataclass, field, fields, replace
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 from geraft.errors import ConfigError
 
+Value = TypeVar("Value")
+
 MIB = 1024 * 1024
 ENVELOPE_BYTES = 4096
-"""What stands around a command, or an answer, on its way: headers with the longest names, numbers, what wraps it."""
+"""Room in a message for everything around one command or answer: headers with the longest names, and numbers."""
+MESSAGE_BYTES = 16 * MIB
+"""Default of Config.message_bytes_max."""
 MESSAGE_BYTES_LEAST = 2 * MIB
-"""Small things travel packed, and snapshots in pieces: those messages are up to so large."""
-MESSAGE_BYTES_MOST = 900 * MIB
-"""A command is a part of one row in an SQLite store, which takes a little more."""
+"""Lower bound: batches of small messages and the pieces of snapshots are up to this size."""
+MESSAGE_BYTES_MOST = 2**31 - 1
+"""Upper bound of every connection."""
+COMMAND_BYTES_MOST = 900 * MIB
+"""An SQLite store writes a command into one row, whose limit is a little higher."""
+EARLIER_MESSAGE_BYTES = 256 * MIB
+"""Default message size of commit 32fb3bf. A store of that release may hold entries and values up to this size, so
+members accept them from members, and callers accept them as answers to their own requests."""
 
 SESSION_TABLE_BYTES_MAX = 256 * MIB
-"""Every node holds the table in memory, and three times over while it makes a snapshot."""
+"""Every node holds the table in memory, and three copies of it while it makes a snapshot."""
 
 
 SECONDS_MAX = 100_000_000
-"""Three years; what takes longer than that overflows somewhere."""
-NUMBER_MAX = 2**53
-"""Whole numbers travel as floats when a node is tuned."""
+"""Three years. Longer times overflow in some system calls."""
+NUMBER_MAX = 2**63 - 1
+"""Largest integer in the records of stores and messages."""
 BOUNDS: dict[str, tuple[float, float]] = {
-    # With less or more a node has time for nothing else, ends at its next write, or never does what the setting is for.
-    "heartbeat_interval_seconds": (0.01, 600),
-    "election_timeout_seconds": (0.04, 3600),
-    "phi_threshold": (1, 100),
-    "acceptable_pause_seconds": (0.001, 3600),
+    # With shorter intervals a node spends all its time on heartbeats.
+    "heartbeat_interval_seconds": (0.001, SECONDS_MAX),
+    "election_timeout_seconds": (0.004, SECONDS_MAX),
+    "acceptable_pause_seconds": (0.001, SECONDS_MAX),
+    # A snapshot can't be sent in smaller messages.
     "message_bytes_max": (MESSAGE_BYTES_LEAST, MESSAGE_BYTES_MOST),
+    "command_bytes_max": (1, COMMAND_BYTES_MOST),
     "client_streams_max": (8, 10_000),
     "reflection_streams_max": (1, 100),
-    "apply_retry_seconds": (0.001, 3600),
-    "apply_retry_max_seconds": (0.001, 3600),
-    "apply_stuck_seconds": (0.1, SECONDS_MAX),
-    "compaction_interval_seconds": (0.01, SECONDS_MAX),
+    "compaction_interval_seconds": (0.001, SECONDS_MAX),
     "leader_priority": (0, 1000),
-    "storage_stall_seconds": (0.5, 3600),
-    "stop_timeout_seconds": (0.1, 3600),
+    # A healthy disk occasionally takes longer, which would stop the node.
+    "storage_stall_seconds": (0.1, SECONDS_MAX),
+    # The number of threads.
     "read_threads": (1, 1000),
+    # 32-bit fields in the log.
     "sessions_max": (1, 2**31 - 1),
     "session_writes_max": (1, 2**31 - 1),
     "session_answer_bytes_max": (1, 2**31 - 1),
 }
-"""From and to, where a setting has closer bounds than its kind; 0 is judged by itself."""
+"""Least and greatest value of settings with narrower bounds than SECONDS_MAX or NUMBER_MAX; 0 is checked separately.
+Values that a release accepted stay valid, unless they break a node: the comment beside the bound gives the reason."""
 
 
 def _fixed(default: float, *, may_be_zero: bool = False) -> Any:
-    """A setting that is read when the node starts."""
+    """A setting that is read once, when the node starts."""
     return field(default=default, metadata={"tunable": False, "may_be_zero": may_be_zero})
 
 
 def _tunable(default: float, *, cluster: bool = False, may_be_zero: bool = False) -> Any:
-    """A setting that can be changed while the node runs. cluster: all nodes should have the same value."""
+    """A setting that can be changed while the node runs. cluster: must be equal on all nodes."""
     return field(default=default, metadata={"tunable": True, "cluster": cluster, "may_be_zero": may_be_zero})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """Settings of one node; docs/configuration.md tells of each when to change it, and whether RaftNode.tune may.
+    """Settings of one node. docs/configuration.md says when to change each, and which ones RaftNode.tune can change.
 
-    Times are in seconds, sizes in bytes. The heartbeat and election times must be equal on all nodes of a cluster.
+    Times are in seconds, sizes in bytes. The heartbeat interval and the election timeout must be equal on all nodes of
+    a cluster.
     """
 
     heartbeat_interval_seconds: float = _tunable(0.1, cluster=True)
+    """Interval at which a leader sends heartbeats to each follower."""
     election_timeout_seconds: float = _tunable(1.0, cluster=True)
-    """No follower suspects its leader earlier than this after it last heard it; leases rest on it."""
+    """Least time after the last message of its leader before a follower starts an election. Leases depend on it."""
     phi_threshold: float = _tunable(8.0)
-    """How unlikely the silence must be, as -log10(probability), before a follower suspects its leader."""
+    """How unlikely the leader's silence must be, as -log10(probability), before a follower suspects a failure."""
     phi_deviation_min_seconds: float = _tunable(0.1)
-    """The least deviation assumed of heartbeat arrivals, however regular they were."""
+    """Least standard deviation assumed for the arrival times of heartbeats, however regular they were."""
     acceptable_pause_seconds: float = _tunable(0.5)
-    """A pause between heartbeats that is no sign of a dead leader: a garbage collection, a busy interpreter."""
+    """Pause between heartbeats that does not count as a failure of the leader: a garbage collection, a busy
+    interpreter."""
     clock_drift_max: float = _tunable(0.1)
-    """The most by which two nodes' clocks may differ in speed, as a fraction; leases are shortened by it."""
+    """Greatest difference in speed between the clocks of two nodes, as a fraction. Leases are shortened by it."""
     append_bytes_max: int = _tunable(1 * MIB)
-    """The size of one AppendEntries message; a single larger entry still goes, alone."""
+    """Size of one AppendEntries message. A single larger entry is sent alone."""
     inflight_messages_max: int = _tunable(64)
-    """AppendEntries messages on their way to one peer."""
+    """Unacknowledged AppendEntries messages per peer."""
     inflight_bytes_max: int = _tunable(32 * MIB)
-    """Bytes of AppendEntries on their way to one peer; one message may exceed it."""
+    """Unacknowledged bytes of AppendEntries per peer. One message may exceed it."""
     uncommitted_bytes_max: int = _tunable(128 * MIB)
-    """Bytes proposed and not committed, beyond which proposals are dropped; one proposal may exceed it."""
+    """Proposed but uncommitted bytes beyond which the leader drops proposals. One proposal may exceed it."""
     cache_bytes_max: int = _tunable(8 * MIB)
-    """The size of the newest durable entries, kept in memory for peers and the app."""
+    """Size of the cache of the newest durable entries, from which peers and the app are served."""
     apply_bytes_max: int = _tunable(8 * MIB)
-    """Committed bytes handed to the app's thread at a time."""
+    """Committed bytes passed to the app's thread at a time."""
     command_bytes_max: int = _tunable(0, may_be_zero=True)
-    """The size of one command; 0 for what fits into a message."""
-    message_bytes_max: int = _fixed(16 * MIB)
-    """The size of a message between processes. Others follow from it: a larger command or answer is refused."""
+    """Size of one command; 0 for the largest that fits into a message."""
+    message_bytes_max: int = _fixed(MESSAGE_BYTES)
+    """Size of a message between processes, which limits the size of a command. The default grows with command_bytes_max
+    and append_bytes_max."""
     client_streams_max: int = _fixed(512)
-    """Clients whose calls a node serves at the same time; further ones are told to ask another member."""
+    """Clients that a node serves at the same time. Further clients are referred to another member."""
     reflection_streams_max: int = _fixed(0, may_be_zero=True)
-    """Callers that may ask at a time, by gRPC reflection, which services and messages there are; 0: nobody may."""
+    """Concurrent callers of gRPC reflection, which lists services and messages; 0 disables it."""
     waiting_bytes_max: int = _fixed(128 * MIB)
-    """The size of all calls from beyond the wire that wait for answers, and of answers that nobody takes."""
+    """Total size of calls from other processes that wait for answers, and of answers that callers have not read."""
     apply_retry_seconds: float = _tunable(0.1)
-    """Pause after the first exception of process_write; doubles with each further one."""
+    """Pause after the first exception of process_write. It doubles with each further one."""
     apply_retry_max_seconds: float = _tunable(10.0)
-    """The longest such pause."""
+    """Longest pause after an exception of process_write."""
     apply_stuck_seconds: float = _tunable(30.0, may_be_zero=True)
-    """A leader whose app has not got on with an entry for so long hands over to a voter whose app has; 0 for never."""
-    compaction_log_bytes: int = _tunable(16 * MIB, may_be_zero=True)
-    """A snapshot is made when the log has grown by so much since the last one, or by that one's size if that is more; 0
+    """A leader whose app has been stuck at an entry for this time transfers leadership to a voter whose app is not; 0
     for never."""
+    compaction_log_bytes: int = _tunable(16 * MIB, may_be_zero=True)
+    """Growth of the log after which a snapshot is made, or the size of the last snapshot if that is more; 0 for
+    never."""
     compaction_interval_seconds: float = _tunable(0.0, may_be_zero=True)
-    """How often the app's fold_snapshot is called, beside what it asks for itself; 0 for never."""
+    """Interval at which the app's fold_snapshot is called, in addition to the app's own snapshot requests; 0 for
+    never."""
     trailing_entries: int = _tunable(10_000, may_be_zero=True)
-    """Entries kept in the log behind the newest snapshot, for followers that are a little slow."""
+    """Entries that stay in the log although the newest snapshot covers them, for followers that lag a little."""
     feed_log_bytes_max: int = _tunable(1024 * MIB, may_be_zero=True)
-    """So much of the log is kept for the consumers of feeds, if they lag; 0 for no more than without them."""
+    """Bytes of the log that are kept for lagging consumers of feeds; 0 to keep nothing for them."""
     compact_bytes_max: int = _tunable(1 * MIB)
-    """Bytes cut off the log in one step; writes go on between two steps."""
+    """Bytes removed from the log in one step of compaction. Writes go on between two steps."""
     state_check_entries: int = _tunable(1000, may_be_zero=True)
-    """After so many entries the nodes compare the states of their apps, if these offer a state_hash; 0 for never."""
+    """Number of entries after which the nodes compare the states of their apps, if the app has a state_hash; 0 for
+    never."""
     leader_priority: int = _tunable(0, may_be_zero=True)
-    """A leader hands over to a voter with a higher one as soon as that holds all of the log; equal everywhere: off."""
+    """A leader transfers leadership to a voter of higher priority as soon as that voter has the whole log. Equal values
+    on all nodes switch this off."""
     storage_stall_seconds: float = _tunable(10.0)
-    """A write to the log store that takes longer counts as failed: the node steps down and stops."""
+    """A write to the log store that takes longer counts as failed: the node gives up leadership and stops."""
     stop_timeout_seconds: float = _tunable(10.0)
-    """What stop() takes at most, handing over included."""
+    """Longest duration of stop(), including the transfer of leadership."""
     read_threads: int = _fixed(4)
     """Native threads that run process_read."""
     sessions_max: int = _tunable(1000)
-    """Sessions for exactly-once writes that are open at a time; beyond it the one used longest ago expires. A leader
-    writes this and the next two into the entry that opens a session, so that all nodes go by the same."""
+    """Open sessions for exactly-once writes. Beyond it the least recently used session expires. The leader writes this
+    and the next two settings into the entry that opens a session, so that all nodes apply the same values."""
     session_writes_max: int = _tunable(1000)
-    """Writes of one session from the lowest unanswered one on; further ones are dropped."""
+    """Writes of one session, counted from its lowest unanswered write. Further writes are dropped."""
     session_answer_bytes_max: int = _tunable(1 * MIB)
-    """The size of the unacknowledged answers kept for a session; one that has no room is not kept."""
+    """Size of the unacknowledged answers stored for one session. Answers beyond it are not stored."""
+    feature_level_max: int = _tunable(0, may_be_zero=True)
+    """Highest feature level to which this node lets the cluster rise; 0 for the newest one that all members support.
+    Set it to keep a downgrade to an earlier release possible (docs/upgrades.md)."""
     session_table_bytes_max: int = _tunable(0, may_be_zero=True)
-    """The size of all that is kept for sessions; beyond it those that take the most lose answers. 0: 8 KiB for each of
+    """Size of the whole session table. Beyond it the largest sessions lose stored answers. 0: 8 KiB for each of
     sessions_max, and at least four times session_answer_bytes_max."""
 
     def __post_init__(self) -> None:
@@ -158,50 +182,62 @@ class Config:
         if self.clock_drift_max >= 1:
             raise ConfigError("clock_drift_max is a fraction below 1")
         for name in ("command_bytes_max", "append_bytes_max"):
-            if getattr(self, name) > self.message_bytes_max - ENVELOPE_BYTES:
-                raise ConfigError(
-                    f"message_bytes_max must exceed {name} by {ENVELOPE_BYTES}, or a command that was taken could never"
-                    " be sent"
-                )
+            needed = int(getattr(self, name)) + ENVELOPE_BYTES
+            if needed > self.message_bytes_max:
+                if self.message_bytes_max != MESSAGE_BYTES or needed > MESSAGE_BYTES_MOST:
+                    raise _message_too_small(name)
+                object.__setattr__(self, "message_bytes_max", needed)
         least = max(2 * self.session_answer_bytes_max, 1024 * self.sessions_max)
-        if not least <= self.session_table_bytes <= SESSION_TABLE_BYTES_MAX:
+        if self.session_table_bytes_max and not least <= self.session_table_bytes_max <= SESSION_TABLE_BYTES_MAX:
             raise ConfigError(
                 f"session_table_bytes_max must be from {least}, which is 1 KiB for each of sessions_max and twice"
-                f" session_answer_bytes_max, to {SESSION_TABLE_BYTES_MAX}, not {self.session_table_bytes}"
+                f" session_answer_bytes_max, to {SESSION_TABLE_BYTES_MAX}, not {self.session_table_bytes_max}"
             )
 
     @property
     def largest_command_bytes(self) -> int:
-        """The size up to which a command is taken."""
-        return int(self.command_bytes_max or self.message_bytes_max - ENVELOPE_BYTES)
+        """Size of the largest command that the node accepts."""
+        return int(self.command_bytes_max or min(self.message_bytes_max - ENVELOPE_BYTES, COMMAND_BYTES_MOST))
+
+    @property
+    def largest_message_bytes(self) -> int:
+        """Size of the largest message accepted from a member, or as the answer to an own request: entries and values of
+        earlier releases can exceed message_bytes_max."""
+        return max(int(self.message_bytes_max), EARLIER_MESSAGE_BYTES)
 
     @property
     def session_table_bytes(self) -> int:
-        """The bound on the table of sessions that is in force."""
+        """Effective size limit of the session table."""
         derived = max(8 * 1024 * self.sessions_max, 4 * self.session_answer_bytes_max)
         return int(self.session_table_bytes_max or min(derived, SESSION_TABLE_BYTES_MAX))
 
     @classmethod
     def of(cls, settings: Mapping[str, float]) -> Config:
-        """A config with these values, as they come from a command line or a file: by name, a whole number as a float
-        too. Raises ConfigError, which names what is wrong.
+        """Return a Config with these values by name, as read from a command line or a file.
+
+        Accepts whole numbers as floats too. Raises ConfigError for unknown names and invalid values.
         """
         return replace(cls(), **_declared(settings))
 
     def tuned(self, changes: Mapping[str, float]) -> Config:
-        """This config with other values for some of its tunable settings. Raises ConfigError, which names what is
-        wrong: a setting that does not exist or is only read at the start, or a value that does not go with the others.
+        """Return this config with other values for some tunable settings.
+
+        Raises ConfigError for unknown settings, for those that are only read when the node starts, and for invalid
+        values or combinations.
         """
         declared = _declared(changes)
         for setting in fields(self):
             if setting.name in declared and not is_tunable(setting):
                 raise ConfigError(f"{setting.name} is read when a node starts: change its Config and restart the node")
-        return replace(self, **declared)
+        config = replace(self, **declared)
+        if config.message_bytes_max != self.message_bytes_max:
+            raise _message_too_small(max(("command_bytes_max", "append_bytes_max"), key=partial(getattr, config)))
+        return config
 
 
 class Setting(NamedTuple):
-    """One setting of a node that was asked for it. tunable: whether it can be changed while the node runs; cluster:
-    whether all nodes of a cluster should have the same value."""
+    """One setting of a node, with its present value. tunable: it can be changed while the node runs. cluster: it must
+    be equal on all nodes of a cluster."""
 
     name: str
     value: float
@@ -215,12 +251,19 @@ def is_tunable(setting: Field[Any]) -> bool:
 
 
 def is_same_on_all(setting: Field[Any]) -> bool:
-    """Whether all nodes of a cluster should have the same value of this field of Config."""
+    """Whether this field of Config must be equal on all nodes of a cluster."""
     return bool(setting.metadata.get("cluster"))
 
 
+def _message_too_small(name: str) -> ConfigError:
+    return ConfigError(
+        f"message_bytes_max must exceed {name} by {ENVELOPE_BYTES}, or an accepted command could never be sent: set"
+        " both when the node starts"
+    )
+
+
 def _declared(settings: Mapping[str, float]) -> dict[str, Any]:
-    """The same, of the types that Config declares. Raises ConfigError for a name that it does not have."""
+    """Convert the values to the types that Config declares. Raises ConfigError for an unknown name."""
     known = {setting.name: setting for setting in fields(Config)}
     for name in settings:
         if name not in known:
@@ -229,6 +272,66 @@ def _declared(settings: Mapping[str, float]) -> dict[str, Any]:
 
 
 def _as_declared(setting: Field[Any], value: float) -> float:
-    """A whole number as an int where one is declared; __post_init__ judges the rest."""
+    """Convert a whole number to an int where Config declares one. __post_init__ checks the rest."""
     whole = setting.type == "int" and isinstance(value, float) and value.is_integer()
     return int(value) if whole else value
+
+
+# Settings in environment variables and on command lines ---------------------------------------------------------------
+
+QUOTES = ('""', "''", "\u201c\u201d")
+
+
+def typed(text: str) -> str:
+    """Remove what environment files leave around a value: quotes, spaces, a carriage return, a byte-order mark."""
+    text = text.strip().strip("\ufeff").strip()
+    return text[1:-1].strip() if len(text) > 1 and text[0] + text[-1] in QUOTES else text
+
+
+def typed_path(text: str) -> str:
+    """Clean a path by `typed` and expand ~. Raises ValueError for an unexpanded variable or an unpaired quote.
+
+    If something exists at exactly that text, returns the text unchanged: an earlier release may have created it there.
+    """
+    if os.path.lexists(text):
+        return text
+    path = os.path.expanduser(typed(text))
+    if path[:1] in ("~", "$") or "${" in path or {path[:1], path[-1:]} & set("".join(QUOTES)):
+        raise ValueError(f"{text!r} has an unexpanded variable, or a quote at one end only: write the whole path")
+    return path
+
+
+def typed_number(name: str, text: str) -> float:
+    """Parse the value of a setting of Config. Raises ValueError if it is not a number, or ambiguous: as a whole number,
+    10.000 may mean 10 or 10000.
+    """
+    declared = {setting.name: setting.type for setting in fields(Config)}
+    number = float(typed(text))
+    if declared.get(name) == "int" and re.fullmatch(r"[+-]?[1-9]\d{0,2}(\.\d{3})+", typed(text)):
+        raise ValueError(f"{name} must be a whole number, not {text!r}: write {number:.0f} or {text.replace('.', '')}")
+    return number
+
+
+def from_environment(name: str, read: Callable[[str], Value], default: Value, what: str) -> Value:
+    """Parse an environment variable with `read`; return the default if it is unset or empty.
+
+    If `read` raises ValueError, raises ConfigError with the variable, its value, and `what`, the kind of value needed.
+    """
+    text = typed(os.environ.get(name, ""))
+    if not text:
+        return default
+    try:
+        return read(text)
+    except ValueError:
+        raise ConfigError(f"{name} must be {what}, not {text!r}") from None
+
+
+def whole_number(least: int, most: int) -> Callable[[str], int]:
+    """Return a parser for from_environment that accepts whole numbers from least to most."""
+
+    def read(text: str) -> int:
+        if not least <= int(text) <= most:
+            raise ValueError
+        return int(text)
+
+    return read

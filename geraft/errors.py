@@ -1,20 +1,20 @@
-"""Every exception geraft raises. What a caller may do next is told by three families:
+"""All exceptions of geraft. The base class says whether a failed call may be repeated:
 
-    NothingHappened   nothing was appended and nothing will be: retry freely
-    Rejected          the request itself is wrong: retrying it unchanged is pointless
-    OutcomeUnknown    it may have happened, or still happen
+    NothingHappened   nothing was appended to the log and nothing will be: retry freely
+    Rejected          the request itself is wrong: it fails again until it is changed
+    OutcomeUnknown    the operation may have happened, or may still happen
 
-Beside them stand StartRefused (a node that would not start) and StorageError (what is wrong with a store).
+StartRefused (a node did not start) and StorageError (a fault of a log or snapshot store) are further base classes.
 """
 
 from __future__ import annotations
 
 
 class GeraftError(Exception):
-    """Whatever geraft raises."""
+    """Base class of all exceptions of geraft."""
 
 
-# What can come of a call ---------------------------------------------------------------------------------------------
+# Errors of calls ------------------------------------------------------------------------------------------------------
 
 
 class NothingHappened(GeraftError):
@@ -22,7 +22,7 @@ class NothingHappened(GeraftError):
 
 
 class NotLeader(NothingHappened):
-    """The node asked is not the leader and did not forward the call. Ask leader_address, if it is known."""
+    """The node is not the leader and did not forward the call. Call leader_address instead, unless it is empty."""
 
     def __init__(self, message: str, *, leader_id: str = "", leader_address: str = "") -> None:
         super().__init__(message)
@@ -31,23 +31,28 @@ class NotLeader(NothingHappened):
 
 
 class NoLeader(NothingHappened):
-    """No leader is known; the message says why as far as this node can tell ("1 of 3 voters answers")."""
+    """The node knows no leader. The message gives the reason as seen from this node ("1 of 3 voters answers")."""
 
 
 class ProposalDropped(NothingHappened):
-    """The leader did not take the command: too much waits for commitment, or leadership is being handed over."""
+    """The leader did not append the command: too many bytes are uncommitted, or it is transferring leadership."""
+
+
+class MemberTooOld(ProposalDropped):
+    """A member runs a release that would misread the entry, so the leader did not append it. The message names the
+    member. Upgrade it, then try again."""
 
 
 class NodeFull(NothingHappened):
-    """The node serves as many callers as it may at a time. Ask another member at once; it passes the call on."""
+    """The node is at its limit of concurrent callers. Call another member, which forwards the call to the leader."""
 
 
 class ReadTimeout(NothingHappened, TimeoutError):
-    """A read or a status question was not answered in time. Reads change nothing."""
+    """A read or a status request got no answer in time. Reads change nothing."""
 
 
 class NodeStopped(NothingHappened):
-    """The node is not running: never started, stopped, or failed. The message and `cause` say why."""
+    """The node is not running: it never started, was stopped, or failed. The message and `cause` give the reason."""
 
     def __init__(self, message: str, *, cause: BaseException | None = None) -> None:
         super().__init__(message)
@@ -55,93 +60,98 @@ class NodeStopped(NothingHappened):
 
 
 class StateDiverged(NothingHappened):
-    """The state of the node asked is not what the others have, so it answers nothing from it. Ask another member."""
+    """The state of this node differs from that of the majority, so it refuses all reads. Call another member."""
 
 
 class MembershipPending(NothingHappened):
-    """Another change of the membership is under way. Wait until it has ended, then ask again."""
+    """Another membership change is in progress. Repeat the call when that one has ended."""
 
 
 class CatchUpFailed(NothingHappened):
-    """A server did not answer or did not catch up, so it is no voter; one that came in for this is out again."""
+    """A server did not answer or did not catch up, so it did not become a voter. If it was added by this call, it was
+    removed again."""
 
 
 class TransferFailed(NothingHappened):
-    """Leadership stays where it is: the hand-over was not begun, or was given up before the other one was told."""
+    """The leader kept its role: the transfer did not start, or was aborted before the target was told to campaign."""
 
 
 class SnapshotFailed(NothingHappened):
-    """No snapshot was made, and none will be for this call; the log stays as it is."""
+    """The call made no snapshot and will make none. The log is unchanged."""
 
 
 class Unreachable(NothingHappened):
-    """No server answered under the addresses given."""
+    """No server answered at the given addresses."""
 
 
 class UnknownGroup(NothingHappened):
-    """The server asked has no node of the group that was named; the message says which it has."""
+    """The server has no node of the requested group. The message lists the groups that it has."""
 
 
 class Conflict(NothingHappened):
-    """A transaction over dicts found each time that others had changed what it had read, until its time was up."""
+    """Until its timeout, each attempt of a transaction over dicts read items that another writer then changed."""
 
 
 class Rejected(GeraftError):
-    """The request is wrong as it stands; the message says what to change."""
+    """The request itself is wrong. The message says what to change."""
 
 
 class ConfigError(Rejected, ValueError):
-    """A setting has a value it must not have."""
+    """A setting or an argument has an invalid value."""
 
 
 class AccessDenied(Rejected):
-    """The caller may not do that: the message names the role that is missing, or what is wrong with the certificate."""
+    """The caller lacks the permission. The message names the missing role, or the fault of the certificate."""
 
 
 class CommandTooLarge(Rejected, ValueError):
-    """The command, or the request of a read, is larger than the cluster takes. Nothing was appended."""
+    """The command or read request exceeds the size limit of the cluster. Nothing was appended."""
 
 
 class MembershipRefused(Rejected):
-    """The membership can't be changed so; the message says why and what to do."""
+    """The requested membership change is not possible. The message gives the reason and what to do."""
 
 
 class ReadFailed(Rejected):
-    """The app's process_read raised; the message carries what it said."""
+    """The app's process_read raised an exception. The message quotes it."""
 
 
-class NodeForked(Rejected):
-    """The node was started in another process, before a fork: the message says by which Client a child reaches it."""
+class NodeForked(Rejected, NothingHappened):
+    """The node runs in the parent process of this forked child. The message shows how to reach it with a Client.
+
+    Belongs to two families: nothing happened, and the call fails again each time it is repeated in this process.
+    """
 
 
 class Refused(Rejected):
-    """The app refuses the command, for the reason in the sentence. For apps to raise in process_write.
+    """The app refuses the command. Apps raise it in process_write, with the reason as its message:
 
         if amount > self.balance:
             raise Refused(f"the balance is {self.balance}")
 
-    The refusal is the outcome of the entry, the same on every node, and its caller gets it as this exception. So raise
-    it before you have changed anything, and let it depend on nothing but the state and the command. A subclass of yours
-    reaches the caller as Refused.
+    The refusal is the result of the log entry, so it must be the same on every node: raise it before you change any
+    state, and let it depend on the state and the command only. The caller gets it as this exception; a subclass of
+    yours arrives as Refused.
     """
 
 
 class WrongKind(Refused, TypeError):
-    """A structure of that name is of another kind, or a value in it of another type. Nothing was changed."""
+    """The structure of that name is of another kind, or holds a value of another type. Nothing was changed."""
 
 
 class FeedTaken(Rejected):
-    """The feed goes on without this consumer: another one has opened it, it was dropped, or the cluster made anew."""
+    """This consumer lost its feed: another consumer opened it, the feed was dropped, or the cluster was recovered from
+    a backup or a single store."""
 
 
 class ArgumentRefused(Rejected, TypeError):
-    """A method of a replicated object can't be called so; the message names the argument. Nothing was sent."""
+    """The arguments do not fit the method of a replicated object; the message names the argument. Nothing was sent."""
 
 
 class CommandFailed(Rejected):
-    """A command of a replicated object raised something else than Refused. Nothing is changed, on any node.
+    """A command of a replicated object raised an exception other than Refused. No node changed its state.
 
-    position: of calls that were made at once, which one raised, counted from 0.
+    position: index of the failed call among those that were sent together, from 0.
     """
 
     def __init__(self, message: str, *, position: int = 0) -> None:
@@ -150,7 +160,8 @@ class CommandFailed(Rejected):
 
 
 class PartlyApplied(GeraftError):
-    """Some of the calls that were made at once were refused. outcomes: the answer of each in order, or its Refused."""
+    """Some of the calls that were sent together were refused. outcomes: the answer of each call in order, or its
+    Refused."""
 
     def __init__(self, message: str, *, outcomes: tuple[object, ...] = ()) -> None:
         super().__init__(message)
@@ -158,40 +169,40 @@ class PartlyApplied(GeraftError):
 
 
 class LeaseLost(GeraftError, RuntimeError):
-    """What was held under a lease may belong to somebody else by now: it could not be renewed in time, or was deleted.
+    """A lease was not renewed in time, or the object under it was deleted, so another process may hold it.
 
-    What you did since may have been done beside another holder, unless its fencing token kept it apart.
+    Work done since the loss may have overlapped with that of the new holder, unless fencing tokens separate the two.
     """
 
 
 class AnswerLost(GeraftError):
-    """The write happened, once, but its answer can't be given; the message says why. Don't repeat the write."""
+    """The write was applied once, but its answer is not available, for the reason in the message. Do not repeat it."""
 
 
 class AnswerForgotten(AnswerLost):
-    """The write of a session happened, once, but its answer is not known any more: it was too large to be kept."""
+    """The write of a session was applied once, but the cluster did not store its answer, which was too large."""
 
 
 class OutcomeUnknown(GeraftError, TimeoutError):
-    """It may have happened, or may still happen: the caller timed out, or leadership was lost meanwhile.
+    """The operation may have happened, or may still happen: the call timed out, or the leader changed during it.
 
-    Retry only what is safe to do twice. may_still_happen: False if it can only have happened before.
+    Repeat only operations that may run twice. may_still_happen: False if the operation can't take effect later.
     """
 
     may_still_happen = True
 
 
 class SessionExpired(OutcomeUnknown):
-    """The session of the write is not known any more: others were opened meanwhile, or another cluster began.
+    """The cluster has dropped the session of the write: newer sessions took its place, or the cluster was recovered.
 
-    The write is not applied by this attempt, nor by a later one. An earlier attempt may have been, before the session
+    Neither this attempt nor a later one applies the write. An earlier attempt may have applied it before the session
     expired.
     """
 
     may_still_happen = False
 
 
-# What keeps a node from starting -------------------------------------------------------------------------------------
+# Errors at the start of a node ----------------------------------------------------------------------------------------
 
 
 class StartRefused(GeraftError):
@@ -199,30 +210,30 @@ class StartRefused(GeraftError):
 
 
 class AddressInUse(StartRefused):
-    """Another process, or another node, listens on the address."""
+    """Another process or node listens on the address."""
 
 
 class BootstrapRefused(StartRefused):
-    """The store already holds the state of a cluster, or holds none and no bootstrap list was given."""
+    """The bootstrap list does not fit the cluster in the store, or the store is empty and there is no list."""
 
 
 class JoinRefused(StartRefused):
-    """The cluster does not let this node in: its store holds other state, or its id or address is taken."""
+    """The cluster refuses this node: its store holds other state, or another member has its id or address."""
 
 
 class RecoveryRefused(StartRefused):
-    """The store holds nothing that a cluster could go on with."""
+    """The store holds no log from which a cluster could be recovered."""
 
 
 class GrpcHubTaken(StartRefused):
     """gRPC's gevent mode belongs to another hub of this process (see docs/gevent.md)."""
 
 
-# What can be wrong with a store --------------------------------------------------------------------------------------
+# Errors of stores -----------------------------------------------------------------------------------------------------
 
 
 class StorageError(GeraftError):
-    """Something is wrong with a store. path: the file, "" if there is none."""
+    """Base class of the errors of log and snapshot stores. path: the file, "" if there is none."""
 
     def __init__(self, message: str, *, path: str = "") -> None:
         super().__init__(message)
@@ -230,7 +241,8 @@ class StorageError(GeraftError):
 
 
 class StorageLocked(StorageError):
-    """A live process holds the store. holder: its id. address: where its node answers; "" if it runs none yet."""
+    """A running process holds the store. holder: its process id. address: of its node, "" if no node is running
+    yet."""
 
     def __init__(self, message: str, *, path: str = "", holder: int = 0, address: str = "") -> None:
         super().__init__(message, path=path)
@@ -239,15 +251,15 @@ class StorageLocked(StorageError):
 
 
 class StorageCorrupt(StorageError):
-    """What is stored can't be what was written."""
+    """The stored data is damaged: it differs from the data written."""
 
 
 class StorageForeign(StorageError):
-    """The store belongs to another node, cluster or class of objects, or is no geraft store."""
+    """The store belongs to another node, cluster or object class, or was not made by geraft."""
 
 
 class StorageFormatTooNew(StorageError):
-    """A newer geraft wrote the store."""
+    """A newer release of geraft wrote the store."""
 
 
 class StorageFailed(StorageError):
@@ -255,8 +267,8 @@ class StorageFailed(StorageError):
 
 
 class LogGap(StorageError):
-    """An append would leave a gap in the log."""
+    """The append does not follow the last entry, so it would leave a gap in the log."""
 
 
 class CompactionRefused(StorageError):
-    """No snapshot reaches as far as the log was to be cut: its entries would be lost."""
+    """The log can't be compacted up to that index, as no snapshot covers the entries."""

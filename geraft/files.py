@@ -1,6 +1,6 @@
-"""How geraft opens the files that it keeps data in: for their owner alone, durably named, never below descriptor 3.
+"""File functions for stores, snapshots and backups: private to the owner, durable, never below descriptor 3.
 
-Stores, snapshots and backups go through here; SQLite and RocksDB open their own files, in places made here.
+SQLite and RocksDB open their files themselves, in directories created here.
 """
 
 from __future__ import annotations
@@ -15,33 +15,38 @@ from collections.abc import Callable, Iterator
 from operator import call
 from typing import Any, TypeVar
 
+from geraft.common.platform import FSYNC_REACHES_DISK, sync_file
+
 FILE_MODE = 0o600
 DIRECTORY_MODE = 0o700
 STANDARD_DESCRIPTORS = (0, 1, 2)
 BUFFERS_MAX = 512
-"""Given to one writev; the system takes 1024."""
+"""Buffers per call of pwritev. The system accepts 1024."""
 NO_DESCRIPTOR = frozenset({errno.EMFILE, errno.ENFILE})
 DESCRIPTOR_SECONDS = 30.0
-"""For which a read of the log waits for a descriptor: other parts of the process may have them all for a while."""
+"""How long a read of the log waits for a free descriptor, as other parts of the process may use all for a while."""
 
 T = TypeVar("T")
 
 
 call_natively: Callable[..., Any] = call
-"""What the runtime puts here blocks only the calling greenlet in a process that gevent has patched."""
+"""Calls a blocking function. geraft.threads sets a version that, in a process patched by gevent, blocks only the
+calling greenlet."""
 
 
 def wait_for_disk(run: Callable[..., T], *args: Any) -> T:
-    """Call what may wait for a disk, and uses nothing but the system: threads and greenlets beside the caller go on."""
+    """Call a function that may wait for a disk, without blocking other threads and greenlets.
+
+    The function may use system calls only, no gevent."""
     result: T = call_natively(run, *args)
     return result
 
 
 def occupy_standard_descriptors() -> None:
-    """Open /dev/null in the place of standard input, output and error where the process was started without them.
+    """Open /dev/null for each of standard input, output and error that the process was started without.
 
-    The system gives the lowest free number to whatever is opened next. If that is a log or a socket, all that a library
-    or a child process says on "standard error" is written into it.
+    The system gives the lowest free number to the next opened file. If that is a log or a socket, anything that a
+    library or a child process writes to "standard error" would end in it.
     """
     for descriptor in STANDARD_DESCRIPTORS:
         try:
@@ -52,27 +57,28 @@ def occupy_standard_descriptors() -> None:
 
 
 def open_file(path: str | os.PathLike[str], flags: int) -> int:
-    """The descriptor of a file of ours, closed when another program is executed. Raises OSError.
+    """Open a file and return its descriptor, which child programs do not inherit. Raises OSError.
 
-    One that is made (O_CREAT) belongs to its owner alone. A symbolic link in its place is refused: somebody else may
-    have put it there.
+    A new file (O_CREAT) is accessible to its owner only. Fails if the path is a symbolic link, as another user may have
+    placed it there.
     """
     occupy_standard_descriptors()
     return os.open(path, flags | os.O_CLOEXEC | os.O_NOFOLLOW, FILE_MODE)
 
 
 def close_now(descriptor: int) -> None:
-    """Close a descriptor at once, with what it locks: gevent's own close leaves directories open for another turn."""
+    """Close a descriptor at once, which releases its locks. gevent's close delays that of directories by one turn of
+    the event loop."""
     monkey = sys.modules.get("gevent.monkey")
     patched = monkey is not None and monkey.is_object_patched("os", "close")
-    close = unpatched("os", "close") if patched else os.close  # the other way can't be gone when an interpreter ends
+    close = unpatched("os", "close") if patched else os.close  # os.close works also while the interpreter shuts down
     close(descriptor)
 
 
 def unpatched(module: str, name: str) -> Any:
-    """What a built-in module had under that name before gevent patched it.
+    """Return the original function of a built-in module, from before gevent patched it.
 
-    Opens no file: it may be that none can be.
+    Opens no file, so it also works without free descriptors.
     """
     monkey = sys.modules.get("gevent.monkey")
     return getattr(sys.modules[module], name) if monkey is None else monkey.get_original(module, name)
@@ -82,9 +88,10 @@ Opened = TypeVar("Opened")
 
 
 def when_descriptors_are_free(open_it: Callable[[], Opened]) -> Opened:
-    """What open_it gives; while it fails because the process has no descriptor left, it is called again.
+    """Call open_it until it succeeds, as long as it fails because the process has no free descriptor.
 
-    For native threads. Raises what open_it raises for other reasons, or after DESCRIPTOR_SECONDS.
+    For native threads only, as it sleeps. Raises any other exception that open_it raises twice in a row, and every
+    exception after DESCRIPTOR_SECONDS.
     """
     deadline = time.monotonic() + DESCRIPTOR_SECONDS
     lacking = True
@@ -93,7 +100,8 @@ def when_descriptors_are_free(open_it: Callable[[], Opened]) -> Opened:
             return open_it()
         except Exception as error:
             was_lacking = lacking
-            # Libraries have errors of their own for it, which do not tell. By now there may be some again.
+            # Libraries raise exceptions of their own, without errno. By the time of the check a descriptor may be free
+            # again, so one more attempt follows.
             lacking = getattr(error, "errno", None) in NO_DESCRIPTOR or _is_out_of_descriptors()
             if not (lacking or was_lacking) or time.monotonic() > deadline:
                 raise
@@ -111,32 +119,37 @@ def _is_out_of_descriptors() -> bool:
 
 @contextlib.contextmanager
 def new_file(path: str, temporary: str) -> Iterator[int]:
-    """Make a file that is there whole and durably, or not at all: write it within, to the descriptor given.
+    """Create a file atomically and durably: write its content within the block, to the descriptor.
 
-    temporary: its name meanwhile, in the same directory. The descriptor is the caller's, to close or to keep.
-    Raises OSError.
+    temporary: path of the unfinished file, in the same directory. The caller closes the descriptor, or keeps it. Raises
+    OSError.
     """
-    # First, because there may be no descriptor left when the file has its name.
+    # Opened first, as there may be no free descriptor after the file was renamed.
     directory = os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(temporary)  # of a crash
+            os.unlink(temporary)  # left over from a crash
         descriptor = open_file(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
             yield descriptor
-            wait_for_disk(os.fsync, descriptor)
+            wait_for_disk(sync_file, descriptor)
             os.replace(temporary, path)
         except BaseException:
             with contextlib.suppress(OSError):
                 os.unlink(temporary)
             raise
-        wait_for_disk(os.fsync, directory)
+        wait_for_disk(sync_file, directory)
     finally:
         close_now(directory)
 
 
+def make_private(path: str) -> None:
+    """Create an empty file accessible to its owner only, before a library writes to it with wider permissions."""
+    os.close(open_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC))
+
+
 def make_directory(directory: str | os.PathLike[str]) -> None:
-    """Create the directory and those above it that are missing, durably, for their owner alone. Raises OSError."""
+    """Create the directory and its missing parents, durably and accessible to their owner only. Raises OSError."""
     path = os.path.abspath(directory)
     if os.path.isdir(path):
         return
@@ -148,19 +161,28 @@ def make_directory(directory: str | os.PathLike[str]) -> None:
 
 
 def sync(path: str | os.PathLike[str]) -> None:
-    """Wait until the disk has the file, or the names that the directory holds. Raises OSError."""
+    """Sync a file, or the entries of a directory, to disk. Raises OSError."""
     occupy_standard_descriptors()
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        wait_for_disk(os.fsync, descriptor)
+        wait_for_disk(sync_file, descriptor)
     finally:
         close_now(descriptor)
 
 
-def lengthen(path: str, more_bytes: int, bytes_max: int) -> None:
-    """Put so many zeros behind what a file holds, or none; the next sync covers them.
+def sync_through_library(path: str) -> None:
+    """Make durable what a C library, such as SQLite, has just written to a file and synced. Raises OSError.
 
-    An empty file stays as it is, and one of bytes_max or more. Nobody else may write into it meanwhile. Raises OSError.
+    Does nothing on Linux, where the library's own sync is enough.
+    """
+    if not FSYNC_REACHES_DISK:
+        sync(os.path.dirname(path))
+
+
+def lengthen(path: str, more_bytes: int, bytes_max: int) -> None:
+    """Append more_bytes zeros to a file, all or none. Does not sync.
+
+    Leaves an empty file unchanged, and one of at least bytes_max. There must be no other writer. Raises OSError.
     """
     descriptor = open_file(path, os.O_WRONLY)
     try:
@@ -176,7 +198,7 @@ def lengthen(path: str, more_bytes: int, bytes_max: int) -> None:
 
 
 def write_all(descriptor: int, pieces: list[bytes], offset: int) -> None:
-    """Write the pieces one behind the other; a write may take less than all. Raises OSError."""
+    """Write all pieces in a row from the offset, also if the system writes less than requested. Raises OSError."""
     if len(pieces) <= BUFFERS_MAX:
         written = os.pwritev(descriptor, pieces, offset)
         if written == sum(map(len, pieces)):

@@ -1,6 +1,6 @@
-"""What may name a server, and where it can be reached: one rule for ids and one for addresses, the same at every door.
+"""Checks for node ids, addresses and other text from outside, shared by all interfaces.
 
-Names of others end in logs and on terminals, so nothing passes that could write there on its own.
+Ids and addresses end up in logs and on terminals, so control characters are rejected or escaped.
 """
 
 from __future__ import annotations
@@ -14,23 +14,23 @@ from geraft.errors import ConfigError
 
 ID_CHARACTERS_MAX = 255
 HOST_CHARACTERS_MAX = 253
-"""The longest name in the domain name system."""
+"""Longest host name in the domain name system."""
 PORT_MAX = 65535
-EVERYWHERE = frozenset({"0.0.0.0", "::"})
-"""Hosts to listen on for every address of the machine; nobody can be reached there."""
+WILDCARD_HOSTS = frozenset({"0.0.0.0", "::"})
+"""Hosts that listen on every address of the machine. Other machines can't connect to them."""
 
 _ID = re.compile(rf"[!-~]{{1,{ID_CHARACTERS_MAX}}}")
 _NOT_IN_IDS = frozenset(",=")
-"""They stand between ids and addresses in lists such as n1=10.0.0.1:7001,n2=10.0.0.2:7001."""
+"""Separators in member lists such as n1=10.0.0.1:7001,n2=10.0.0.2:7001."""
 _LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 _TOLD_CHARACTERS_MAX = 100
 
 
 def check_id(id: str, what: str = "a node id") -> str:
-    """The id as it is. Raises ConfigError unless it is 1 to 255 printable ASCII characters without space, "," and "=".
+    """Return the id. Raises ConfigError unless it has 1 to 255 printable ASCII characters without space, "," and "=".
 
-    what: how the sentence calls it.
+    what: its name in the error message.
     """
     if not isinstance(id, str) or _ID.fullmatch(id) is None or _NOT_IN_IDS & set(id):
         raise ConfigError(
@@ -41,9 +41,9 @@ def check_id(id: str, what: str = "a node id") -> str:
 
 
 def split_address(address: str, what: str = "an address") -> tuple[str, int]:
-    """Host and port of "host:port" or "[IPv6 host]:port", each in its one form: lower case, no needless zeros.
+    """Return host and port of "host:port" or "[IPv6 host]:port", normalised: lower case, no leading zeros.
 
-    Raises ConfigError with a sentence that names the mistake. what: how it calls the address.
+    Raises ConfigError, whose message names the mistake. what: name of the address in that message.
     """
 
     def wrong(todo: str) -> ConfigError:
@@ -72,7 +72,7 @@ def split_address(address: str, what: str = "an address") -> tuple[str, int]:
         raise wrong(f"the port is a number up to {PORT_MAX}")
     if host.startswith("[") and host.endswith("]"):
         if not _is_ipv6(host[1:-1]):
-            raise wrong("what stands in the brackets is no IPv6 address")
+            raise wrong("the text in brackets is not an IPv6 address")
         return str(ipaddress.IPv6Address(host[1:-1])), int(port)
     if _is_ipv6(host):
         raise wrong(f"put the IPv6 host in brackets: [{host}]:{port}")
@@ -81,7 +81,7 @@ def split_address(address: str, what: str = "an address") -> tuple[str, int]:
     if len(host) > HOST_CHARACTERS_MAX or not all(_LABEL.fullmatch(label) for label in labels):
         raise wrong("the host is an IP address or a name of letters, digits, dots and dashes")
     if labels[-1].isdigit() and not _is_ipv4(host):
-        raise wrong("the host looks like an IPv4 address and is none")
+        raise wrong("the host looks like an IPv4 address but is not valid")
     return host, int(port)
 
 
@@ -91,14 +91,15 @@ def join_address(host: str, port: int) -> str:
 
 
 def checked_address(address: str, what: str = "an address") -> str:
-    """The address in its one form, so that equal servers have equal addresses. Raises ConfigError, as split_address."""
+    """Return the normalised address, so that equal addresses are equal strings. Raises ConfigError as
+    split_address."""
     return join_address(*split_address(address, what))
 
 
 def checked_addresses(given: str | Iterable[str], what: str) -> tuple[str, ...]:
-    """Each address once, in its one form, out of "host:port, host:port" or a list; none for an empty one.
+    """Return the normalised addresses of "host:port, host:port" or of a list, without duplicates.
 
-    Raises ConfigError, as split_address.
+    Raises ConfigError as split_address. An empty list is valid.
     """
     if isinstance(given, str):
         given = filter(None, map(str.strip, given.split(",")))
@@ -108,7 +109,7 @@ def checked_addresses(given: str | Iterable[str], what: str) -> tuple[str, ...]:
 
 
 def is_address(address: str) -> bool:
-    """Whether split_address takes it."""
+    """Whether split_address accepts it."""
     try:
         split_address(address)
     except ConfigError:
@@ -116,31 +117,31 @@ def is_address(address: str) -> bool:
     return True
 
 
-def member_address(address: str, what: str = "the address of a member", *, port_may_be_0: bool = False) -> str:
-    """As checked_address, of a server that others are to reach: so the host is one, and the port is not 0.
+def checked_member_address(address: str, what: str = "the address of a member", *, port_may_be_0: bool = False) -> str:
+    """Return the normalised address of a server that others connect to. Raises ConfigError for 0.0.0.0, :: and port 0.
 
-    port_may_be_0: for a cluster of one that takes any free port.
+    port_may_be_0: for a cluster of one node that listens on any free port.
     """
     host, port = split_address(address, what)
-    if host in EVERYWHERE:
+    if host in WILDCARD_HOSTS:
         raise ConfigError(
-            f"{what} is where the others reach it, and {abridged(address)} is nowhere: name this machine's own address,"
-            f" and listen on {address}"
+            f"{what} must be one that other nodes can connect to, not {abridged(address)}: use the machine's own"
+            f" address here, and {address} only for listen"
         )
     if port == 0 and not port_may_be_0:
-        raise ConfigError(f"{what} is where the others reach it, and nobody can be reached at port 0 ({address})")
+        raise ConfigError(f"{what} must have a port that other nodes can connect to, not 0 ({address})")
     return join_address(host, port)
 
 
 def checked_members(members: Mapping[str, str], what: str = "the bootstrap list") -> dict[str, str]:
-    """Address by id, each in its one form. Raises ConfigError, also for two members at one address."""
+    """Return the normalised address of each member by id. Raises ConfigError, also if two members share an address."""
     if not isinstance(members, Mapping):
         raise ConfigError(f"{what} must be {{id: address, ...}}, not {abridged(members)}")
     if not members:
         raise ConfigError(f"{what} is empty: name at least this node")
     checked: dict[str, str] = {}
     for id, address in members.items():
-        checked[check_id(id)] = member_address(address, f"in {what}, the address of {id}", port_may_be_0=True)
+        checked[check_id(id)] = checked_member_address(address, f"in {what}, the address of {id}", port_may_be_0=True)
     taken: dict[str, str] = {}
     for id, address in checked.items():
         other = taken.setdefault(address, id)
@@ -150,22 +151,22 @@ def checked_members(members: Mapping[str, str], what: str = "the bootstrap list"
 
 
 def checked_dial(dial: Mapping[str, str] | None) -> dict[str, str]:
-    """The address by which each other one is reached, all in their one form. Raises ConfigError."""
+    """Return dial with normalised addresses: by the address of a member, that to connect to. Raises ConfigError."""
     if not isinstance(dial or {}, Mapping):
-        raise ConfigError(f"dial is {{address: address to reach it by, ...}}, not {abridged(dial)}")
+        raise ConfigError(f"dial must be {{member address: address to connect to, ...}}, not {abridged(dial)}")
     what = "each address in dial"
     return {checked_address(address, what): checked_address(by, what) for address, by in (dial or {}).items()}
 
 
 def printable(text: str) -> str:
-    """The text with every character escaped that could do more on a terminal or in a log than be read there."""
+    """Escape all unprintable characters, which could control a terminal or forge log lines."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else c.encode("unicode_escape", "replace").decode() for c in text)
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches itself by that host, as far as can be told without looking a name up."""
+    """Whether the host is a loopback address, or named localhost. Does not resolve other names."""
     if _is_ipv4(host) or _is_ipv6(host):
         return ipaddress.ip_address(host).is_loopback
     return host == "localhost" or host.endswith(".localhost")
@@ -188,9 +189,9 @@ def _is_ipv4(host: str) -> bool:
 
 
 def check_text(text: str, what: str) -> str:
-    """The text as it is. Raises ConfigError unless UTF-8 can hold it: not all that a command line or a path gives can.
+    """Return the text. Raises ConfigError unless UTF-8 can encode it, as with some bytes in arguments and paths.
 
-    what: how the sentence calls it.
+    what: its name in the error message.
     """
     try:
         text.encode()
@@ -200,6 +201,6 @@ def check_text(text: str, what: str) -> str:
 
 
 def abridged(given: Any) -> str:
-    """How a sentence quotes what may be long, or anything at all."""
+    """Quote any value for an error message: in ASCII, and shortened if it is long."""
     text = ascii(given)
     return text if len(text) <= _TOLD_CHARACTERS_MAX else f"{text[:_TOLD_CHARACTERS_MAX]}... ({len(text)} characters)"

@@ -1,33 +1,34 @@
-"""What other packages add to geraft, by entry points of the groups that KINDS names. docs/plugins.md shows how.
+"""Plugins: extensions from other packages, found by the entry point groups in KINDS (docs/plugins.md).
 
-Whatever goes wrong in a plugin, when it is loaded or later, is logged and harms neither a node, nor the command line,
-nor another plugin. GERAFT_PLUGINS_OFF and switch_off name those to leave out; they are not even imported.
+An exception of a plugin is logged, and affects neither nodes nor the command line nor other plugins. Plugins that
+GERAFT_PLUGINS_OFF or switch_off name are not imported.
 """
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from geraft.common.lazy import Uninterrupted
+from geraft.common.lazy import DelayedInterrupt
 from geraft.errors import ConfigError
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
 
 GROUP = "geraft.plugins"
-"""Callables without arguments, which connect receivers to geraft.signals. The first node of a process calls them."""
+"""Callables without arguments that connect receivers to geraft.signals. The first node of a process calls them."""
 VERBS = "geraft.verbs"
-"""click commands: geraft NAME."""
+"""click commands, run by `geraft NAME`."""
 STORES = "geraft.stores"
-"""Callables that make a RaftStorage of a path: geraft serve --storage NAME."""
+"""Callables that return a RaftStorage for a path, chosen by `geraft serve --storage NAME`."""
 REPOSITORIES = "geraft.repositories"
-"""Callables that make a SnapshotRepository of a URL: geraft serve --snapshots NAME://..."""
+"""Callables that return a SnapshotRepository for a URL, chosen by `geraft serve --snapshots NAME://...`."""
 HEALTH = "geraft.health"
-"""Callables that are given a node's NodeStatus, and say in a sentence why it can't serve; "" if it can."""
-PAGES = "geraft.node.plugin_pages"
-"""Callables that are given a node, and make a WSGI application, which its port serves below /NAME."""
+"""Callables that take a NodeStatus and return why the node can't serve requests, "" if it can."""
+PAGES = "geraft.pages"
+"""Callables that take a node and return a WSGI application, which the port of the node serves below /NAME."""
 KINDS = {
     GROUP: "hook",
     VERBS: "verb",
@@ -38,12 +39,16 @@ KINDS = {
 }
 
 OFF_VARIABLE = "GERAFT_PLUGINS_OFF"
-"""Environment variable with names of plugins, separated by commas, that are not loaded; "all" for none at all."""
+"""Environment variable with comma-separated names of plugins that must not be loaded; "all" switches all off."""
 
 
 class Plugin(NamedTuple):
-    """One entry point that was found. error: what it raised when it was loaded or called, None if it works or is off.
-    off: it was switched off, and not even imported. package: its name and version."""
+    """One installed entry point.
+
+    error: exception raised when it was loaded or called, None if there was none or it is off.
+    off: whether it is switched off, and so was not imported.
+    package: name and version of its package.
+    """
 
     name: str
     value: str
@@ -54,53 +59,57 @@ class Plugin(NamedTuple):
 
 
 _loaded: dict[tuple[str, str, str], tuple[Plugin, Any]] = {}
-"""Each with what its entry point stands for."""
+"""Loaded plugins with the objects that their entry points refer to, by group, name and value."""
 _checks: list[tuple[Plugin, Any]] | None = None
-"""The health checks, once somebody has asked for them: balancers ask each second."""
+"""The health checks, cached after the first call of `complaints`, as load balancers poll each second."""
 _off: set[str] = set()
 _searched = False
 
 
 def switch_off(*names: str) -> None:
-    """Load none of these plugins in this process, without names none at all: to be called before its first node starts.
+    """Do not load these plugins in this process; without names, load none. Call it before the first node starts.
 
-    It does in the program what GERAFT_PLUGINS_OFF does from outside.
+    Has the same effect as the environment variable GERAFT_PLUGINS_OFF.
     """
     _off.update(names or ("all",))
 
 
 def load_plugins_once() -> None:
-    """What each node calls that starts: load_plugins, if this process wants any and has not looked for them yet."""
+    """Call load_plugins, unless it was called before in this process or all plugins are off. Each starting node calls
+    this."""
     if not _searched and "all" not in _unwanted():
         load_plugins()
 
 
 def load_plugins(group: str = GROUP) -> list[Plugin]:
-    """Load each plugin of the group, in the order of their names; one that fails is logged and skipped.
+    """Load the plugins of the group in the order of their names. Logs and skips those that fail.
 
-    Those of geraft.plugins are called, too, once in a process, however often this is. The first node that starts in a
-    process does this by itself.
+    Plugins of the group geraft.plugins are also called, once per process however often this function is called. The
+    first node that starts in a process loads that group automatically.
     """
     global _searched
     if group != GROUP:
         return [plugin for plugin, _ in _load(group)]
-    _searched = True  # now, as a plugin may start a node itself
+    _searched = True  # set before loading, as a plugin may itself start a node
     try:
         return [plugin for plugin, _ in _load(group)]
-    except BaseException:  # Ctrl-C, after which a notebook goes on: the next node has the rest
+    except BaseException:  # after Ctrl-C in a notebook, the next node loads the remaining plugins
         _searched = False
         raise
 
 
 def names(group: str) -> dict[str, str]:
-    """The plugins of the group that are not switched off, each with its package. Loads none."""
+    """Return the package of each plugin of the group by name, without those switched off. Loads no plugin."""
     if "all" in _unwanted():
         return {}
     return {point.name: _package(point) for point in _points(group) if not _is_off(point)}
 
 
 def find(group: str, name: str) -> Any:
-    """What the plugin of this name offers; None if there is none. Raises ConfigError if it fails."""
+    """Return the object that the plugin of this name provides, None if there is no such plugin.
+
+    Raises ConfigError if the plugin can't be loaded.
+    """
     for plugin, found in _load(group, name):
         if plugin.error is not None:
             kind = f"the {KINDS[group]} {name} of {plugin.package}"
@@ -110,7 +119,7 @@ def find(group: str, name: str) -> Any:
 
 
 def complaints(status: Any) -> Iterator[str]:
-    """Why a node of this status can't serve, by the health checks of plugins."""
+    """Yield the reasons given by health checks of plugins why a node with this status can't serve requests."""
     global _checks
     if _checks is None:
         _checks = [(plugin, check) for plugin, check in _load(HEALTH) if check is not None]
@@ -118,14 +127,15 @@ def complaints(status: Any) -> Iterator[str]:
         try:
             complaint = check(status)
         except Exception:
-            _log_failure("the health check %s of %s failed, and counts for nothing", plugin.name, plugin.package)
+            _log_failure("the health check %s of %s failed and is ignored", plugin.name, plugin.package)
             continue
         if complaint:
             yield f"{plugin.name}: {complaint}"
 
 
 def _load(group: str, name: str = "") -> Iterator[tuple[Plugin, Any]]:
-    """All plugins of the group, or those of that name, with what they offer: None if they failed or are off."""
+    """Yield the plugins of the group, or only those of that name, each with its object: None if it failed or is
+    off."""
     for point in _points(group):
         if name and point.name != name:
             continue
@@ -141,7 +151,7 @@ def _load(group: str, name: str = "") -> Iterator[tuple[Plugin, Any]]:
 def _load_one(point: EntryPoint) -> tuple[Plugin, Any]:
     plugin = Plugin(point.name, point.value, group=point.group, package=_package(point))
     try:
-        with Uninterrupted():
+        with DelayedInterrupt():
             found = point.load()
         _check(point.group, found)
         if point.group == GROUP:
@@ -149,17 +159,17 @@ def _load_one(point: EntryPoint) -> tuple[Plugin, Any]:
         return plugin, found
     except KeyboardInterrupt:
         raise
-    except BaseException as error:  # somebody else's code: it may even call sys.exit()
+    except BaseException as error:  # foreign code, which may even call sys.exit()
         from geraft.threads.signal_handlers import passed_signal_handler
 
         if passed_signal_handler(error):
-            raise  # it is for the process, and no fault of the plugin
-        _log_failure("plugin %s (%s) failed and is left out", point.name, point.value)
+            raise  # a signal handler of the process raised it, not the plugin
+        _log_failure("plugin %s (%s) failed and is skipped", point.name, point.value)
         return plugin._replace(error=error), None
 
 
 def _check(group: str, found: Any) -> None:
-    """Raises TypeError for what can't be what its group stands for."""
+    """Raise TypeError if the object does not fit the group of its entry point."""
     if group == VERBS:
         from click import Command
 
@@ -169,15 +179,15 @@ def _check(group: str, found: Any) -> None:
         raise TypeError(f"a {KINDS.get(group, 'plugin')} must be callable, not {found!r}")
 
 
-def _log_failure(sentence: str, *values: object) -> None:
-    """Log it, with the exception that is being handled."""
-    from geraft.common.logs import Logger  # a list of verbs needs none
+def _log_failure(message: str, *values: object) -> None:
+    """Log the message with the current exception."""
+    from geraft.common.logs import Logger  # imported here, as `geraft --help` lists plugins without logging
 
-    Logger(__name__).exception(sentence, *values)
+    Logger(__name__).exception(message, *values)
 
 
 def _points(group: str) -> list[EntryPoint]:
-    from importlib.metadata import entry_points  # as slow to import as much of geraft, and a client needs none
+    from importlib.metadata import entry_points  # slow to import, and not needed by clients
 
     return sorted(entry_points(group=group), key=lambda point: point.name)
 
@@ -191,4 +201,4 @@ def _is_off(point: EntryPoint) -> bool:
 
 
 def _unwanted() -> set[str]:
-    return _off | {name.strip() for name in os.environ.get(OFF_VARIABLE, "").split(",")}
+    return _off | {*re.split(r"[\s,;'\"]+", os.environ.get(OFF_VARIABLE, ""))}

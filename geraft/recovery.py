@@ -1,4 +1,7 @@
-"""A cluster that lost its quorum for good goes on with what one store holds. For people who know what they give up."""
+"""Disaster recovery: make a new cluster from the store of one node, after the quorum is lost for good.
+
+Loses every acknowledged write that this store lacks.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +18,12 @@ from geraft.replicated import sessions
 from geraft.storage.base import Identity, RaftStorage, StoredState
 
 READ_BYTES = 1 << 20
-"""The size of the entries that get another term at a time."""
+"""Size of the entries read at a time to rewrite their terms."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Holding:
-    """What the store of a stopped node holds. term: the latest that it has heard of."""
+    """Content of the store of a stopped node. term: the latest that the node has seen."""
 
     identity: Identity
     term: int
@@ -30,9 +33,9 @@ class Holding:
 
 
 def inspect(storage: RaftStorage) -> Holding:
-    """Tell what the store holds, and change nothing. The node must be stopped.
+    """Return what the store holds, without changing it. The node must be stopped.
 
-    Raises StorageLocked and the other StorageErrors, and RecoveryRefused for a store that holds no log of a cluster.
+    Raises StorageError, such as StorageLocked, and RecoveryRefused for a store without the log of a cluster.
     """
     state = storage.open()
     try:
@@ -43,7 +46,7 @@ def inspect(storage: RaftStorage) -> Holding:
 
 def _holding(state: StoredState) -> Holding:
     if state.identity is None or not state.configurations:
-        raise RecoveryRefused("the store holds no log of a cluster: there is nothing to go on with")
+        raise RecoveryRefused("the store holds no log of a cluster, so there is nothing to recover")
     index, configuration = state.configurations[-1]
     return Holding(
         identity=state.identity,
@@ -55,24 +58,26 @@ def _holding(state: StoredState) -> Holding:
 
 
 def recover(storage: RaftStorage, *, voters: Mapping[str, str] | None = None) -> Holding:
-    """Make the store the beginning of a new cluster, with all entries it holds; tells what it holds then.
+    """Found a new cluster from the store, with all its entries, and return what the store holds afterwards.
 
-    voters: address by id of the new cluster's voters, by default this node alone; others than this node must start over
-    empty stores, with join. Appends one configuration in the term after that of the last entry, under a new cluster id,
-    in one atomic durable step: so members of the old cluster are foreign from now on, and can't come back into it with
-    what they hold. With them go the votes and the later terms that the old cluster spoke of, and every session for
-    exactly-once writes expires. Entries of a term that no cluster reaches get a lower one.
+    voters: address by id of the new cluster's voters, by default only this node. The others must start with empty
+    stores and join.
 
-    What only the others held is lost, also if it was acknowledged; what this store holds counts as committed, also if
-    it never was. Raises as inspect does, and ConfigError for voters without this node.
+    Writes a new cluster id and appends one configuration, in the term after that of the last entry, in one atomic
+    durable step. From then on the members of the old cluster are foreign and can't rejoin with their stores. Votes and
+    later terms of the old cluster are dropped, and all sessions for exactly-once writes expire. Entries with terms too
+    high for any real cluster get lower terms.
+
+    Entries that only other nodes hold are lost, even if they were acknowledged. Entries in this store count as
+    committed, even if they were not. Raises the errors of `inspect`, and ConfigError for voters without this node.
     """
-    state = storage.open()  # and held to the end, so that nothing is written between looking and appending
+    state = storage.open()  # stays locked to the end, so that no other process writes between reading and appending
     try:
         holding = _holding(state)
         lowered, outdated = _with_lower_terms(storage, state)
         term = lowered[-1].term if lowered else holding.last_entry.term
         identity, ballot, batches = _new_beginning(holding, term + 1, voters)
-        for index in outdated:  # an earlier one and the log have all that it has
+        for index in outdated:  # an earlier snapshot and the log have the same content
             storage.forget_snapshot(index)
         storage.recover(identity, ballot, [*lowered, *batches])
     finally:
@@ -81,8 +86,11 @@ def recover(storage: RaftStorage, *, voters: Mapping[str, str] | None = None) ->
 
 
 def _with_lower_terms(storage: RaftStorage, state: StoredState) -> tuple[list[EntryBatch], list[int]]:
-    """The entries of terms that no cluster reaches, in the term after that of the entry before them, and the indexes
-    of the snapshots that tell of such a term. None if there are none, or nothing else would be left to begin with."""
+    """Return the entries with terms too high for any real cluster, rewritten to the term after that of the entry before
+    them, and the indexes of the snapshots with such terms.
+
+    Both are empty if there are none, or if no snapshot would be left for a log that begins with one.
+    """
     term, first_index = state.base.term, 0
     for start in state.terms:
         if start.term > term + TERM_LEAP_MAX:
@@ -103,7 +111,7 @@ def _with_lower_terms(storage: RaftStorage, state: StoredState) -> tuple[list[En
 def _new_beginning(
     before: Holding, term: int, voters: Mapping[str, str] | None
 ) -> tuple[Identity, Ballot, list[EntryBatch]]:
-    """What makes a store that holds `before` the beginning of a new cluster, in this term."""
+    """Return identity, ballot and first entries of the new cluster, which begins in this term after `before`."""
     id = before.identity.node_id
     own = before.configuration.members.get(id)
     if voters is None:
@@ -116,7 +124,7 @@ def _new_beginning(
     if term > INDEX_MAX or before.last_entry.index >= INDEX_MAX - 1:
         raise RecoveryRefused(
             f"there is no term or index left after the last entry, {before.last_entry.term}.{before.last_entry.index}:"
-            " make a new cluster of a backup instead (geraft restore)"
+            " restore a backup into a new cluster instead (geraft restore)"
         )
     members = tuple(
         Member(voter, voters[voter], before.identity.store_id if voter == id else "") for voter in sorted(voters)
@@ -130,12 +138,12 @@ def _new_beginning(
         configuration=Configuration(voters=members),
         time=EntryTime(0, int(now * 1_000_000)),
     )
-    # Writes that were answered are lost, so no session of the old cluster can go on as if it knew what was applied.
+    # Answered writes may be lost, so the old sessions are wrong about which writes were applied.
     expiry = EntryBatch(
         term=term,
         first_index=entry.last_index + 1,
         kind=EntryKind.SESSION,
-        commands=(sessions.expiring_all(int(now)),),
+        commands=(sessions.expire_sessions_command(int(now)),),
         time=entry.time,
     )
     return before.identity._replace(cluster_id=uuid.uuid4().hex[:16]), Ballot(term), [entry, expiry]

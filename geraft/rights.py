@@ -1,7 +1,7 @@
-"""What clients may do with keys: rules that the cluster has agreed on, a part of the replicated state.
+"""Access rules: which keys each client may read and write. They are part of the replicated state.
 
-A rule names the prefixes that one client may read and write, and leaves him nothing else. Who has none may do all that
-his role allows, and so may admins and members always.
+A rule lists the key prefixes that one client may read and write, and denies it all other keys. A client without a rule
+may do everything that its role allows, and so may admins and members always.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from geraft.names import abridged, check_text, printable
 from geraft.pb import geraft_pb2 as pb
 
 EVERYBODY = "*"
-"""The name of the rule for all clients who have none of their own."""
+"""Client name of the rule for all clients that have no rule of their own."""
 RULES_MAX = 1000
-"""As many as a cluster may have: each takes a place in every snapshot."""
+"""Limit of rules per cluster, as every snapshot contains them all."""
 PREFIXES_MAX = 100
-"""As many as a rule may have for reading, and for writing."""
+"""Limit of prefixes for reading, and for writing, in one rule."""
 CHARACTERS_MAX = 1000
-"""The length of a name or a prefix at most."""
+"""Longest name of a client, and longest prefix."""
 
 
 class Key(NamedTuple):
-    """What a request is about: a key, or with `begins` all keys that begin so. writes: whether it may change them."""
+    """Key that a request uses. begins: it uses all keys with this prefix. writes: it may change them."""
 
     name: str
     writes: bool = False
@@ -32,12 +32,13 @@ class Key(NamedTuple):
 
 
 KeysOf = Callable[[bytes, bool], Sequence[Key] | None]
-"""Gives the keys that a request to an app is about; None if it may be about anything. The second argument says whether
-it is a command. Called on the hub of a node, so it only takes the request apart."""
+"""Returns the keys that a request to an app uses; None if it may use any key. The second argument says whether the
+request is a command. Called on the hub of a node, so it must only parse the request."""
 
 
 def keys_reader(app: Any) -> KeysOf:
-    """What knows the keys in the requests to a RaftApp. One that is none of ours has no keys that we know of."""
+    """Return the function that finds the keys in requests to this RaftApp. An app without `keys_of` may use any
+    key."""
     found: KeysOf = getattr(getattr(app, "app", app), "keys_of", _unknown)
     return found
 
@@ -47,9 +48,10 @@ def _unknown(request: bytes, is_command: bool) -> None:
 
 
 class AccessRule(NamedTuple):
-    """What a client may do with keys. client: his name, or "*" for all who have no rule of their own.
+    """Rule for one client.
 
-    read, write: the keys that begin with one of these; who may write one may read it, too. "" stands for all.
+    client: its name, or "*" for all clients without a rule of their own.
+    read, write: prefixes of the keys that it may read, or read and write. "" stands for all keys.
     """
 
     client: str
@@ -63,18 +65,18 @@ class AccessRule(NamedTuple):
 
 
 def checked_rule(client: str, read: Iterable[str] = (), write: Iterable[str] = ()) -> AccessRule:
-    """Raises ConfigError for what can't stand in the log."""
+    """Return an AccessRule. Raises ConfigError if a name or the number of prefixes is invalid."""
     if isinstance(read, str) or isinstance(write, str):
-        raise ConfigError("read and write are lists of prefixes, not one of them")
+        raise ConfigError("read and write must be lists of prefixes, not a single string")
     rule = AccessRule(client, tuple(dict.fromkeys(read)), tuple(dict.fromkeys(write)))
     if not client:
-        raise ConfigError('name the client, as his certificate does, or "*" for all who have no rule')
+        raise ConfigError('name the client, as in its certificate, or "*" for all clients without a rule')
     for text in (client, *rule.read, *rule.write):
         if len(check_text(text, "a name or a prefix")) > CHARACTERS_MAX:
-            raise ConfigError(f"a name or a prefix has {CHARACTERS_MAX} characters at most, not {abridged(text)}")
+            raise ConfigError(f"a name or a prefix has at most {CHARACTERS_MAX} characters, not {abridged(text)}")
     if max(len(rule.read), len(rule.write)) > PREFIXES_MAX:
         raise ConfigError(
-            f"a rule has {PREFIXES_MAX} prefixes of a kind at most: let keys begin alike that go together"
+            f"a rule has at most {PREFIXES_MAX} prefixes for reading and as many for writing: use common prefixes"
         )
     return rule
 
@@ -88,39 +90,55 @@ def decode_rule(record: pb.AccessRule) -> AccessRule:
 
 
 class AccessRules:
-    """The rules after some entry. One never changes, so any thread may go by it."""
+    """All rules of the cluster as of one log entry. Immutable, so any thread may use it."""
 
     def __init__(self, rules: Mapping[str, AccessRule]) -> None:
         self._rules = dict(rules)
 
     def __iter__(self) -> Any:
-        """Each rule, by the names of the clients."""
+        """Iterate over the rules in the order of client names."""
         return iter(sorted(self._rules.values()))
 
+    def refuses_feed(self, client: str, name: str) -> AccessDenied | None:
+        """Return why the client may not read the feed of this name; None if it may.
+
+        Reading a named feed counts as writing a key of that name: each reader moves the shared position, so an earlier
+        reader would miss commands. A feed without a name has no position in the cluster.
+        """
+        refusal = self.refusal(client, (Key(name, writes=True),), is_command=True)
+        if refusal is None:
+            return None
+        return AccessDenied(
+            f"client {printable(client)} may not read the feed {name!r}, which moves the position of the feed: that"
+            f" requires a rule that permits it to write {name!r} (geraft access)"
+        )
+
     def refusal(self, client: str, keys: Sequence[Key] | None, *, is_command: bool) -> AccessDenied | None:
-        """Why that client may not do what is about these keys; None if he may. keys: as KeysOf gives them."""
+        """Return why the client may not make a request that uses these keys; None if it may. keys: as of KeysOf."""
         rule = self._rules.get(client) or self._rules.get(EVERYBODY)
         if rule is None:
             return None
         for key in (Key("", is_command, begins=True),) if keys is None else keys:
             if not key.name.startswith(rule.write if key.writes else rule.read + rule.write):
                 does = "write" if key.writes else "read"
-                what = f"all that begins with {key.name!r}" if key.begins and key.name else repr(key.name)
+                what = f"all keys that begin with {key.name!r}" if key.begins and key.name else repr(key.name)
                 if key.begins and not key.name:
-                    what = "everything"
+                    what = "all keys"
                 return AccessDenied(
-                    f"client {printable(client)} may not {does} {what}: that takes a rule which lets him {does} it"
+                    f"client {printable(client)} may not {does} {what}: that requires a rule that permits it"
                     " (geraft access)"
                 )
         return None
 
 
 def changed(rules: AccessRules | None, record: pb.AccessRule) -> AccessRules | Refused | None:
-    """The rules with that one in force, or dropped; None if there are none. Refused if they would be too many."""
+    """Return the rules after this record, which sets or deletes one; None if no rule is left. Refused beyond
+    RULES_MAX."""
     known = {} if rules is None else {rule.client: rule for rule in rules}
     if record.dropped:
         known.pop(record.client, None)
     elif record.client not in known and len(known) >= RULES_MAX:
+        # Nodes of all releases must give the same answer to an entry, so this text stays.
         return Refused(f"there are {RULES_MAX} rules for clients, as many as may be: drop those that nobody needs")
     else:
         known[record.client] = decode_rule(record)

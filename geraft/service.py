@@ -1,4 +1,4 @@
-"""A node on a gRPC server that is yours, beside services of your own, on one port.
+"""Serve a node on your own gRPC server, beside your own services, on one port.
 
     server = run_in_grpc(lambda: grpc.server(grpc_executor(), options=raft_server_options()))
     node = make_raft_service(server, app, storage, id="n1", address="10.0.0.1:7001", bootstrap={...})
@@ -7,7 +7,7 @@
     node.start()
     run_in_grpc(server.start)
 
-docs/services.md has the whole of it. In an unpatched process run_in_grpc only calls what it is given.
+docs/services.md has a complete example. In a process without gevent's patches, run_in_grpc just calls the function.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ import grpc
 from gevent import monkey
 
 from geraft.app import RaftApp
-from geraft.common.forks import set_environment, use_grpc
+from geraft.common.forks import prepare_grpc, set_grpc_environment
 from geraft.config import Config
 from geraft.errors import ConfigError
 from geraft.node.raft_node import RaftNode
-from geraft.security.tls import Credentials, Tls, checked_tls
+from geraft.security.tls import Tls, TlsCredentials, checked_tls
 from geraft.storage.base import RaftStorage
 from geraft.threads.hub import HubThread, acquire_hub
 from geraft.threads.native import fork_generation
-from geraft.threads.user_hub import in_host
+from geraft.threads.user_hub import run_in_user_hub
 from geraft.transport.grpc_mode import GreenletExecutor, ThreadExecutor
 from geraft.transport.grpc_server import server_options
-from geraft.transport.limits import Rooms
+from geraft.transport.limits import ServerLimits
 from geraft.transport.server import REFUSALS_MAX
 
 T = TypeVar("T")
 
-_hub: tuple[int, HubThread] | None = None  # of a patched process, with the fork that it belongs to
+_hub: tuple[int, HubThread] | None = None  # in a patched process: fork generation, and the hub for gRPC
 
 
 def make_raft_service(
@@ -54,15 +54,17 @@ def make_raft_service(
     config: Config | None = None,
     tls: Tls | str | os.PathLike[str] | None = None,
 ) -> RaftNode:
-    """A node whose RPCs the server serves, beside whatever else it serves; to be started like any other node.
+    """Return a node whose RPCs are served by your gRPC server. Start the node like any other.
 
-    server: not started yet, made with raft_server_options(); you start and stop it. address: "host:port" under which
-    the server will be reached. tls: the server must listen by raft_server_credentials(tls) then. All else is as for
-    RaftNode; with join, start the server before the node, as the leader must reach it. Before the node starts and after
-    it stopped, the server answers calls to it with NodeStopped. Stop the node before the server, so that leadership is
-    handed over.
+    server: must not be started yet, and be created with raft_server_options(). You start and stop it.
+    address: "host:port" under which other nodes reach the server.
+    tls: requires that the server listens with raft_server_credentials(tls).
 
-    Where something can be seen to be missing it is logged: too few threads, or a server that refuses large messages.
+    The other arguments are those of RaftNode. With join, start the server before the node, as the leader must reach it.
+    Stop the node before the server, so that it can transfer leadership. While the node is not running, the server
+    answers calls to it with NodeStopped.
+
+    Logs a warning if the server has too few threads or rejects large messages, as far as that can be detected.
     """
     return RaftNode(
         app,
@@ -80,22 +82,23 @@ def make_raft_service(
 
 
 def raft_server_options(config: Config | None = None) -> list[tuple[str, Any]]:
-    """Options that a gRPC server needs to serve a node: how large messages may be, and how often peers may ping."""
-    set_environment()
+    """Return the options that a gRPC server needs to serve a node: limits for message sizes and for pings of peers."""
+    set_grpc_environment()
     return list(server_options((config or Config()).message_bytes_max))
 
 
 def raft_server_credentials(tls: Tls | str | os.PathLike[str]) -> grpc.ServerCredentials:
-    """For add_secure_port of a server that serves a node with the same tls: callers must show a certificate of ca.crt.
+    """Return credentials for add_secure_port of a server that serves a node with the same tls.
 
-    New files are used for connections that begin later. clients-ca.crt is not believed here. Your own services get
-    whoever has such a certificate; who it is says context.auth_context().
+    Callers need a certificate signed by ca.crt; clients-ca.crt is not accepted here. That holds for your own services
+    too, which can read the identity of the caller from context.auth_context(). When the files change, new connections
+    use the new ones.
     """
     given = checked_tls(tls)
     if given is None:
-        raise ConfigError("name the credentials: a Tls, or the directory of its files")
+        raise ConfigError("tls is required: pass a Tls, or the directory of its files")
 
-    used: Credentials | None = None
+    used: TlsCredentials | None = None
 
     def newer() -> Any:
         nonlocal used
@@ -107,20 +110,25 @@ def raft_server_credentials(tls: Tls | str | os.PathLike[str]) -> grpc.ServerCre
     return grpc.dynamic_ssl_server_credentials(newer(), newer, require_client_authentication=True)
 
 
-def grpc_executor(workers_max: int = Rooms(Config()).places_max + REFUSALS_MAX) -> futures.Executor:
-    """What to make a gRPC server with: threads made when needed, which keep no interpreter from ending; greenlets in a
-    patched process."""
+RPCS_MAX = ServerLimits(Config()).slots_max + REFUSALS_MAX
+"""Concurrent RPCs of a node. In an unpatched process each uses one thread."""
+
+
+def grpc_executor(workers_max: int = RPCS_MAX) -> futures.Executor:
+    """Return an executor for a gRPC server: threads, started on demand, that do not delay the exit of the interpreter,
+    or greenlets in a patched process."""
     return GreenletExecutor() if _patched() else ThreadExecutor(workers_max)
 
 
 def run_in_grpc(run: Callable[..., T], *args: Any, timeout_seconds: float = 30.0) -> T:
-    """Call it where gRPC may be used, and give what it gives: here, or in a patched process on geraft's own hub.
+    """Call the function where gRPC can be used: directly, or in a patched process on geraft's own hub.
 
-    There gRPC belongs to one hub of the process: make, start and stop servers and channels through this. Blocks until
-    it is done; raises what it raises, GrpcHubTaken, and GeraftError if it took longer than timeout_seconds.
+    In a patched process gRPC belongs to one hub, so create, start and stop servers and channels through this function.
+    Blocks until the function returns, and passes on its result or exception. Also raises GrpcHubTaken, and GeraftError
+    after timeout_seconds.
     """
     if not _patched():
-        use_grpc()
+        prepare_grpc()
         return run(*args)
     global _hub
     if _hub is None or _hub[0] != fork_generation():
@@ -130,13 +138,14 @@ def run_in_grpc(run: Callable[..., T], *args: Any, timeout_seconds: float = 30.0
 
 
 def run_in_host(run: Callable[..., T], *args: Any) -> T:
-    """Call it where your views and your app run, and give what it gives: for methods of your gRPC services.
+    """Call the function on the hub of your application: for use in methods of your own gRPC services.
 
-    In a patched process those methods run on geraft's own hub, in another thread than your site. gevent's locks, those
-    of logging among them, lose wake-ups between the two: log, and take locks that your site takes, through this. Blocks
-    until it is done, and raises what it raises. In an unpatched process it only calls the function.
+    In a patched process those methods run on geraft's own hub, in another thread than the application. gevent's locks,
+    including those of logging, lose wake-ups between two hubs. So log, and take locks shared with the application,
+    through this function. Blocks until the function returns, and passes on its result or exception. In an unpatched
+    process it just calls the function.
     """
-    result: T = in_host(run, *args)
+    result: T = run_in_user_hub(run, *args)
     return result
 
 

@@ -1,4 +1,4 @@
-"""What a node tells of itself: blinker signals, sent by threads of their own after the fact.
+"""Events of a node as blinker signals, which separate threads send after the event.
 
     from geraft import signals
 
@@ -7,9 +7,9 @@
 
     signals.leader_changed.connect(tell)
 
-The sender is the RaftNode; the rest comes as keyword arguments, to which later versions may add: end yours in **_.
-A receiver that raises is logged; one that blocks gets a queue of its own, and delays neither the node nor others.
-blinker holds receivers weakly: keep a reference to what you connect. docs/signals.md is the same list with more words.
+The sender is the RaftNode. The other arguments are keyword arguments, and later releases may add some: end your
+signature in **_. Exceptions of receivers are logged. A receiver that blocks gets a queue of its own, and delays neither
+the node nor other receivers. blinker holds receivers weakly, so keep a reference to each. docs/signals.md has details.
 """
 
 from __future__ import annotations
@@ -55,11 +55,11 @@ __all__ = [
 Receiver = TypeVar("Receiver", bound=Callable[..., Any])
 
 AT_ONCE_SECONDS = 0.01
-"""A receiver that goes so soon after it was connected was held by nobody."""
+"""A receiver that is garbage-collected so soon after `connect` had no other reference."""
 
 
 class _Signal(NamedSignal):
-    """A signal that warns of a receiver which nobody holds, as a lambda: blinker forgets it without a word."""
+    """Signal that warns if a receiver has no other reference, as a lambda: blinker drops such a receiver silently."""
 
     def __init__(self, name: str, doc: str) -> None:
         super().__init__(name, doc)
@@ -71,16 +71,17 @@ class _Signal(NamedSignal):
             key, clock = id(held), time.monotonic
             soon = clock() + AT_ONCE_SECONDS
 
-            def gone(_: object) -> None:  # maybe when the interpreter ends, and this module has nothing any more
+            # Uses no globals that may be gone: it can run while the interpreter shuts down.
+            def collected(_: object) -> None:
                 if self._watched.pop(key, None) is not None and clock() < soon:
                     warnings.warn(
-                        f"nobody holds this receiver of {self.name}, so it is gone already and hears nothing: keep a"
-                        " reference to it, or connect it with weak=False",
+                        f"the receiver of {self.name} has no other reference, so it was garbage-collected and gets no"
+                        " signals: keep a reference to it, or connect it with weak=False",
                         RuntimeWarning,
                         stacklevel=2,
                     )
 
-            self._watched[key] = ref(held, gone)
+            self._watched[key] = ref(held, collected)
         return super().connect(receiver, sender, weak)
 
     def disconnect(self, receiver: Callable[..., Any], sender: Any = ANY) -> None:
@@ -96,47 +97,47 @@ def _signal(name: str, doc: str) -> NamedSignal:
     return made
 
 
-# The node
+# Life of the node
 
 node_started = _signal("node_started", "The node runs and answers. No arguments.")
 node_stopping = _signal("node_stopping", "stop() was called, or the node failed. No arguments.")
 node_stopped = _signal(
     "node_stopped",
-    "The node takes part no more, and every caller has his answer. cause: Exception, None if stop() was called.",
+    "The node has stopped, and every caller has an answer. cause: Exception, None if stop() was called.",
 )
 hub_stalled = _signal(
     "hub_stalled",
-    "What the node needs stands still. what: hub, app, interpreter or process, as docs/signals.md explains; seconds:"
-    ' float, so far; stack: str, of who held it, "" if that can\'t be told.',
+    "A part of the process is blocked. what: hub, app, interpreter or process (docs/signals.md); seconds: float, so"
+    ' far; stack: str, of the code that blocks it, "" if unknown.',
 )
 disk_slow = _signal(
     "disk_slow",
-    "A write to the log store takes long, and goes on. seconds: float, so far; size_bytes: int, of its entries.",
+    "A write to the log store is slow, and still running. seconds: float, so far; size_bytes: int, of its entries.",
 )
 
-# Who leads
+# Leadership
 
 role_changed = _signal(
     "role_changed",
-    "The node's own role is another one. old_role, new_role: follower, pre_candidate, candidate or leader; term: int.",
+    "The role of the node changed. old_role, new_role: follower, pre_candidate, candidate or leader; term: int.",
 )
 leader_changed = _signal(
     "leader_changed",
-    'The node learned of another leader, or lost the one it knew. leader_id: str, "" if none is known; term: int.',
+    'The node learned of a new leader, or lost the known one. leader_id: str, "" if none is known; term: int.',
 )
 leader_confirmed = _signal(
     "leader_confirmed",
-    "The node leads, and no other server can before it has sent leader_lost. term: int.",
+    "The node leads, and no other server can lead until this node has sent leader_lost. term: int.",
 )
 leader_lost = _signal(
     "leader_lost",
-    "Another server may lead soon: end what only the leader may do. term: int; seconds_left: float, for which none can"
-    " lead yet, 0 if this process stood still meanwhile.",
+    "Another server may lead soon: end all work reserved for the leader. term: int; seconds_left: float, time until"
+    " another server can lead, 0 if this process was suspended meanwhile.",
 )
 transfer_ended = _signal(
     "transfer_ended",
-    'This node led, and was to hand over. target: str, who was to lead, "" if nobody could; error: str, why that one'
-    ' does not, "" if it does.',
+    'A transfer of leadership from this node ended. target: str, the next leader, "" if no voter was suitable; error:'
+    ' str, why the transfer failed, "" if it succeeded.',
 )
 
 # The log and the app
@@ -147,42 +148,42 @@ committed = _signal(
 )
 applied = _signal(
     "applied",
-    "The app has come so far, by entries or by a snapshot. first_index, last_index: int, both included.",
+    "The app has applied these entries, or a snapshot in their place. first_index, last_index: int, both included.",
 )
 apply_failed = _signal(
     "apply_failed",
-    "process_write raised and will be tried again. index: int; attempt: int, from 1; error: Exception.",
+    "process_write raised an exception and will be repeated. index: int; attempt: int, from 1; error: Exception.",
 )
 apply_stuck = _signal(
     "apply_stuck",
-    "The app does not get on with an entry. index: int; seconds: float, so far; error: str, what is known of why.",
+    "The app is stuck at an entry. index: int; seconds: float, so far; error: str, the reason as far as known.",
 )
 state_diverged = _signal(
     "state_diverged",
-    "The state of the app is not that of a majority, so nothing is answered from it any more. index: int, of the last"
-    " entry that the app has applied; error: str, what happened and what to do.",
+    "The state of the app differs from that of the majority, so the node refuses reads. index: int, last applied entry;"
+    " error: str, what happened and what to do.",
 )
 log_compacted = _signal(
     "log_compacted",
-    "The beginning of the log was cut off, behind a snapshot. index: int, of the last entry that is gone.",
+    "Entries covered by a snapshot were deleted from the log. index: int, of the last deleted entry.",
 )
 
 write_traced = _signal(
     "write_traced",
-    "A write that is followed has taken a step on this node. step: commit, log_write or apply; index: int; context:"
-    " bytes, of its Tracer; began, ended: float, Unix time.",
+    "A traced write has completed a step on this node. step: commit, log_write or apply; index: int; context: bytes, of"
+    " its Tracer; began, ended: float, Unix time.",
 )
 
 # Members
 
 configuration_changed = _signal(
     "configuration_changed",
-    "Another configuration is in force on the node, committed or not. voters, learners: dict of address by id;"
-    " outgoing: the same of the old voters while a joint configuration is in force; index: int, of its entry.",
+    "The node uses a new configuration, committed or not. voters, learners: dict of address by id; outgoing: the same"
+    " of the old voters during a joint configuration; index: int, of its entry.",
 )
 peer_connected = _signal(
     "peer_connected",
-    "The node reaches another member. peer: str, its id; carrier: str, what messages to it go by.",
+    "The node has connected to another member. peer: str, its id; carrier: str, the kind of the connection.",
 )
 peer_lost = _signal(
     "peer_lost",
@@ -190,32 +191,32 @@ peer_lost = _signal(
 )
 peer_caught_up = _signal(
     "peer_caught_up",
-    "The node leads, and a member that lacked entries holds all that are committed. peer: str, its id; index: int.",
+    "The node leads, and a lagging member has received all committed entries. peer: str, its id; index: int.",
 )
 
 # Snapshots
 
 snapshot_created = _signal(
     "snapshot_created",
-    "A snapshot was recorded durably: made here, or fetched from the leader. index, size_bytes: int.",
+    "A snapshot was stored durably: made here, or received from the leader. index, size_bytes: int.",
 )
 snapshot_failed = _signal(
     "snapshot_failed",
-    "A snapshot could not be made, or can't be read any more. The log stays as it is. index: int; error: Exception.",
+    "A snapshot could not be made, or its file can't be read. The log is unchanged. index: int; error: Exception.",
 )
 snapshot_fetch = _signal(
     "snapshot_fetch",
-    "A snapshot of the leader's is on its way here. leader_id: str; index, fetched_bytes, size_bytes: int.",
+    "The node is receiving a snapshot from the leader. leader_id: str; index, fetched_bytes, size_bytes: int.",
 )
 snapshot_installed = _signal(
     "snapshot_installed",
-    "The app has become the state of a snapshot of the leader's. index, size_bytes: int.",
+    "The app has replaced its state by a snapshot from the leader. index, size_bytes: int.",
 )
 
-# What processes hold
+# Leases of processes
 
 lease_lost = _signal(
     "lease_lost",
-    "A lock or another claim of this process is lost, as its lease could not be renewed. The sender is the Lock or what"
-    " else took it. kind, name: str; token: Token.",
+    "This process lost a lock or another claim, as the lease could not be renewed. The sender is the Lock or other"
+    " object that held it. kind, name: str; token: Token.",
 )

@@ -1,4 +1,7 @@
-"""State machines whose snapshot is bytes: SimpleRaftApp, two places to keep the bytes, and to_raft_app."""
+"""SimpleRaftApp, whose state fits into bytes; to_raft_app, which makes a RaftApp of it; and snapshot repositories.
+
+MemoryRepository, FileRepository and FsspecRepository store the snapshots.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from geraft.app import LogTime, MakeSnapshot, RaftApp
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError, Refused, StorageCorrupt, StorageFailed
-from geraft.files import make_directory, new_file, open_file, sync, wait_for_disk, write_all
+from geraft.files import make_directory, make_private, new_file, open_file, sync, wait_for_disk, write_all
 
 log = Logger(__name__)
 
@@ -24,67 +27,71 @@ CHUNK_BYTES = 256 * 1024
 
 
 class SimpleRaftApp(ABC):
-    """A state machine whose whole state fits into bytes. RaftApp tells what its methods must keep to."""
+    """State machine whose whole state fits into bytes. The rules of RaftApp for threads and determinism apply."""
 
     reads_in_callers: bool = True
-    """As RaftApp.reads_in_callers."""
+    """See RaftApp.reads_in_callers."""
 
     state_hash_version: int = 1
-    """As RaftApp.state_hash_version."""
+    """See RaftApp.state_hash_version."""
 
     @abstractmethod
     def process_read(self, request: bytes) -> bytes:
-        """Answer a read; must not change the state. Called at any time beside process_write."""
+        """Answer a read without changing the state. Called concurrently with process_write."""
 
     @abstractmethod
     def process_write(self, request: bytes, entry_index: int) -> bytes | tuple[bytes, MakeSnapshot]:
-        """Apply the command and give the reply, or (reply, snapshot request).
+        """Apply the command and return the reply, or (reply, snapshot request).
 
-        Raise geraft.Refused for a command that can't be applied, before anything is changed.
+        Raise geraft.Refused for a command that can't be applied, before any change of the state.
         """
 
     @abstractmethod
     def snapshot(self) -> bytes:
-        """The state as bytes. Called between two process_write, never beside one."""
+        """Return the state as bytes. Never called concurrently with process_write."""
 
     def begin_snapshot(self) -> Callable[[], bytes | Iterable[bytes]]:
-        """Hold the state as it is now, and give a function that makes its snapshot, beside the writes that follow.
+        """Copy the present state in memory, and return a function that makes the snapshot from the copy.
 
-        It gives the snapshot as a whole, or in pieces: none of them should keep the interpreter from others for long.
-        Called between two process_write. This one makes it at once, and the writes wait: write your own if your state
-        is large.
+        The function runs concurrently with later writes. It returns the snapshot as a whole or in pieces, none of which
+        should hold the interpreter lock for long. begin_snapshot itself is never called concurrently with
+        process_write. By default it makes the snapshot at once while writes wait: override it if your state is large.
         """
         snapshot = self.snapshot()
         return lambda: snapshot
 
     @abstractmethod
     def restore(self, snapshot: bytes | None) -> None:
-        """Become the state of the snapshot; None: become the empty state."""
+        """Replace the state by that of the snapshot; None: by the empty state."""
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
-        """Hear the time of the log, as RaftApp.time_passed tells. This one does nothing."""
+        """Expire everything that is due at this log time, as RaftApp.time_passed. Does nothing by default."""
+        return None
+
+    def feature_level_raised(self, level: int) -> None:
+        """Apply later entries by the rules of this level, as RaftApp.feature_level_raised. Does nothing by default."""
         return None
 
     def next_deadline(self) -> float | None:
-        """Say when time_passed is to be called next, as RaftApp.next_deadline tells. This one gives None."""
+        """Return when time_passed must be called next, as RaftApp.next_deadline. Returns None by default."""
         return None
 
     def state_hash(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
-        """Give a hash of the state, as RaftApp.state_hash tells: `return self.snapshot()` will do for a small one."""
+        """Return a hash of the state, as RaftApp.state_hash. For a small state, `return self.snapshot()` is enough."""
         return None
 
     def fold(self, old_snapshot: bytes | None, requests: Sequence[bytes]) -> bytes:
-        """The snapshot that old_snapshot and the commands after it lead to. Called beside the normal work.
+        """Make a new snapshot from old_snapshot and the commands after it. Called in the background.
 
-        This one replays them in a fresh instance of the class, made without arguments; each command gets entry index 0,
-        and those that process_write refuses change nothing here either.
-        Write your own if your class needs arguments, or if process_write makes use of the index.
+        By default the commands are replayed in a new instance of the class, created without arguments. Each command
+        gets entry index 0, and those that process_write refuses are skipped. Override it if your class needs arguments,
+        or if process_write uses the index.
         """
         try:
             fresh = type(self)()
         except TypeError as error:
             raise TypeError(
-                f"{type(self).__name__} can't be made without arguments ({error}), so it must have a fold() of its own"
+                f"{type(self).__name__} can't be created without arguments ({error}): override its method fold()"
             ) from error
         fresh.restore(old_snapshot)
         for request in requests:
@@ -94,10 +101,10 @@ class SimpleRaftApp(ABC):
 
 
 class SnapshotRepository(ABC):
-    """Keeps snapshots by index. Several threads may use it at once, one at most for each index.
+    """Stores snapshots by index. Several threads may use it at once, but only one thread per index.
 
-    durable: whether what is saved outlives the process. One that is not goes with a log in memory only.
-    local_directory: where it keeps files on this machine, "" if nowhere: two nodes that run are not given the same.
+    durable: whether saved snapshots survive the end of the process. If False, it fits a log in memory only.
+    local_directory: directory of its files on this machine, "" if it has none. Two running nodes can't share one.
     """
 
     durable: bool = True
@@ -105,26 +112,26 @@ class SnapshotRepository(ABC):
 
     @abstractmethod
     def save(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
-        """Store the snapshot; on return it is there and durable. Never leaves a part of one behind."""
+        """Store the snapshot durably before returning. A failed call leaves no partial snapshot."""
 
     @abstractmethod
     def open(self, snapshot_index: int) -> Iterator[bytes]:
-        """The snapshot in chunks. Raises StorageFailed if there is none, StorageCorrupt if it is not what was saved.
+        """Return the snapshot in chunks. Raises StorageFailed if there is none, and StorageCorrupt if it is damaged.
 
-        Damage may be found as late as after the last chunk, so use nothing before you have all of it.
+        Damage may be detected only after the last chunk, so do not use any chunk before you have all.
         """
 
     @abstractmethod
     def delete(self, snapshot_index: int) -> None:
-        """Drop the snapshot; none there is no error."""
+        """Delete the snapshot; no error if there is none."""
 
     @abstractmethod
     def indexes(self) -> list[int]:
-        """The indexes of the snapshots held, ascending."""
+        """Return the indexes of all stored snapshots, ascending."""
 
 
 class MemoryRepository(SnapshotRepository):
-    """Keeps snapshots in memory: gone with the process, as is a log in MemoryStorage."""
+    """Stores snapshots in memory. They are lost when the process ends, as is a log in MemoryStorage."""
 
     durable = False
 
@@ -149,15 +156,15 @@ class MemoryRepository(SnapshotRepository):
 
 MAGIC = b"geraft snapshot 1\n"
 TRAILER = struct.Struct(">QI")
-"""What ends a file: how many bytes the snapshot has, and their CRC-32."""
+"""End of a snapshot file: length of the snapshot in bytes, and its CRC-32."""
 
 
 class FileRepository(SnapshotRepository):
-    """Keeps each snapshot in a file of its own in one directory, which it makes if need be.
+    """Stores each snapshot in a file of its own in one directory, which it creates if necessary.
 
-    A file is written under a temporary name, synced, renamed, and its directory synced, so a crash leaves nothing
-    behind but a temporary file, which the next node that starts with the directory removes.
-    directory: of this node alone: at its start a node deletes all snapshots there that are not its own.
+    A file is written under a temporary name, synced and renamed, and then its directory is synced. So a crash leaves at
+    most a temporary file, which the next node that starts with the directory deletes.
+    directory: must belong to this node alone, as a starting node deletes all snapshots there that it did not record.
     """
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
@@ -177,7 +184,7 @@ class FileRepository(SnapshotRepository):
     def save(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
         path = self._path(snapshot_index)
         try:
-            make_directory(self.directory)  # somebody may have cleaned up since
+            make_directory(self.directory)  # it may have been deleted since the start
             with contextlib.ExitStack() as stack, new_file(str(path), f"{path}.temporary") as descriptor:
                 stack.callback(os.close, descriptor)
                 offset = 0
@@ -216,7 +223,8 @@ class FileRepository(SnapshotRepository):
     def indexes(self) -> list[int]:
         with self._errors():
             make_directory(self.directory)
-            if not self._swept:  # not earlier: a node asks once it holds its log, so that nobody else is writing here
+            # Not in __init__: a node calls this once it has locked its log, when no other process writes here.
+            if not self._swept:
                 self._swept = True
                 for leftover in self.directory.glob("snapshot-*.temporary"):
                     leftover.unlink()
@@ -227,12 +235,12 @@ class FileRepository(SnapshotRepository):
         return self.directory / f"snapshot-{snapshot_index:020d}"
 
 
-def files_at(url: str, **options: Any) -> tuple[Any, str]:
-    """The file system of fsspec that the URL is about, and the path there. Raises ConfigError."""
+def file_system_at(url: str, **options: Any) -> tuple[Any, str]:
+    """Return the fsspec file system of the URL, and the path within it. Raises ConfigError."""
     try:
         from fsspec.core import url_to_fs
     except ImportError:
-        raise ConfigError(f"{url} needs fsspec: install geraft[fsspec]") from None
+        raise ConfigError(f"{url} needs the package fsspec: run `pip install fsspec`") from None
     try:
         files, path = url_to_fs(url, **options)
     except (ImportError, ValueError) as error:
@@ -241,20 +249,24 @@ def files_at(url: str, **options: Any) -> tuple[Any, str]:
 
 
 class FsspecRepository(SnapshotRepository):
-    """Keeps each snapshot as a file or object of its own below any fsspec URL. Needs the extra `fsspec`.
+    """Stores each snapshot as a file or object of its own below any fsspec URL. Needs the extra `fsspec`.
 
         FsspecRepository("s3://bucket/cluster/n1", key=..., secret=...)
 
-    url: a place that belongs to this node alone; made if need be. options: for the file system, as fsspec takes them.
-    Writes under a temporary name first, and reads back nothing that is not whole: every file ends with its length and
-    checksum. How durable a file is when it was written is the file system's word; on the local one it is synced.
-    Raises ConfigError if fsspec or the package for the URL's protocol is missing, and for a file system over a network
-    in a process that gevent has patched: fsspec's event loop does not work there.
+    url: must belong to this node alone; created if necessary.
+    options: arguments of the fsspec file system.
+
+    Writes each file under a temporary name first. Every file ends with its length and checksum, so a partial file is
+    never read as a snapshot. On the local file system files are synced; elsewhere durability depends on the file
+    system.
+
+    Raises ConfigError if fsspec or the package for the URL's protocol is missing. Also for a network file system in a
+    process patched by gevent, where the event loop of fsspec does not work.
     """
 
     def __init__(self, url: str, **options: Any) -> None:
         self.url = url
-        self._files, self._root = files_at(url, **options)
+        self._files, self._root = file_system_at(url, **options)
         protocols = _protocols(self._files)
         self._is_local = "file" in protocols
         self.local_directory = self._root if self._is_local else ""
@@ -266,8 +278,8 @@ class FsspecRepository(SnapshotRepository):
                 self._files.makedirs(self._root, exist_ok=True)
             except NotImplementedError as error:
                 raise ConfigError(
-                    f"{url} can't be used here: {error}. fsspec's file systems over a network don't work in a process"
-                    " that gevent has patched: keep snapshots in files, or run the node beside it, with geraft serve"
+                    f"{url} can't be used here: {error}. Network file systems of fsspec do not work in a process"
+                    " patched by gevent: store snapshots in files, or run the node in its own process by geraft serve"
                 ) from error
 
     def _make_directory(self) -> None:
@@ -278,8 +290,10 @@ class FsspecRepository(SnapshotRepository):
         path = self._path(snapshot_index)
         temporary = path + ".temporary"
         with self._errors("written"):
-            self._make_directory()  # as in FileRepository
+            self._make_directory()  # see FileRepository.save
             try:
+                if is_local_file_system(self._files):
+                    make_private(temporary)
                 with self._files.open(temporary, "wb") as file:
                     for piece in _framed(chunks):
                         file.write(piece)
@@ -309,7 +323,7 @@ class FsspecRepository(SnapshotRepository):
 
     def indexes(self) -> list[int]:
         with self._errors("listed"):
-            if not self._swept:  # as in FileRepository
+            if not self._swept:  # see FileRepository.indexes
                 self._swept = True
                 for path in self._paths(r"snapshot-\d+\.temporary"):
                     self._files.rm_file(path)
@@ -319,11 +333,11 @@ class FsspecRepository(SnapshotRepository):
         return f"{self._root.rstrip('/')}/snapshot-{snapshot_index:020d}"
 
     def _paths(self, pattern: str) -> list[str]:
-        self._files.invalidate_cache()  # of listings: another process may have been here before us
+        self._files.invalidate_cache()  # another process may have changed the directory since it was listed
         try:
             names = self._files.ls(self._root, detail=False)
         except FileNotFoundError:
-            return []  # an object store knows of no directory before there is something in it
+            return []  # an object store has no empty directories
         return [name for name in names if re.fullmatch(pattern, name.rpartition("/")[2])]
 
     def _sync(self, path: str) -> None:
@@ -332,7 +346,7 @@ class FsspecRepository(SnapshotRepository):
 
     @contextlib.contextmanager
     def _errors(self, done: str) -> Iterator[None]:
-        """What file systems raise has as many kinds as there are of them; ours, and the chunks' own, pass."""
+        """Raise StorageFailed for the OSErrors of file systems. Errors of geraft and of the chunks' source pass."""
         try:
             yield
         except FileNotFoundError as error:
@@ -342,7 +356,7 @@ class FsspecRepository(SnapshotRepository):
 
 
 def _framed(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """What a file holds: the snapshot, with what tells later whether it is whole."""
+    """Content of a snapshot file: MAGIC, the snapshot, and TRAILER, by which reading detects damage."""
     length, checksum = 0, 0
     yield MAGIC
     for chunk in chunks:
@@ -353,7 +367,7 @@ def _framed(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """The same bytes in pieces of CHUNK_BYTES or more, but for the last one: an app may give them row by row."""
+    """Join small pieces into blocks of at least CHUNK_BYTES, except for the last: an app may yield single rows."""
     waiting: list[bytes] = []
     size_bytes = 0
     for piece in pieces:
@@ -365,8 +379,13 @@ def _blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
     yield b"".join(waiting)
 
 
+def is_local_file_system(files: Any) -> bool:
+    """Whether an fsspec file system is that of this machine, without a cache or directory in front of it."""
+    return getattr(files, "fs", None) is None and "file" in _protocols(files)
+
+
 def _protocols(files: Any) -> set[str]:
-    """The protocols of an fsspec file system, and of those that it stands before: a cache, a directory."""
+    """Protocols of an fsspec file system, and of those that it wraps, as a cache or a directory does."""
     protocols: set[str] = set()
     while files is not None:
         protocols |= {files.protocol} if isinstance(files.protocol, str) else set(files.protocol)
@@ -377,7 +396,7 @@ def _protocols(files: Any) -> set[str]:
 def _checked_chunks(read: Callable[..., bytes], path: Path | str, size_bytes: int) -> Iterator[bytes]:
     length = size_bytes - len(MAGIC) - TRAILER.size
     if length < 0 or read(len(MAGIC)) != MAGIC:
-        raise StorageCorrupt(f"{path} is no snapshot, or one cut off", path=str(path))
+        raise StorageCorrupt(f"{path} is not a snapshot, or is truncated", path=str(path))
     left, checksum = length, 0
     while left > 0 and (chunk := read(min(CHUNK_BYTES, left))):
         left -= len(chunk)
@@ -388,29 +407,33 @@ def _checked_chunks(read: Callable[..., bytes], path: Path | str, size_bytes: in
 
 
 def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None) -> RaftApp:
-    """The app as a RaftApp that keeps its snapshots in the repository.
+    """Return a RaftApp that runs the app and stores its snapshots in the repository.
 
-    Without one they lie beside the log of its node: in n1/snapshots for n1/log.db, in counter.db-snapshots for a log
-    of another name, counter.db, and in memory for a log in memory. So they do in place of a repository that does not
-    outlive the process, if the log does: it is cut behind them.
-    Raises ConfigError if the app is no SimpleRaftApp, or the repository is none.
+    Without a repository, snapshots are stored beside the log of the node: in n1/snapshots for n1/log.db, in
+    counter.db-snapshots for a log of another name such as counter.db, and in memory for a log in memory. The same
+    happens with a repository that is not durable beside a log on disk, as that log is compacted up to the snapshots.
+
+    Raises ConfigError if the app is not a SimpleRaftApp or the repository not a SnapshotRepository.
     """
     if not isinstance(app, SimpleRaftApp):
         raise ConfigError(f"to_raft_app takes a SimpleRaftApp, not {app!r}")
     if repository is not None and not isinstance(repository, SnapshotRepository):
         raise ConfigError(f"repository must be a SnapshotRepository, as FileRepository(directory), not {repository!r}")
-    hears_time = type(app).time_passed is not SimpleRaftApp.time_passed
-    return (_AdaptedAppWithTime if hears_time else _AdaptedApp)(app, repository)
+    kind = type(app)
+    wants_time_or_level = kind.time_passed is not SimpleRaftApp.time_passed
+    wants_time_or_level = wants_time_or_level or kind.feature_level_raised is not SimpleRaftApp.feature_level_raised
+    return (_TimedAppAdapter if wants_time_or_level else _SimpleAppAdapter)(app, repository)
 
 
-class _AdaptedApp(RaftApp):
+class _SimpleAppAdapter(RaftApp):
     def __init__(self, app: SimpleRaftApp, repository: SnapshotRepository | None) -> None:
         self.app = app
         self._given = repository
-        self._beside = ""  # a directory beside the log of the node
+        self._beside = ""  # path of a directory beside the log of the node
         self._made: SnapshotRepository | None = None
         self.reads_in_callers = app.reads_in_callers
-        self._process_write = app.process_write  # looked up once: it is called for every write
+        self._process_write = app.process_write  # looked up once, as it is called for every write
+        self._copies: dict[int, Callable[[], bytes | Iterable[bytes]]] = {}  # by index, until they are stored
         if getattr(app.state_hash, "__func__", None) is not SimpleRaftApp.state_hash:
             self.state_hash_version = app.state_hash_version
             self.state_hash = app.state_hash  # type: ignore[method-assign]  # else this app has none
@@ -427,13 +450,13 @@ class _AdaptedApp(RaftApp):
         if self._given is not None and self._given.durable:
             return
         if self._given is not None and path:
-            sentence = "snapshots are kept in %s, beside their log: in memory they would not outlive the process"
-            log.warning(sentence, path)
+            log.warning("snapshots are kept in %s, beside the log: the repository given is not durable", path)
         self._beside, self._made = path, None
 
     @property
     def repository(self) -> SnapshotRepository:
-        """Made by its first use, when the node holds its log: another process may have the directory until then."""
+        """Created at its first use, when the node has locked its log: until then another process may use the
+        directory."""
         if self._made is None:
             if self._beside:
                 self._made = FileRepository(self._beside)
@@ -446,41 +469,69 @@ class _AdaptedApp(RaftApp):
 
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
         answer = self._process_write(request, entry_index)
-        return answer if isinstance(answer, tuple) else (answer, MakeSnapshot.NONE)
+        if not isinstance(answer, tuple):
+            return answer, MakeSnapshot.NONE
+        if answer[1:] == (MakeSnapshot.COPY,):
+            self._copy(entry_index)
+        return answer
+
+    def _copy(self, index: int) -> None:
+        """Copy the state within process_write, for an app that wraps this one and lacks copy_snapshot: the node then
+        calls open_snapshot next.
+
+        Raises no error of the copy, as the entry is applied already: copy_snapshot or open_snapshot raises it.
+        """
+        try:
+            copy = _begin_snapshot(self.app)
+        except BaseException as error:
+            copy = partial(_raise, error)
+        self._copies[index] = copy
+
+    def _geraft_way_out(self) -> str:
+        explain: Callable[[], str] | None = getattr(self.app, "_geraft_way_out", None)
+        return "" if explain is None else explain()
+
+    def _geraft_prepare_snapshot(self) -> bool:
+        prepare: Callable[[], bool] | None = getattr(self.app, "_geraft_prepare_snapshot", None)
+        return prepare is None or prepare()
 
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
-        make = _begin_snapshot(self.app)
+        make = self._copies.pop(snapshot_index, None) or _begin_snapshot(self.app)
         return lambda: self.repository.save(snapshot_index, _chunks_of(make()))
 
     def install_snapshot(self, snapshot_index: int | None) -> None:
         if snapshot_index is not None:
-            self.app.restore(b"".join(self.repository.open(snapshot_index)))
+            self.app.restore(b"".join(self.open_snapshot(snapshot_index)))
             return
         try:
             self.app.restore(None)
         except Exception as error:
-            error.add_note("There is no snapshot yet, so restore(None) was called: it has to make the empty state.")
+            error.add_note("There is no snapshot yet, so restore(None) was called, which must set the empty state.")
             raise
 
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
-        old = None if old_snapshot_index is None else b"".join(self.repository.open(old_snapshot_index))
+        old = None if old_snapshot_index is None else b"".join(self.open_snapshot(old_snapshot_index))
         self.repository.save(snapshot_index, _chunks_of(self.app.fold(old, requests)))
 
     def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
         self.repository.save(snapshot_index, chunks)
 
     def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        make = self._copies.pop(snapshot_index, None)
+        if make is not None:
+            self.repository.save(snapshot_index, _chunks_of(make()))
         return self.repository.open(snapshot_index)
 
     def delete_snapshot(self, snapshot_index: int) -> None:
+        self._copies.pop(snapshot_index, None)
         self.repository.delete(snapshot_index)
 
     def list_snapshots(self) -> Sequence[int]:
         return self.repository.indexes()
 
 
-class _AdaptedAppWithTime(_AdaptedApp):
-    """Apart from the others, whose writes cost nothing for it."""
+class _TimedAppAdapter(_SimpleAppAdapter):
+    """For an app with log time or feature levels. Other apps are spared these calls at each write."""
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
         self.app.time_passed(time, entry_index)
@@ -488,11 +539,18 @@ class _AdaptedAppWithTime(_AdaptedApp):
     def next_deadline(self) -> float | None:
         return self.app.next_deadline()
 
+    def feature_level_raised(self, level: int) -> None:
+        self.app.feature_level_raised(level)
+
 
 def _begin_snapshot(app: SimpleRaftApp) -> Callable[[], bytes | Iterable[bytes]]:
-    """The snapshot of whichever method the most special class has: what it adds to one of them alone is not lost."""
-    has_one = next(vars(kind) for kind in type(app).__mro__ if {"snapshot", "begin_snapshot"} & vars(kind).keys())
-    return app.begin_snapshot() if "begin_snapshot" in has_one else SimpleRaftApp.begin_snapshot(app)
+    """Call snapshot or begin_snapshot, whichever the most derived class overrides: a subclass may extend only one."""
+    most_derived = next(vars(kind) for kind in type(app).__mro__ if {"snapshot", "begin_snapshot"} & vars(kind).keys())
+    return app.begin_snapshot() if "begin_snapshot" in most_derived else SimpleRaftApp.begin_snapshot(app)
+
+
+def _raise(error: BaseException) -> NoReturn:
+    raise error
 
 
 def _chunks_of(snapshot: bytes | Iterable[bytes]) -> Iterable[bytes]:

@@ -1,6 +1,6 @@
-"""Calls that are followed through the cluster: who starts spans for them, and what travels along.
+"""Distributed tracing: the interface of a tracer, and the trace context of each traced call.
 
-Off, which it is until somebody calls trace_with, this costs a look at an empty dict per batch.
+Tracing is off until trace_with is called, and then costs one look-up in an empty dict per batch.
 """
 
 from __future__ import annotations
@@ -14,38 +14,39 @@ if TYPE_CHECKING:
     from geraft.calls.requests import Call
 
 CONTEXT_BYTES_MAX = 64
-"""A longer one is not sent along: it stands in the log."""
+"""Longer contexts are not sent, as the context is stored in the log."""
 
 
 class Tracer(ABC):
-    """What makes spans, as the plugin geraft-otel."""
+    """Creates spans, as the plugin geraft-otel does for OpenTelemetry."""
 
     @property
     def on(self) -> bool:
-        """Whether anybody wants spans at present; asked at each call."""
+        """Whether spans are recorded at present. Read at each call."""
         return True
 
     @abstractmethod
     def follow(self, kind: str) -> AbstractContextManager[bytes]:
-        """A span around a call of this process: apply, commit, read and so on.
+        """Return a span around a call of this process. kind: apply, commit, read and so on.
 
-        Gives what the other processes are to know of it, b"" if the call is not sampled. Must not block.
+        Its value is the trace context to send to other processes, b"" if the call is not sampled. Must not block.
         """
 
 
 tracer: Tracer | None = None
 followed: dict[Call, bytes] = {}
-"""The calls that are followed, as long as they are unanswered, each with its context. Any thread."""
+"""Trace context of each traced call without an answer. Used by all threads."""
 
 
 def trace_with(new: Tracer | None) -> None:
-    """Have this one make the spans from now on; None for nobody."""
+    """Use this tracer for the calls that follow; None switches tracing off."""
     global tracer
     tracer = new
 
 
 def follow(call: Call) -> AbstractContextManager[None]:
-    """To be put around the call, from before it is handed in until it is answered."""
+    """Return a context manager that traces the call. Enter it before the call is submitted, leave it after the
+    answer."""
     return _NOT_FOLLOWED if tracer is None or not tracer.on else _following(tracer, call)
 
 

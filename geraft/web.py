@@ -1,15 +1,17 @@
-"""What web applications share, whatever their framework.
+"""Helpers for web applications of any framework.
 
-answer_to                what an error means in HTTP
-readiness, status_of     whether a node can serve, and how it is
-Visits                   visitors see what they have written, on whatever node their next request ends
+answer_to                HTTP status, headers and message for an error
+readiness, status_of     health check for load balancers, and the status as JSON
+Visits                   read-your-writes consistency for each visitor, behind any load balancer
+SiteNames                separate names for the structures of several sites in one cluster
 """
 
 from __future__ import annotations
 
+import hmac
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import asdict
@@ -37,16 +39,16 @@ if TYPE_CHECKING:
     from geraft.runtime.status import NodeStatus
 
 RETRY_SECONDS = 1
-"""After so long a visitor may try again: an election has an outcome by then."""
+"""Retry-After for errors that pass by themselves: an election takes less."""
 REPAIR_SECONDS = 30
-"""The same where somebody has to mend something first."""
+"""Retry-After for errors that need a repair first."""
 
 
 class Answer(NamedTuple):
-    """An error as an HTTP answer.
+    """HTTP answer for an error.
 
-    sentence: for whoever made the request. It tells nothing of the inside of the site, which str(error) does.
-    needs_repair: it won't pass by itself, so log the error for whoever runs the site.
+    sentence: message for the visitor, without internals of the site, which str(error) may contain.
+    needs_repair: the error does not pass by itself, so log it for the operator.
     """
 
     status: int
@@ -55,12 +57,12 @@ class Answer(NamedTuple):
     needs_repair: bool = False
 
     def body(self, accept: str = "") -> tuple[str, str]:
-        """Content type and text: a page for a browser, a problem in JSON (RFC 9457) for everybody else.
+        """Return content type and text: an HTML page for browsers, else a problem in JSON (RFC 9457).
 
-        accept: the header of the request.
+        accept: the Accept header of the request.
         """
         title = HTTPStatus(self.status).phrase
-        first = re.search(r"text/html|[/+]json", accept.lower())  # clients name first what they like best
+        first = re.search(r"text/html|[/+]json", accept.lower())  # clients list their preferred type first
         if first is not None and first[0] == "text/html":
             page = f"<!doctype html>\n<title>{title}</title>\n<h1>{title}</h1>\n<p>{escape(self.sentence)}</p>\n"
             return "text/html; charset=utf-8", page
@@ -69,24 +71,24 @@ class Answer(NamedTuple):
 
 
 ANSWERS: tuple[tuple[type[GeraftError], int, int, str], ...] = (
-    (CommandTooLarge, 413, 0, "This is larger than what can be kept here. Nothing was changed."),
-    (NothingHappened, 503, RETRY_SECONDS, "This can't be done just now. Nothing was changed: try again in a moment."),
-    (OutcomeUnknown, 504, 0, "It is not known whether this was done, or will be. Have a look before you try again."),
-    (LeaseLost, 409, 0, "Somebody else may have worked on this at the same time. Have a look before you try again."),
-    (PartlyApplied, 409, 0, "Only a part of this could be done. Have a look before you try again."),
-    (StartRefused, 503, REPAIR_SECONDS, "This can't be done just now. Nothing was changed: try again later."),
-    (StorageError, 503, REPAIR_SECONDS, "This can't be done just now. Nothing was changed: try again later."),
+    (CommandTooLarge, 413, 0, "This is too large to store. Nothing was changed."),
+    (NothingHappened, 503, RETRY_SECONDS, "This failed. Nothing was changed: try again in a moment."),
+    (OutcomeUnknown, 504, 0, "It is not known whether this was done or still will be. Check before you try again."),
+    (LeaseLost, 409, 0, "Someone else may have worked on this at the same time. Check before you try again."),
+    (PartlyApplied, 409, 0, "Only a part of this was done. Check before you try again."),
+    (StartRefused, 503, REPAIR_SECONDS, "This failed. Nothing was changed: try again later."),
+    (StorageError, 503, REPAIR_SECONDS, "This failed. Nothing was changed: try again later."),
 )
-"""Error, status, seconds for Retry-After (0: without it), sentence. The first that fits counts."""
+"""Error class, status, seconds for Retry-After (0: no such header), message. The first matching class counts."""
 
 
 def answer_to(error: BaseException) -> Answer | None:
-    """What an error means to whoever made the request; None: it is a mistake in the program.
+    """Return the HTTP answer for an error; None if it is a bug in the program.
 
-    503 with Retry-After: nothing happened, so browsers, clients and load balancers may try again. 504: it may have
-    happened. 409: the application refuses it, in its own words, or others were at it. A mistake, such as an argument of
-    the wrong type or a command that raised KeyError, is for what the framework does with any exception: a traceback in
-    the log, and status 500.
+    503 with Retry-After: nothing happened, so browsers, clients and load balancers may retry. 504: the operation may
+    have happened. 409: the application refused it, with its own message, or there was a conflict with others. Leave
+    bugs, such as an argument of the wrong type or a command that raised KeyError, to the framework, which logs a
+    traceback and answers with status 500.
     """
     if isinstance(error, Refused):
         return None if isinstance(error, WrongKind) else Answer(409, {}, str(error))
@@ -98,51 +100,129 @@ def answer_to(error: BaseException) -> Answer | None:
 
 
 class Node(Protocol):
-    """A node as it can be asked how it stands: a RaftNode, or what geraft.open gives."""
+    """Object with a status: a RaftNode, or the OpenedNode that geraft.open returns."""
 
     def status(self) -> NodeStatus: ...
 
 
-def readiness(node: Node | Callable[[], Node]) -> tuple[int, dict[str, Any]]:
-    """Whether the node can serve requests now, for a load balancer: status 200 or 503, and why, for a body in JSON.
+def readiness(
+    node: Node | Callable[[], Node], log: Callable[[str, object], object] = lambda sentence, reason: None
+) -> tuple[int, dict[str, Any]]:
+    """Return whether the node can serve requests, for a load balancer: status 200 or 503, and the JSON body.
 
-    It can if it knows a leader, its app takes what is written, and no health check of a plugin objects. Blocks until
-    the node has answered, some seconds at most. node: or a function that opens it; why it can't is told as well.
+    A node is ready if it knows a leader, its app applies writes, and no health check of a plugin objects. Blocks until
+    the node has answered, some seconds at most. The body has no file paths and addresses, as anyone may read it.
+
+    node: or a function that opens it, whose errors count as not ready.
+    log: called with the full reason if the node is not ready, like the method `warning` of a logger.
     """
     try:
         status = (node() if callable(node) else node).status()
     except GeraftError as error:
-        return 503, {"ready": False, "explanation": str(error)}
+        log("the node of this site is not ready: %s", error)
+        return 503, {"ready": False, "explanation": without_places(str(error))}
     ready, explanation = bool(status.leader_id) and not status.apply_error, status.explanation
     if ready:
         for complaint in complaints(status):
             ready, explanation = False, complaint
             break
-    return 200 if ready else 503, {"ready": ready, "node": status.id, "explanation": explanation}
+    if not ready:
+        log("the node of this site is not ready: %s", explanation)
+    return 200 if ready else 503, {"ready": ready, "node": status.id, "explanation": without_places(explanation)}
+
+
+def without_places(sentence: str) -> str:
+    """Replace file paths and addresses in a message by "...", as they reveal details of the machine."""
+    return PLACES.sub("...", sentence)
+
+
+PLACES = re.compile(
+    r"""
+    (?P<quote>['"]) (?: / | \w:[/\\] ) .*? (?P=quote)      # a quoted path, which may have spaces
+    | [^\s('",;]* [/\\] [^\s'",;)]* (?<! [.:] )              # any word with a slash
+    | ( \[ [\da-fA-F:.]+ \] | [\w.-]*[a-zA-Z.][\w.-]* ) : \d{2,5} \b   # an address
+    """,
+    re.VERBOSE,
+)
 
 
 def status_of(node: Node) -> dict[str, Any]:
-    """What the node's status() says, as it can be written in JSON. Raises as that."""
+    """Return the node's status() in a form that json can encode. Raises the same errors."""
     return asdict(node.status())
 
 
-# Reading one's own writes -------------------------------------------------------------------------------------------
+# Sites of one cluster -------------------------------------------------------------------------------------------------
+
+SITES = "web sites"
+"""Name of the dict in the cluster that maps each secret key to its site, and each plain structure name to its
+owner."""
+FINGERPRINT_DIGITS = 16
+
+
+class SiteNames:
+    """Structure names of one site in a cluster shared by several sites, so that their sessions stay separate.
+
+        sessions = store.cache(SiteNames(store, [SECRET_KEY, *SECRET_KEY_FALLBACKS]).own("sessions"))
+
+    The first site that uses a name gets it unchanged, and so finds the data of releases before 0.2, where all sites had
+    the same name. Names of other sites get the identity of the site appended. The cluster stores the identity for each
+    secret key, so it stays the same when a key is replaced. May be used from any thread.
+
+    store: the Structures.
+    secret_keys: the present key first, then the keys that it replaced. Without any, names stay unchanged.
+    site: identifies the site instead of the keys, if its settings name one.
+    """
+
+    def __init__(self, store: Any, secret_keys: Sequence[str | bytes], site: str = "") -> None:
+        self.store = store
+        self._marks = [f"site {site}"] if site else [f"key {_fingerprint(key)}" for key in secret_keys]
+        self._identity = ""
+        self._names: dict[str, str] = {}
+
+    def own(self, name: str) -> str:
+        """Return the name of this site's structure. The first use blocks for a few calls, and raises their errors."""
+        found = self._names.get(name)
+        if found is None:
+            found = self._names[name] = self._find(name) if self._marks else name
+        return found
+
+    def _find(self, name: str) -> str:
+        sites = self.store.with_options(consistency="linearizable").dict(SITES)
+        if not self._identity:
+            present = self._marks[0]
+            known = [sites.get(mark) for mark in self._marks]
+            # The oldest known key decides, as the site may have used the present key before it listed the older ones.
+            identity: str = next(filter(None, reversed(known)), present.partition(" ")[2])
+            if known[0] != identity:
+                sites[present] = identity
+            self._identity = identity
+        plain = f"name {name}"
+        owner = sites.get(plain) or sites.setdefault(plain, self._identity)
+        return name if owner == self._identity else f"{name} {self._identity}"
+
+
+def _fingerprint(secret_key: str | bytes) -> str:
+    key = secret_key.encode() if isinstance(secret_key, str) else secret_key
+    return hmac.new(key, b"geraft site", "sha256").hexdigest()[:FINGERPRINT_DIGITS]
+
+
+# Read-your-writes consistency -----------------------------------------------------------------------------------------
 
 BEHIND_SECONDS = 1.0
-"""For so long a read waits for a node that lags behind; then the leader answers it."""
+"""How long a read waits for a lagging node before it goes to the leader."""
 MARK_SECONDS = 2.0
-"""What it may take to find out how far a visitor's writes reach."""
+"""Timeout for finding the index of a visitor's last write."""
 NOW = "now"
-"""The mark of a visitor whose writes reach nobody knows how far: up to what has happened when it is read again."""
+"""Mark of a visitor whose last write has no known index: the next read must see all writes made until then."""
 
 
 class Visit:
-    """One request of a visitor. Made by Visits.visit."""
+    """One HTTP request of a visitor, created by Visits.visit."""
 
     def __init__(self, mark: str) -> None:
         self.index = int(mark) if mark.isascii() and mark.isdigit() and len(mark) < 19 else 0
         self.unsettled = mark == NOW
-        """Whether he has written something, and its index is not known yet."""
+        """Whether the visitor has written something whose index is not known yet."""
         self.changed = False
         self.node_lags = False
         self._node: Any = None
@@ -152,16 +232,16 @@ class Visit:
         self._node = node
 
     def settle(self, node: Any, timeout_seconds: float) -> int:
-        """The index up to which his reads must see everything."""
+        """Return the index up to which the visitor's reads must see all entries."""
         if self.unsettled:
             self.index = node.read_index(timeout_seconds)
             self.unsettled = False
         return self.index
 
     def mark(self) -> str:
-        """What his next request must bring back; "" if that is what this one brought.
+        """Return the mark for the visitor's next request; "" if the present mark stays valid.
 
-        Ask for it once the request is dealt with. Blocks for a moment if he has written something.
+        Call it at the end of the request. Blocks for a moment if the request has written something.
         """
         if not self.changed:
             return ""
@@ -172,29 +252,30 @@ class Visit:
 
 
 class Visits:
-    """Lets each visitor see what he has written, while his reads are answered by the nearest node.
+    """Read-your-writes consistency: visitors see their own writes, while the nearest node answers their reads.
 
         visits = Visits()
         store = Structures.over(visits.through(node), consistency="stale")
 
-        with visits.visit(mark_of_his_cookie) as visit:
-            ...                                   # the request
+        with visits.visit(mark_from_cookie) as visit:
+            ...                                   # handle the request
             new_mark = visit.mark()               # for the cookie, unless it is ""
 
-    Behind a load balancer his next request may end on a node that has not applied his last write yet. A stale read then
-    waits for it. Whoever writes nothing waits for nothing. Sign the cookie, as a made-up mark would let reads wait.
+    A load balancer may send the next request to a node that has not applied the visitor's last write yet. A stale read
+    then waits for that write. Visitors that write nothing never wait. Sign the cookie, as a forged mark makes reads
+    wait.
     """
 
     def __init__(self) -> None:
         self._present: ContextVar[Visit | None] = ContextVar("geraft visit", default=None)
 
     def through(self, node: Any) -> Any:
-        """The node, or client, as the object must reach it that the requests use. Has all that the node has."""
-        return _Watched(node, node, self._present)
+        """Wrap the node or client that the requests use. The wrapper has all attributes of the node."""
+        return _TrackedNode(node, node, self._present)
 
     @contextmanager
     def visit(self, mark: str) -> Iterator[Visit]:
-        """Deal with a request within this block. mark: what the visitor brought back, "" if nothing."""
+        """Handle one request within this block. mark: from the visitor's cookie, "" if there is none."""
         visit = Visit(mark)
         token = self._present.set(visit)
         try:
@@ -203,8 +284,8 @@ class Visits:
             self._present.reset(token)
 
 
-class _Watched:
-    """A node, or a session of it, whose writes are noted. writer: what takes them."""
+class _TrackedNode:
+    """Wrapper of a node that records the writes of the current visit. writer: the node or a session of it."""
 
     def __init__(self, node: Any, writer: Any, present: ContextVar[Visit | None]) -> None:
         self._node = node
@@ -225,7 +306,7 @@ class _Watched:
         return index
 
     def session(self) -> Any:
-        return _Watched(self._node, self._node.session(), self._present)
+        return _TrackedNode(self._node, self._node.session(), self._present)
 
     def read(
         self,
@@ -248,7 +329,7 @@ class _Watched:
                     request, "stale", min(timeout_seconds, BEHIND_SECONDS), min_index=index, **freshness
                 )
                 return answer
-            except ReadTimeout:  # it lags, or the cluster was made anew and counts from elsewhere
+            except ReadTimeout:  # the node lags, or the cluster was recovered and has lower indexes
                 consistency, freshness = None, {}
                 visit.wrote(self._node)
                 visit.node_lags = True

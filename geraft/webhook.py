@@ -1,4 +1,4 @@
-"""Webhook: posts what is committed and applied to a URL, from whichever node leads."""
+"""Webhook: posts all committed and applied commands to a URL, from the node that leads."""
 
 from __future__ import annotations
 
@@ -31,28 +31,31 @@ from geraft.words import in_words
 log = Logger(__name__)
 
 SIGNATURE = "Geraft-Signature"
-"""The header with the time and the signature, as t=SECONDS,v1=HEX."""
+"""Name of the header with time and signature: t=SECONDS,v1=HEX."""
 BODY_BYTES_MAX = 1024 * 1024
-"""The size of one request; a single command may exceed it."""
+"""Size of one request. A single command may exceed it."""
 RETRY_SECONDS = 0.5
 RETRY_SECONDS_MAX = 60.0
-"""Between two attempts: from, doubling, to, and each a random part of it."""
+"""First and longest pause between two attempts. The pause doubles, and a random part of it is taken."""
 LOOK_SECONDS = 0.25
-"""How often to look whether this node leads."""
+"""Interval at which the webhook checks whether this node leads."""
 
 
 class Webhook:
-    """Posts every command that was committed and applied to a URL, as JSON: in order, and each at least once.
+    """Posts every committed and applied command to a URL, as JSON: in order, and each at least once.
 
         with geraft.open("n1", Bank, id="n1", members={...}) as bank, Webhook(bank.node, "https://example.org/hook"):
 
-    Have it on every node, and in every process: only the one that runs the leader sends. How far it came stands in the
-    replicated state, so the next leader goes on there; what was sent last may come again. A request counts as taken
-    once it is answered with 2xx. Anything else is tried again, with growing pauses, and nothing later is sent before.
+    Create one on every node and in every process: only the process that runs the leader sends. The position is part of
+    the replicated state, so the next leader continues there, and may repeat the last requests. A request is accepted by
+    any answer with status 2xx. Otherwise it is repeated with growing pauses, and later commands wait.
 
-    url: http or https. secret: with it each request is signed, and `is_genuine` tells the receiver so. name: of the
-    feed, of which there is one for each URL. timeout_seconds: what an answer may take. A new one begins with what comes
-    next, or after the entry new_after. context: for https, by default one that trusts what the system trusts.
+    url: http or https.
+    secret: signs each request, which the receiver verifies by `is_genuine`.
+    name: of the feed that stores the position. Use one name per URL.
+    timeout_seconds: for each answer.
+    new_after: a new webhook begins after this entry, by default with the next command.
+    context: for https, by default with the certificate authorities of the system.
     """
 
     def __init__(
@@ -83,7 +86,7 @@ class Webhook:
         self._closed = threading.Event()
         self._feed: Feed | None = None
         self.error = ""
-        """Why the last request was not taken, "" if it was."""
+        """Why the last request was not accepted, "" if it was."""
         self._thread = threading.Thread(target=self._run, name=f"geraft {name}", daemon=True)
         self._thread.start()
 
@@ -96,14 +99,14 @@ class Webhook:
         self.close()
 
     def close(self) -> None:
-        """Send nothing more; blocks until the request under way has ended, a few seconds at most."""
+        """Stop sending. Blocks until the current request has ended, 5 seconds at most."""
         self._closed.set()
         feed = self._feed
         if feed is not None:
             feed.close()
         self._thread.join(min(self._timeout_seconds, 5.0))
 
-    # In its thread
+    # Methods that run in the thread of the webhook
 
     def _run(self) -> None:
         while not self._closed.wait(LOOK_SECONDS):
@@ -111,24 +114,24 @@ class Webhook:
                 if self._leads():
                     self._send_all()
             except FeedTaken:
-                log.info("%s: another node sends to %s now", self._name, self._host)
+                log.info("%s: another node has taken over posting to %s", self._name, self._host)
             except GeraftError as error:
-                log.warning("%s: nothing can be read for %s: %s", self._name, self._host, error)
+                log.warning("%s: can't read the commands to post to %s: %s", self._name, self._host, error)
             except Exception:
-                log.exception("%s: posting to %s failed, and is begun again", self._name, self._host)
+                log.exception("%s: posting to %s failed and is restarted", self._name, self._host)
 
     @property
     def _host(self) -> str:
-        """What may stand in a log: the rest of a URL may be secret."""
+        """Host of the URL, for logs. Other parts of the URL may be secret."""
         return printable(urlsplit(self._url).hostname or "")
 
     def _leads(self) -> bool:
-        """Whether the node runs in this process, and leads."""
+        """Whether the node runs in this process and leads."""
         node = self._node.raft_node if isinstance(self._node, OpenedNode) else self._node
         return node is not None and node.running and node.status().role == "leader"
 
     def _send_all(self) -> None:
-        """Until another node leads."""
+        """Post all commands until another node leads."""
         new_after = self._node.read_index() if self._new_after is None else self._new_after
         options: dict[str, Any] = {"new_after": new_after, "shared": True, "timeout_seconds": LOOK_SECONDS}
         with self._node.feed(self._name, **options) as feed:
@@ -139,7 +142,7 @@ class Webhook:
                         return
 
     def _delivered(self, body: bytes) -> bool:
-        """Send it until it is taken; False if it is another's turn before."""
+        """Repeat the request until it is accepted; False if this node loses leadership or the webhook is closed."""
         retrying = tenacity.Retrying(
             wait=tenacity.wait_random_exponential(multiplier=RETRY_SECONDS, max=RETRY_SECONDS_MAX),
             retry=tenacity.retry_if_result(bool),
@@ -151,14 +154,14 @@ class Webhook:
         return not self.error
 
     def _pause(self, seconds: float) -> None:
-        """No longer than until it is another's turn."""
+        """Sleep, but at most until this node loses leadership or the webhook is closed."""
         deadline = time.monotonic() + seconds
         while (left := deadline - time.monotonic()) > 0 and self._leads():
             if self._closed.wait(min(left, LOOK_SECONDS)):
                 return
 
     def _post(self, body: bytes) -> str:
-        """Why it was not taken; "" if it was."""
+        """Send one request. Returns why it was not accepted, "" if it was."""
         headers = {"Content-Type": "application/json", "User-Agent": "geraft"}
         if self._secret:
             headers[SIGNATURE] = signature(self._secret, body, int(time.time()))
@@ -170,19 +173,19 @@ class Webhook:
         except (OSError, HTTPException, ValueError) as error:  # URLError and timeouts are OSErrors
             self.error = printable(str(error)) or type(error).__name__
             if self.error != before:
-                log.warning("%s: %s did not take a request, it is sent again: %s", self._name, self._host, self.error)
+                log.warning("%s: %s did not accept a request, retrying: %s", self._name, self._host, self.error)
         return self.error
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
-    """A redirected POST would arrive as a GET, without its body."""
+    """Refuses redirects, as urllib would turn the POST into a GET without a body."""
 
     def redirect_request(self, *args: Any) -> None:
         return None
 
 
 def _bodies(batch: list[FeedItem | Compacted]) -> Iterator[bytes]:
-    """The requests for these items: {"items": [...]} each, or {"compacted": INDEX}."""
+    """Yield the request bodies for these items: {"items": [...]} or {"compacted": INDEX}."""
     items: list[str] = []
     size = 0
     for item in batch:
@@ -222,15 +225,15 @@ def _record(item: FeedItem) -> dict[str, Any]:
 
 
 def signature(secret: str, body: bytes, unix_seconds: int) -> str:
-    """What stands in the header SIGNATURE: HMAC-SHA256 of "SECONDS.BODY"."""
+    """Return the value of the header SIGNATURE, with the HMAC-SHA256 of "SECONDS.BODY"."""
     digest = hmac.new(secret.encode(), b"%d." % unix_seconds + body, hashlib.sha256).hexdigest()
     return f"t={unix_seconds},v1={digest}"
 
 
 def is_genuine(secret: str, header: str, body: bytes, *, max_age_seconds: float = 300.0) -> bool:
-    """For the receiver: whether who has the secret sent the body, and did so lately.
+    """Verify a received request: whether its sender had the secret and signed it within max_age_seconds.
 
-    header: of the request, as SIGNATURE names it; body: its bytes, before anything reads them as JSON.
+    header: value of the header SIGNATURE. body: the bytes as received, not JSON encoded again.
     """
     time_part = header.partition(",")[0].removeprefix("t=")
     if not (time_part.isascii() and time_part.isdigit() and len(time_part) < 16):

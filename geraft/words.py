@@ -1,4 +1,4 @@
-"""Commands in words, for logs, audits and people."""
+"""Readable text for commands, for logs, audits and web pages."""
 
 from __future__ import annotations
 
@@ -6,25 +6,25 @@ from geraft.names import printable
 
 
 def in_words(command: bytes) -> str | None:
-    """The command as text, if that is what it is; in words, if it is of the key-value store, an object or geraft.sql.
+    """Describe a command of the key-value store, of a replicated object or of geraft.sql, or return it if it is text.
 
-    None for bytes that only the app understands. Needs neither the app nor its class.
+    None for other bytes, which only the app can decode. Needs neither the app nor its class.
     """
-    from geraft.kv.commands import in_words as kv_in_words
+    from geraft.kv.commands import describe_command
 
-    if (words := kv_in_words(command)) is not None:
+    if (words := describe_command(command)) is not None:
         return words
-    if command[1:2] == b"\xc4":  # as a call of a replicated object begins: what reads it is loaded for those only
-        from geraft.objects.calls import in_words as call_in_words
+    if command[1:2] == b"\xc4":  # looks like a call of a replicated object, whose decoder is imported only here
+        from geraft.objects.calls import describe_call
 
-        if (call := call_in_words(command)) is not None:
+        if (call := describe_call(command)) is not None:
             return printable(call)
-    elif command[:1] and 0x91 < command[0] < 0xA0:  # as a list of statements does
-        from geraft.sql.statements import Malformed, read_statements
+    elif command[:1] and 0x91 < command[0] < 0xA0:  # looks like a list of SQL statements
+        from geraft.sql.statements import MalformedStatements, read_statements
 
         try:
             statements = read_statements(command)
-        except Malformed:
+        except MalformedStatements:
             pass
         else:
             return printable("; ".join(f"{one.sql} {one.parameters or ''}".rstrip() for one in statements))

@@ -1,8 +1,9 @@
-"""geraft with one piece of its text replaced, in a fork: what finds the mistake can be asked without the start of an
-interpreter, and nothing of it stays behind.
+"""Runs tests on geraft with one changed place, in forks, which saves the start of an interpreter for each mutation.
 
-python broken_package.py FILE: a JSON list of [file below geraft/, old text, new text, test ids]. Prints a JSON line for
-each, in order: the names of the tests that failed, or what went wrong else. Those tests take no fixtures.
+    python broken_package.py FILE
+
+FILE has a JSON list of [file below geraft/, old text, new text, test ids]. Prints a line of JSON for each, in order:
+the names of the tests that failed, or another error. The tests can't use fixtures.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ MEMORY_BYTES_MAX = 4 << 30
 
 
 class Mutation(NamedTuple):
-    """A way to break a file of geraft: `old`, which occurs once in it, gives way to `new`. tests: who must notice."""
+    """A change that breaks a file of geraft: `old`, which must occur once in it, is replaced by `new`. tests: those
+    that must fail."""
 
     name: str
     file: str
@@ -44,7 +46,7 @@ class Mutation(NamedTuple):
 
 
 class BrokenModule(importlib.abc.MetaPathFinder, importlib.abc.InspectLoader):
-    """Gives one module of geraft with a piece of its text replaced, which must occur once."""
+    """Imports one module of geraft with a replaced text, which must occur once."""
 
     def __init__(self, file: str, old: str, new: str) -> None:
         self.path = ROOT / "geraft" / file
@@ -68,12 +70,12 @@ class BrokenModule(importlib.abc.MetaPathFinder, importlib.abc.InspectLoader):
 
 
 def break_in_one_place(file: str, old: str, new: str) -> None:
-    """From now on whoever uses geraft here has it so.
+    """Replace the text in this process, for all code that uses geraft.
 
-    Where the text stands in functions that are loaded, and may_be_broken() was called, these alone become others. Else
-    what was imported before and can know the file is forgotten: modules of tests, and all but the generated code, or
-    for a file of runtime or transport those two, and what tests with them. The package itself, if forgotten, comes back
-    bare: of all that it offers only what a test wants is imported again.
+    If the text is within loaded functions, and may_be_broken() was called, only these functions are replaced. Otherwise
+    all modules that may have imported the file are removed: modules of tests, and those of geraft except for the
+    generated code; for a file of runtime or transport only these two packages, and the test modules that use them. The
+    package `geraft` itself is then imported again without its lazily loaded names.
     """
     broken = BrokenModule(file, old, new)
     if broken.name in sys.modules and _replace_functions(broken):
@@ -97,11 +99,12 @@ _loaded: dict[tuple[str, str, int], list[FunctionType]] = {}
 
 
 def may_be_broken() -> None:
-    """To be called once all is imported that each fork needs: a function costs less to replace than all who use it."""
+    """Record the loaded functions. Call this after all imports that the forks need: replacing a function costs less
+    than importing all its users again."""
     for each in gc.get_objects():
         if type(each) is FunctionType and each.__module__ and each.__module__.startswith("geraft."):
             _loaded.setdefault(_place_of(each.__code__), []).append(each)
-    gc.freeze()  # or each fork would look through all that there is, and copy it
+    gc.freeze()  # otherwise each fork would examine all objects, and so copy their memory
 
 
 def _place_of(code: CodeType) -> tuple[str, str, int]:
@@ -109,7 +112,8 @@ def _place_of(code: CodeType) -> tuple[str, str, int]:
 
 
 def _replace_functions(broken: BrokenModule) -> bool:
-    """Give the loaded functions the code of the broken module. False, and nothing is changed, if that is not enough."""
+    """Give the loaded functions the code of the changed module. Returns False, without a change, if that is not
+    sufficient."""
     loader = sys.modules[broken.name].__loader__
     assert isinstance(loader, importlib.abc.InspectLoader)
     sound = loader.get_code(broken.name)
@@ -124,7 +128,8 @@ def _replace_functions(broken: BrokenModule) -> bool:
 
 
 def _changed_functions(old: CodeType, new: CodeType) -> list[tuple[CodeType, CodeType]]:
-    """Before and after, of functions of a module or a class; [] if anything else differs, as that is run at import."""
+    """Return pairs of old and new code of the changed functions; [] if anything else differs, as that is executed at
+    import."""
     if _shape(old) != _shape(new):
         return []
     changed = []
@@ -145,7 +150,7 @@ def _inner(code: CodeType) -> list[CodeType]:
 
 
 def _shape(code: CodeType) -> tuple[object, ...]:
-    """All of it but where it stands, and what functions and classes in it do."""
+    """Return the code without line numbers and without the bodies of its functions and classes."""
     consts = [const.co_name if isinstance(const, CodeType) else repr(const) for const in code.co_consts]
     variables = code.co_varnames, code.co_freevars, code.co_cellvars, code.co_argcount, code.co_kwonlyargcount
     return code.co_code, code.co_names, consts, variables, code.co_flags
@@ -156,11 +161,11 @@ def _whole(code: CodeType) -> tuple[object, ...]:
 
 
 def in_a_fork(run: Callable[..., Any], *args: Any) -> Any:
-    """What run(*args) gives there, as JSON has it; or the sentence of what it raises, as a string."""
+    """Return the result of run(*args) in a fork, as JSON can represent it, or the text of its exception."""
     reads, writes = os.pipe()
     child = os.fork()
     if child == 0:
-        # Something that is broken may want all the memory there is.
+        # broken code may allocate all memory
         resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
         try:
             result = run(*args)
@@ -177,13 +182,13 @@ def in_a_fork(run: Callable[..., Any], *args: Any) -> Any:
 
 
 def failed_tests(file: str, old: str, new: str, tests: list[str]) -> list[str]:
-    """The names of those that fail once the file is broken so."""
+    """Return the names of the tests that fail with this change."""
     break_in_one_place(file, old, new)
     return failures(tests)
 
 
 def failures(tests: list[str]) -> list[str]:
-    """The names of those tests, each given as FILE::NAME, that fail. pytest would spend most of its time on the way."""
+    """Return the names of the tests that fail, each given as FILE::NAME. pytest would take most of the time."""
     failed = set()
     for test in tests:
         path, _, name = test.partition("::")
@@ -204,7 +209,7 @@ def module_of(path: str) -> ModuleType:
 
 
 def calls_of(function: Callable[..., None]) -> list[dict[str, Any]]:
-    """The arguments of each call that pytest makes of a test without fixtures."""
+    """Return the arguments of each call that pytest makes of a test without fixtures."""
     calls: list[dict[str, Any]] = [{}]
     for mark in getattr(function, "pytestmark", ()):
         assert mark.name == "parametrize", f"{function.__name__} is marked {mark.name}, which is not known here"
@@ -218,9 +223,9 @@ def calls_of(function: Callable[..., None]) -> list[dict[str, Any]]:
 
 
 def noticed_by(mutations: Sequence[Mutation], room: str, tests: Path, directory: Path) -> dict[str, set[str] | str]:
-    """For each by its name: which of its tests failed, or what went wrong else. room: where its file is, below geraft/.
+    """Return for each mutation the tests that failed, or another error. room: the folder of its file, below geraft/.
 
-    All in one process of its own, which has only imported what they need and forks. directory: for what it is told.
+    Uses one process, which imports what the tests need and forks. directory: for its input.
     """
     jobs = [
         [f"{room}{mutation.file}", mutation.old, mutation.new, [f"{tests}::{name}" for name in mutation.tests]]

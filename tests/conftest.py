@@ -1,18 +1,19 @@
-"""Options of our own for pytest, and what must be set before anything imports grpc."""
+"""Additional options for pytest, and settings that must exist before grpc is imported."""
 
 from __future__ import annotations
 
 import faulthandler
 import gc
 import os
+import signal
 import sys
 from typing import Any
 
-# Tests start hundreds of processes: where the environment forbids to keep bytecode, each would compile geraft anew.
+# Tests start hundreds of processes. If the environment forbids stored bytecode, each would compile geraft again.
 os.environ["PYTHONDONTWRITEBYTECODE"] = ""
-# geraft sets it when it first uses gRPC; some tests do so before that, and children of a fork then abort.
+# geraft sets this when it first uses gRPC. Some tests use gRPC before that, and forked children would then abort.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-# What is installed here is no part of what is tested, in the processes of the tests and in those that they start.
+# Tests must not depend on installed plugins, neither here nor in the processes that they start.
 os.environ["GERAFT_PLUGINS_OFF"] = "all"
 
 import pytest
@@ -22,10 +23,13 @@ from hypothesis import settings
 from geraft.common import logs
 from geraft.testing.certificates import Certificates
 
+# A shell that starts the tests in the background lets them ignore Ctrl-C, and all their child processes too.
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 sys.dont_write_bytecode = False
 gc.disable()  # until all tests are found
 
-# How long an example takes says how busy the machine is, not whether the property holds.
+# The time of an example depends on the load of the machine, not on the property.
 settings.register_profile("geraft", deadline=None)
 settings.load_profile("geraft")
 
@@ -37,31 +41,34 @@ LONGEST_FIRST = (
     *("test_docs.py", "test_upgrades.py", "test_structures_under_kills.py", "test_models.py", "test_sqlite_damage.py"),
     "test_power_loss.py",
 )
-"""Files of tests that take from half a minute to minutes: one that came last would keep all processes but its own idle.
-"""
+"""Test files that take from half a minute to minutes. If one began last, all other processes would be idle."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     places = {name: place for place, name in enumerate(LONGEST_FIRST)}
     items.sort(key=lambda item: places.get(item.path.name, len(places)))
+    if sys.platform != "linux":
+        for item in items:
+            if item.get_closest_marker("linux") or "rocksd" in item.nodeid.lower():  # a store that needs Linux
+                item.add_marker(pytest.mark.skip(reason="needs Linux"))
 
 
 def pytest_collection_finish() -> None:
-    """What has been loaded by now stays: whoever looks for garbage need not go through all of it again and again."""
+    """Exclude all objects that exist now from garbage collections, as they stay for the whole run."""
     gc.collect()
     gc.freeze()
     gc.enable()
 
 
 class LastResort:
-    """Ends a process whose test does not end at its timeout, as when it waits again while it cleans up.
+    """Ends a process whose test does not end at its timeout, for example because its clean-up waits too.
 
-    It writes what every thread was doing. Where several processes share the tests, another is started, and the test is
-    said to have failed. Without this, such a test would hold up all others until somebody looks.
+    It prints the stack of every thread. If several processes share the tests, another process is started, and the test
+    counts as failed. Without this, such a test would block all others.
     """
 
     def __init__(self) -> None:
-        self._stderr = os.dup(2)  # that of the process: a test's own is kept from view
+        self._stderr = os.dup(2)  # the stderr of the process, as pytest captures that of a test
 
     def _ends_in(self, seconds: float) -> None:
         faulthandler.dump_traceback_later(seconds, exit=True, file=self._stderr)
@@ -72,7 +79,7 @@ class LastResort:
 
     @pytest.hookimpl(trylast=True)
     def pytest_exception_interact(self, node: object) -> None:
-        """A test that failed has no timeout any more, and still has to clean up."""
+        """Limit the clean-up of a failed test, for which pytest's timeout does not apply any more."""
         if isinstance(node, pytest.Item):
             self._ends_in(60)
 
@@ -87,13 +94,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="session")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
-    """Directories with credentials, made when they are asked for, and kept for all tests."""
+    """Directories with credentials, created at their first use and shared by all tests."""
     return Certificates(tmp_path_factory.mktemp("certificates"))
 
 
 @pytest.fixture(autouse=True)
 def gevent_knows_the_time() -> None:
-    """A loop that stood still believes it is as early as then, and a timeout of the test's own would end at once."""
+    """Update the time of gevent's loop. After a pause it is late, so a timeout of the test would expire at once."""
     hub: Any = get_hub_if_exists()
     if hub is not None:
         hub.loop.update_now()
@@ -101,7 +108,7 @@ def gevent_knows_the_time() -> None:
 
 @pytest.fixture(autouse=True)
 def every_line_is_logged() -> None:
-    """What a test before has logged too often is not left out of this one's log."""
+    """Reset the limits of loggers, so that messages of earlier tests do not suppress those of this one."""
     logs._lines.clear()
 
 

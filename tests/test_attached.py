@@ -1,4 +1,4 @@
-"""A process that is attached to a node has what the node's own process has: answers, errors and signals."""
+"""A process attached to a node gets the same answers, errors and signals as the process that runs it."""
 
 from __future__ import annotations
 
@@ -13,8 +13,12 @@ import pytest
 
 import geraft
 from geraft import signals
-from geraft.errors import ConfigError, StorageForeign, Unreachable
+from geraft.errors import ConfigError, OutcomeUnknown, StorageForeign, Unreachable
+from geraft.node.signal_listener import ERROR_PAUSE_SECONDS, PAUSE_SECONDS, SignalListener
+from geraft.pb import geraft_pb2 as pb
 from geraft.testing.cluster import free_addresses, wait_until
+
+pytestmark = pytest.mark.interpreter
 
 
 class Bank(geraft.ReplicatedObject):
@@ -35,7 +39,7 @@ class Bank(geraft.ReplicatedObject):
 
 @pytest.fixture
 def banks(tmp_path: Path) -> Iterator[tuple[Bank, Bank]]:
-    """The one of the process that runs the node, and an attached one. Both stand in this process."""
+    """The object of the process that runs the node, and an attached one. Both are in this process."""
     members = {"n1": free_addresses(1)[0]}
     with (
         geraft.open(tmp_path, Bank, id="n1", members=members) as own,
@@ -77,7 +81,7 @@ bank.node.drop_feed("")
 
 
 def outcome(call: str, bank: Bank) -> Any:
-    """What it gives or raises, once it has reached the node: a busy machine may let that stand still for a second."""
+    """Return the result or the error of a call. Repeats it while the node is Unreachable, as on a busy machine."""
     for _ in range(5):
         try:
             return eval(call, {"bank": bank})
@@ -89,15 +93,16 @@ def outcome(call: str, bank: Bank) -> Any:
 
 
 @pytest.mark.slow
-def test_who_is_attached_gets_the_same_errors(banks: tuple[Bank, Bank]) -> None:
+def test_attached_process_gets_the_same_answers_and_errors(banks: tuple[Bank, Bank]) -> None:
     calls = CALLS.split("\n")[1:-1]
     own, attached = ([outcome(call, bank) for call in calls] for bank in banks)
     assert dict(zip(calls, attached, strict=True)) == dict(zip(calls, own, strict=True))
     assert len({str(one) for one in own}) > 9
 
 
-def test_who_is_attached_hears_what_the_node_tells(banks: tuple[Bank, Bank]) -> None:
-    """Also who comes late: he is told first how things stand. What only one may do begins where the node runs."""
+def test_attached_process_gets_the_signals_of_the_node(banks: tuple[Bank, Bank]) -> None:
+    """A late receiver first gets the last signal. Signals for work of the leader alone are sent only where the node
+    runs."""
     own, attached = banks
     told: dict[str, Any] = {}
 
@@ -107,26 +112,80 @@ def test_who_is_attached_hears_what_the_node_tells(banks: tuple[Bank, Bank]) -> 
     with ExitStack() as stack:
         for name in ("leader_changed", "committed", "applied", "leader_confirmed"):
             stack.enter_context(getattr(signals, name).connected_to(tell(name), sender=attached.node))
-        wait_until("it is told who leads", lambda: "leader_changed" in told)
+        wait_until("leader_changed arrives", lambda: "leader_changed" in told)
         index = own.deposit.commit(5)
-        wait_until("it is told of the deposit", lambda: told.get("applied", {}).get("last_index", 0) >= index)
+        wait_until("applied arrives for the deposit", lambda: told.get("applied", {}).get("last_index", 0) >= index)
     assert told["leader_changed"] == {"leader_id": "n1", "term": own.node.status().term}
     assert told["committed"]["last_index"] >= index
     assert "leader_confirmed" not in told
 
 
-def test_a_directory_opened_again_and_again_takes_no_more_each_time(banks: tuple[Bank, Bank], tmp_path: Path) -> None:
-    """As by a cell of a notebook that is run again."""
+def test_late_receiver_gets_the_last_leader_change(banks: tuple[Bank, Bank]) -> None:
+    """The process already listens, as plugins connect receivers of their own when a directory is opened."""
+    own, attached = banks
+    applied: list[int] = []
+    late: list[dict[str, Any]] = []
+
+    def note(node: object, *, last_index: int, **_: object) -> None:
+        applied.append(last_index)
+
+    def note_late(node: object, **fields: Any) -> None:
+        late.append(fields)
+
+    with signals.applied.connected_to(note, sender=attached.node):
+        wait_until("this process gets signals", lambda: own.deposit(1) and applied)
+        for _ in range(2):
+            with signals.leader_changed.connected_to(note_late, sender=attached.node):
+                wait_until("the late receiver is called", lambda: late)
+            assert late == [{"leader_id": "n1", "term": own.node.status().term}]
+            late.clear()
+
+
+def test_signal_listener_continues_after_any_error() -> None:
+    """The listener runs for the life of the process, so an error must not end it."""
+    answers: list[Any] = [
+        OutcomeUnknown("internal error"),
+        ValueError("no answer"),
+        pb.ReadSignalsRep(signals=[pb.Signal(name="leader_changed", fields='{"leader_id": "n1", "term": 3}')], last=9),
+    ]
+
+    def ask(after: int, wait_seconds: float) -> pb.ReadSignalsRep:
+        answer = answers.pop(0)
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    got: list[dict[str, Any]] = []
+
+    def note(node: object, **fields: Any) -> None:
+        got.append(fields)
+
+    class Threads:
+        def start(self, run: object, *, name: str) -> None: ...
+
+    node: Any = object()
+    listener = SignalListener(node, ask, lambda: True, Threads())  # type: ignore[arg-type]
+    with signals.leader_changed.connected_to(note):
+        assert [listener.forward_new_signals(5) for _ in range(3)] == [
+            (5, ERROR_PAUSE_SECONDS),
+            (5, ERROR_PAUSE_SECONDS),
+            (9, PAUSE_SECONDS),
+        ]
+    assert got == [{"leader_id": "n1", "term": 3}]
+
+
+def test_unused_opened_nodes_are_garbage_collected(banks: tuple[Bank, Bank], tmp_path: Path) -> None:
+    """As a notebook does that runs the same cell repeatedly."""
     first, second = (ref(geraft.open(tmp_path, Bank, id="n1").node) for _ in range(2))
     with signals.applied.connected_to(lambda *_, **__: None):
-        banks[0].deposit(5)  # who listens for the second one hears this, and ends
-        wait_until("the second one is gone", lambda: gc.collect() is not None and second() is None)
-    assert first() is not None, "a process that keeps nothing of a directory still takes its node over"
+        banks[0].deposit(5)  # the listener of the second node gets this signal, and ends
+        wait_until("the second node is garbage-collected", lambda: gc.collect() is not None and second() is None)
+    assert first() is not None, "the first node stays, so that the process can take over"
     first().stop()
 
 
-def test_another_class_is_refused_while_the_node_runs(banks: tuple[Bank, Bank], tmp_path: Path) -> None:
-    """It would take the node over when that ends, and leave out all commands of the first."""
+def test_open_rejects_another_object_class_while_the_node_runs(banks: tuple[Bank, Bank], tmp_path: Path) -> None:
+    """It would take the node over later, and skip all commands of the first class."""
 
     class Shop(geraft.ReplicatedObject): ...
 
@@ -137,6 +196,6 @@ def test_another_class_is_refused_while_the_node_runs(banks: tuple[Bank, Bank], 
     geraft.open(tmp_path, Renamed, id="n1").node.stop()
 
 
-def test_a_directory_without_a_name_is_refused() -> None:
-    with pytest.raises(ConfigError, match="name one"):
+def test_open_rejects_an_empty_directory_name() -> None:
+    with pytest.raises(ConfigError, match="pass a path"):
         geraft.open("", Bank, id="n1", members={"n1": "127.0.0.1:0"})

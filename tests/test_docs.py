@@ -1,4 +1,4 @@
-"""What users can set, catch and type stands in the documentation."""
+"""Everything that users can set, catch or type is documented."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ import pytest
 from click.testing import CliRunner
 
 from geraft import errors, signals
-from geraft.cli import main
+from geraft.cli import VERBS, main
 from geraft.cli.cluster import free_addresses
 from geraft.config import Config, is_same_on_all, is_tunable
-from geraft.runtime.told import OF_ONE_PROCESS
+from geraft.runtime.signal_dispatcher import PROCESS_SIGNALS
 
 ROOT = Path(__file__).resolve().parent.parent
 DOCS = ROOT / "docs"
@@ -35,7 +35,7 @@ PAGES = [
 
 
 def names_in_tables(page: str) -> dict[str, str]:
-    """Each name that a table row of the page starts with, and the rest of the row."""
+    """Return each name at the beginning of a table row of the page, with the rest of the row."""
     rows = re.findall(r"^\| `(\w+)` \|(.*)\|$", (DOCS / page).read_text(), re.MULTILINE)
     return {name: rest.strip() for name, rest in rows}
 
@@ -45,14 +45,14 @@ def test_no_page_has_the_marks_of_a_merge() -> None:
     assert marked == []
 
 
-def test_the_figures_are_those_that_are_described(tmp_path: Path) -> None:
+def test_drawings_equal_their_descriptions(tmp_path: Path) -> None:
     subprocess.run([sys.executable, ROOT / "tools" / "draw_figures", tmp_path], check=True)
     drawn = {path.name: path.read_text() for path in tmp_path.iterdir()}
     assert drawn == {path.name: path.read_text() for path in (DOCS / "figures").iterdir()}
 
 
 def links_of(page: Path) -> set[Path]:
-    """Where the links of the page lead to, if that is in this tree. Fails for one that leads nowhere."""
+    """Return the targets of the page's links within this repository. Fails for a missing target."""
     found = set()
     text = re.sub(r"^```(.*\n)*?```$", "", page.read_text(), flags=re.MULTILINE)
     for target in re.findall(r"\]\(([^)\s]+)\)", text):
@@ -68,8 +68,8 @@ def links_of(page: Path) -> set[Path]:
     return found
 
 
-def test_each_page_is_two_clicks_from_the_first_at_most() -> None:
-    pages = {path for path in PAGES if path != ROOT / "README.md"}  # the first page stands for it in the site
+def test_each_page_is_at_most_two_clicks_from_the_first() -> None:
+    pages = {path for path in PAGES if path != ROOT / "README.md"}  # replaced by the first page in the site
     first = DOCS / "index.md"
     one_click = links_of(first)
     two_clicks = one_click.union(*(links_of(page) for page in one_click if page.suffix == ".md"))
@@ -79,7 +79,7 @@ def test_each_page_is_two_clicks_from_the_first_at_most() -> None:
         links_of(page)
 
 
-@pytest.mark.slow  # it imports, reads and writes everything
+@pytest.mark.slow  # imports, reads and writes everything
 @pytest.mark.timeout(900)
 def test_the_site_is_built_without_a_warning_and_needs_nothing_from_elsewhere(tmp_path: Path) -> None:
     pytest.importorskip("myst_parser", reason="make .venv/docs installs what builds it")
@@ -123,7 +123,7 @@ def test_every_signal_is_documented() -> None:
     documented = names_in_tables("signals.md")
     assert sent == documented.keys()
     starred = {name for name, rest in documented.items() if "\\*" in rest}
-    assert starred == {getattr(signal, "name", "") for signal in OF_ONE_PROCESS} - {"lease_lost"}
+    assert starred == {getattr(signal, "name", "") for signal in PROCESS_SIGNALS} - {"lease_lost"}
 
 
 def test_every_test_that_the_table_of_the_original_names_exists() -> None:
@@ -135,7 +135,7 @@ def test_every_test_that_the_table_of_the_original_names_exists() -> None:
 
 
 def named_so(start: str) -> set[str]:
-    """The names of all tests that begin so, wherever they are."""
+    """Return the names of all tests with this prefix, in any file."""
     sources = "\n".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
     return set(re.findall(rf"^def ({start}\w*)\(", sources, re.MULTILINE))
 
@@ -143,7 +143,7 @@ def named_so(start: str) -> set[str]:
 def test_every_rule_of_safety_stands_in_the_hazards_with_tests_that_exist() -> None:
     page = (DOCS / "hazards.md").read_text()
     rules = re.findall(r"^\| (\d+) \|.*\| ([^|]+) \|$", page, re.MULTILINE)
-    assert [int(number) for number, _ in rules] == list(range(1, 18))
+    assert [int(number) for number, _ in rules] == list(range(1, 20))
     numbered = {int(name.split("_")[2]) for name in named_so(r"test_rule_\d")}
     assert numbered <= {int(number) for number, _ in rules}
     for number, tests in rules:
@@ -174,7 +174,8 @@ def test_every_story_and_every_rule_stands_in_the_reading_order() -> None:
 
 
 def documented(body: list[ast.stmt]) -> Iterator[tuple[int, str, set[str]]]:
-    """Line, docstring and parameters of each class, function and constant. That of an __init__ is about parameters."""
+    """Yield line, docstring and parameters of each class, function and constant. Parameters of __init__ count for the
+    class."""
     for before, node in pairwise([ast.Pass(), *body]):
         if isinstance(node, ast.ClassDef | ast.FunctionDef) and node.name != "__init__":
             makers = [node, *(each for each in node.body if getattr(each, "name", "") == "__init__")]
@@ -192,8 +193,8 @@ def documented(body: list[ast.stmt]) -> Iterator[tuple[int, str, set[str]]]:
             yield node.lineno, str(getattr(node.value, "value", "")), set()
 
 
-def test_docstrings_begin_with_what_a_thing_is_or_promises() -> None:
-    """Never in mid-air ("Of one node"), nor with a parameter ("node: whose it is")."""
+def test_docstrings_begin_with_the_contract() -> None:
+    """Not with a fragment ("Of one node"), nor with a parameter ("node: whose it is")."""
     count, wrong = 0, []
     for path in sorted((ROOT / "geraft").rglob("*.py")):
         if path.parent.name != "pb":
@@ -204,6 +205,21 @@ def test_docstrings_begin_with_what_a_thing_is_or_promises() -> None:
                     wrong.append(f"{path.relative_to(ROOT)}:{line}: {text.splitlines()[0]}")
     assert count > 1000
     assert wrong == []
+
+
+def table_rows(text: str) -> list[list[str]]:
+    """Return the cells of each table row, without empty ones at its end."""
+    rows = re.findall(r"^\|(.*)\|$", text, re.MULTILINE)
+    return [[cell.strip() for cell in row.rstrip(" |").split("|")] for row in rows]
+
+
+def test_figures_of_the_readme_equal_those_of_the_page_about_performance() -> None:
+    section = (ROOT / "README.md").read_text().partition("\n## Figures and limits\n")[2].partition("\n## ")[0]
+    header, _, *headlines = table_rows(section)
+    measured = table_rows((DOCS / "performance.md").read_text())
+    assert len(headlines) >= 3
+    for row in (header, *headlines):
+        assert row in [other[: len(row)] for other in measured], f"README.md has {row}, docs/performance.md has not"
 
 
 def every_verb() -> list[tuple[str, ...]]:
@@ -222,8 +238,14 @@ def test_every_verb_has_a_help_with_an_example(verb: tuple[str, ...]) -> None:
     assert f"geraft {' '.join(verb)}".rstrip() in result.output.partition("Example")[2]
 
 
+def test_every_command_is_in_the_table_of_commands() -> None:
+    first_column = re.findall(r"^\| (`.*?) \|", (DOCS / "commands.md").read_text(), re.MULTILINE)
+    listed = {name for cell in first_column for name in re.findall(r"`(?:geraft )?([\w-]+)", cell)}
+    assert listed >= VERBS.keys()
+
+
 def readme_code(mark: str, page: Path = ROOT / "README.md") -> str:
-    """The one Python example of the page that contains `mark`, with a free address of this machine for each in it."""
+    """Return the only Python example of the page that contains `mark`, with free addresses of this machine."""
     blocks = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
     (code,) = [block for block in blocks if mark in block]
     for address in sorted(set(re.findall(r"\d+\.\d+\.\d+\.\d+:7001", code))):
@@ -245,15 +267,15 @@ def run_python(code: str, directory: Path) -> str:
     return done.stdout
 
 
+@pytest.mark.essential
 @pytest.mark.slow
-def test_the_ten_line_script_works_and_goes_on_where_it_stopped(tmp_path: Path) -> None:
+def test_ten_line_script_works_and_continues_where_it_stopped(tmp_path: Path) -> None:
     code = readme_code("class Bank")
-    assert run_python(code, tmp_path) == "500\n500\n"
-    assert run_python(code, tmp_path) == "1000\n1000\n"
+    assert [run_python(code, tmp_path) for _ in range(2)] == ["500\n", "1000\n"]
 
 
 @pytest.mark.parametrize("patched", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["", "patched"])
-def test_what_stands_in_comments_of_the_page_on_structures_is_printed(tmp_path: Path, patched: bool) -> None:
+def test_structures_page_prints_the_results_in_its_comments(tmp_path: Path, patched: bool) -> None:
     page = (DOCS / "structures.md").read_text()
     blocks = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     code = "".join(blocks).replace("127.0.0.1:7001", free_addresses(1)[0])
@@ -263,15 +285,10 @@ def test_what_stands_in_comments_of_the_page_on_structures_is_printed(tmp_path: 
     assert run_python(f"{first}{code}store.node.stop()\n", tmp_path).splitlines() == expected
 
 
-@pytest.mark.slow
-def test_the_flask_site_works(tmp_path: Path) -> None:
-    pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
-    code = readme_code("from flask import")
-    code = re.sub(r', "n2": "[^"]+", "n3": "[^"]+"', "", code)  # a cluster of one is enough to see the view work
-    code += """
-client = app.test_client()
-print(client.get("/color").data, client.put("/color", data=b"green").status_code, client.get("/color").data)
-geraft.stop()
-print(client.put("/color", data=b"red").status_code)
-"""
-    assert run_python(code, tmp_path) == "b'' 200 b'green'\n503\n"
+@pytest.mark.parametrize("name", ["flask_site/notes.py", "django_site/settings.py"])
+def test_sites_of_the_readme_are_parts_of_the_examples(name: str) -> None:
+    """The examples are run by tests/integration/test_example_programs.py."""
+    file = ROOT / "examples" / name
+    shown = readme_code(f"# {file.name}\n").partition("\n")[2]
+    example, part = ("\n".join(filter(None, code.splitlines())) for code in (file.read_text(), shown))
+    assert len(part) > 100 and part in example

@@ -1,10 +1,10 @@
-"""Every block of the documentation is run by a test, or is marked as output.
+"""Every example of the documentation is run by a test, or is marked as output.
 
-The word behind its fence says which:
+The word behind its fence selects the test:
 python    run here, or by the test that PLAYED names
-console   commands with what they print, all played by tests/integration/test_tutorials.py
-sh        commands for a machine of the reader's: here it is seen that such verbs, options, targets and files exist
-text      output, or a picture; also of commands, which begin with "$ " and are looked at in the same way
+console   commands with their output, all run by tests/integration/test_tutorials.py
+sh        commands for other machines: checked here for existing commands, options, targets and files
+text      output or a drawing. Commands in it begin with "$ ", and are checked in the same way
 """
 
 from __future__ import annotations
@@ -29,28 +29,38 @@ from geraft.client import Client
 from geraft.core.entries import Ballot, EntryBatch, EntryKind
 from geraft.feeds import Compacted
 from geraft.kv import KeyValueApp
+from geraft.structures import Structures
 from geraft.testing import determinism
 from geraft.testing.certificates import Certificates
 from geraft.testing.cluster import free_addresses
+from geraft.testing.memory import MemoryCluster
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = {
     str(page.relative_to(ROOT)): page.read_text()
-    for pattern in ("*.md", "docs/*.md", "plugins/*/README.md", "benchmarks/README.md", "tests/README.md")
+    for pattern in (
+        "*.md",
+        "docs/*.md",
+        "plugins/*/README.md",
+        "benchmarks/README.md",
+        "examples/README.md",
+        "tests/README.md",
+    )
     for page in sorted(ROOT.glob(pattern))
 }
 PLAYED = {
     "README.md": "tests/test_docs.py",
     "docs/groups.md": "tests/integration/test_groups.py",
     "docs/structures.md": "tests/test_docs.py",
+    "docs/tutorial-jobs.md": "plugins/geraft-jobs/tests/test_jobs_tutorial.py",
     "docs/web.md": "tests/integration/web_sites.py",
     "plugins/geraft-django/README.md": "plugins/geraft-django/tests/test_django_site.py",
     "plugins/geraft-flask/README.md": "plugins/geraft-flask/tests/test_flask_extension.py",
     "plugins/geraft-jobs/README.md": "plugins/geraft-jobs/tests/test_jobs_apscheduler.py",
 }
-"""Pages all of whose Python is run by a test of their own."""
+"""Pages whose Python examples are all run by a test of their own."""
 LANGUAGES = {"python", "console", "sh", "text", "toml", "nginx", "yaml", "ini"}
-OTHERS = {"audit", "my-alarm", "web"}
+OTHERS = {"audit", "my-alarm", "web", "worker"}
 """Verbs of plugins."""
 
 
@@ -77,7 +87,7 @@ def is_run_here(block: Block) -> bool:
     return block.language == "python" and block.page not in PLAYED and not is_file and not whole_program
 
 
-def test_every_block_says_what_it_is() -> None:
+def test_every_code_block_names_its_kind() -> None:
     assert len(BLOCKS) > 150
     assert [str(block) for block in BLOCKS if block.language not in LANGUAGES] == []
     for page, text in PAGES.items():
@@ -85,13 +95,13 @@ def test_every_block_says_what_it_is() -> None:
         assert re.findall(r"\n\n    (\S.*)", prose) == [], f"{page}: a block without a fence does not say what it is"
 
 
-def test_pages_with_tests_of_their_own_are_read_by_those() -> None:
+def test_pages_with_their_own_tests_are_read_by_those_tests() -> None:
     for page, test in PLAYED.items():
         assert Path(page).name in (ROOT / test).read_text(), test
 
 
 def typed(block: Block) -> Iterator[list[str]]:
-    """The words of each command, without what the shell makes of them."""
+    """Return the words of each command, without shell syntax."""
     text = re.sub(r" *\\\n *", " ", block.text)
     prompt = "" if block.language == "sh" else r"\$ "
     for line in re.findall(rf"^{prompt}(\S.*)$", text, re.MULTILINE):
@@ -106,7 +116,7 @@ def typed(block: Block) -> Iterator[list[str]]:
 
 
 def check_geraft(words: list[str]) -> None:
-    """As the command line reads it, without doing it. Files and programs that it names need not be here."""
+    """Parse the command without running it. Its files and programs need not exist here."""
     command: click.Command | None = main
     context = click.Context(main)
     while isinstance(command, click.Group) and words and not words[0].startswith("-"):
@@ -122,7 +132,7 @@ def check_geraft(words: list[str]) -> None:
             pass
 
 
-def test_commands_name_only_what_exists() -> None:
+def test_documented_commands_use_existing_verbs_options_and_files() -> None:
     targets = set(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
     count = 0
     for block in BLOCKS:
@@ -145,7 +155,7 @@ def test_commands_name_only_what_exists() -> None:
 
 
 class Pot(SimpleRaftApp):
-    """The bank of pages about bytes."""
+    """The app in examples of pages about commands as bytes."""
 
     def __init__(self) -> None:
         self.cents = 0
@@ -168,7 +178,7 @@ class Pot(SimpleRaftApp):
 
 
 class Bank(geraft.ReplicatedObject):
-    """The bank of pages about objects."""
+    """The class in examples of pages about replicated objects."""
 
     def __init__(self) -> None:
         self.balances: dict[str, int] = {}
@@ -184,7 +194,7 @@ class Bank(geraft.ReplicatedObject):
 
 
 IN_TESTS = {
-    'feed("search")': 'feed("search", timeout_seconds=0.5)',  # else it waits for more
+    'feed("search")': 'feed("search", timeout_seconds=0.5)',  # otherwise it waits for more commands
     'feed("audit")': 'feed("audit", timeout_seconds=0.5)',
     "s3://bucket/n1": "memory://bucket/n1",
     "https://example.org/hook": "http://127.0.0.1:9/hook",
@@ -192,7 +202,7 @@ IN_TESTS = {
     ", ...]": "]",
     '"n1/log", 7': '"n1/log", 1',
 }
-"""What stands in a page, and what stands for it here."""
+"""Text in a page, and its replacement in the test."""
 
 
 def made_runnable(block: Block, address: str) -> str:
@@ -206,7 +216,7 @@ def made_runnable(block: Block, address: str) -> str:
 
 
 def things(node: RaftNode, code: str) -> dict[str, Any]:
-    """What an example speaks of and does not make."""
+    """Names that an example uses but does not define."""
     about_objects = "geraft.open" in code or "record(" in code
     made: dict[str, Any] = {}
     if "db.node" in code:
@@ -250,7 +260,7 @@ def test_the_examples_of_the_page_run(
     page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(determinism, "SURROUNDINGS", determinism.SURROUNDINGS[:1])  # each takes a process
+    monkeypatch.setattr(determinism, "SURROUNDINGS", determinism.SURROUNDINGS[:1])  # each of them takes a process
     (tmp_path / "snapshots.key").write_text("ab" * 32)
     blocks = [block for block in BLOCKS if block.page == page and is_run_here(block)]
     app = KeyValueApp() if "call_key_value" in PAGES[page] else Pot()
@@ -261,6 +271,10 @@ def test_the_examples_of_the_page_run(
         (tmp_path / "certs").mkdir()
         (tmp_path / "certs" / "n1").symlink_to(certificates.member("n1"))
         (tmp_path / "certs" / "ann").symlink_to(certificates.client("write"))
+    if "geraft_jobs" in PAGES[page]:
+        jobs = pytest.importorskip("geraft_jobs")
+        jobs.use(MemoryCluster(Structures).object())
+        request.addfinalizer(lambda: jobs.use(None))
     names: dict[str, Any] = {}
     with (
         RaftHost(other) as host,
@@ -286,7 +300,7 @@ def test_the_examples_of_the_page_run(
     names.clear()
 
 
-def test_what_configures_other_programs_can_be_read() -> None:
+def test_documented_configuration_of_other_programs_is_valid() -> None:
     for block in BLOCKS:
         if block.language == "toml":
             assert tomllib.loads(block.text)

@@ -1,4 +1,4 @@
-"""Files of stores and snapshots: whose they are, and which descriptors they never get."""
+"""Files of stores and snapshots: their permissions, and the descriptors that they must not get."""
 
 from __future__ import annotations
 
@@ -62,8 +62,8 @@ os._exit(0)
 
 
 @pytest.mark.slow
-def test_no_file_and_no_socket_stands_in_the_place_of_a_standard_descriptor(tmp_path: Path) -> None:
-    """What a library says on standard error would be written into it."""
+def test_no_file_or_socket_gets_a_standard_descriptor(tmp_path: Path) -> None:
+    """Otherwise the output of a library to standard error would be written into the file."""
     (tmp_path / "program.py").write_text(STARTED_WITHOUT_STANDARD_DESCRIPTORS)
     subprocess.run(
         [
@@ -90,7 +90,7 @@ def umask(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("umask")
-def test_stores_and_snapshots_are_their_owners_alone(tmp_path: Path) -> None:
+def test_stores_and_snapshots_are_accessible_to_their_owner_only(tmp_path: Path) -> None:
     for storage in (FileStorage(tmp_path / "a" / "log"), SqliteStorage(tmp_path / "b" / "log.db")):
         storage.open()
         storage.initialise(IDENTITY, [membership(1, 1)])
@@ -100,7 +100,7 @@ def test_stores_and_snapshots_are_their_owners_alone(tmp_path: Path) -> None:
     assert {path: mode for path, mode in found.items() if mode != (0o700 if path.is_dir() else 0o600)} == {}
 
 
-def test_a_link_in_the_place_of_a_file_is_not_followed(tmp_path: Path) -> None:
+def test_symbolic_link_in_place_of_a_file_is_rejected(tmp_path: Path) -> None:
     victim = tmp_path / "victim"
     victim.write_text("precious")
     (tmp_path / "log.db.lock").symlink_to(victim)
@@ -118,7 +118,7 @@ def test_a_link_in_the_place_of_a_file_is_not_followed(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_an_interpreter_that_ends_with_an_open_store_says_nothing(tmp_path: Path) -> None:
+def test_interpreter_exits_silently_with_an_open_store(tmp_path: Path) -> None:
     script = f"""
 import sys
 from geraft import SqliteStorage
@@ -130,8 +130,8 @@ store.open()
     assert done.stdout + done.stderr == ""
 
 
-def test_who_had_no_descriptor_tries_again_though_there_are_some_by_then() -> None:
-    failures = [RuntimeError("unable to open the file")]  # as a library says it, without a reason
+def test_opening_is_repeated_although_descriptors_are_free_again() -> None:
+    failures = [RuntimeError("unable to open the file")]  # as of a library, without errno
 
     def open_it() -> str:
         if failures:

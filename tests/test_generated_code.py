@@ -1,4 +1,4 @@
-"""The code in geraft/pb is what proto/ generates: nobody edited it, nobody forgot to run `make proto`."""
+"""The code in geraft/pb is the output of `make proto` for the present proto/, without manual changes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parent.parent
 
 @pytest.mark.slow
 def test_generated_code_is_what_proto_generates(tmp_path: Path) -> None:
-    pytest.importorskip("grpc_tools", reason="generating needs the dev extra, which `make test-all` leaves out")
+    pytest.importorskip("grpc_tools", reason="generating needs the dev extra, which `make test-pythons` leaves out")
     subprocess.run([sys.executable, str(ROOT / "tools/generate_code.py"), str(tmp_path)], check=True, timeout=60)
     fresh = {path.name: path.read_text() for path in (tmp_path / "geraft/pb").iterdir()}
     kept = {path.name: path.read_text() for path in (ROOT / "geraft/pb").glob("*_pb2*")}

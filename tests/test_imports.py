@@ -1,4 +1,4 @@
-"""What an import of geraft loads, by name and not by time: benchmarks/imports.py has the times."""
+"""Modules that an import of geraft loads. benchmarks/imports.py measures the times."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ import pytest
 import geraft
 import geraft.kv
 import geraft.storage
-from geraft.common.lazy import lazily
+from geraft.common.lazy import lazy_exports
 
 ROOT = Path(__file__).resolve().parent.parent
 
 
 def loaded_by(program: str) -> set[str]:
-    """Names of the modules that a new interpreter has loaded after it, but not before."""
+    """Return the names of the modules that this code loads in a new interpreter."""
     done = subprocess.run(
         [sys.executable, "-c", f"import sys; before = set(sys.modules)\n{program}\nprint(*set(sys.modules) - before)"],
         env={**os.environ, "PYTHONPATH": str(ROOT)},
@@ -55,7 +55,7 @@ def test_the_core_loads_neither_grpc_nor_gevent_nor_sqlite() -> None:
 
 
 @pytest.mark.slow
-def test_a_client_loads_neither_the_core_nor_a_store_nor_what_serves() -> None:
+def test_client_loads_neither_core_nor_stores_nor_servers() -> None:
     loaded = loaded_by("from geraft import Client")
     assert "geraft.client.gateway" in loaded
     assert not loaded & {
@@ -74,7 +74,7 @@ def test_a_node_loads_its_own_store_only() -> None:
     assert not loaded & {"grpc", "sqlite3", "_sqlite3", "geraft.storage.rocksdb", "rich", "click"}
 
 
-def test_what_replays_an_app_loads_neither_grpc_nor_gevent() -> None:
+def test_replaying_an_app_loads_neither_grpc_nor_gevent() -> None:
     loaded = loaded_by("import geraft.testing.determinism\nfrom geraft.kv import KeyValueApp\nKeyValueApp()")
     assert not loaded & {"grpc", "gevent", "geraft.core", "geraft.node.raft_node", "sqlite3"}
 
@@ -89,13 +89,13 @@ def test_the_list_of_verbs_loads_none_of_them() -> None:
         "geraft.common.lazy",
         "geraft.errors",
         "geraft.names",
-        "geraft.plugins",  # tells which verbs they add
+        "geraft.plugins",  # lists the verbs of plugins
     }
     assert not loaded & {"grpc", "gevent", "google", "rich", "logging", "sqlite3"}
 
 
 @pytest.mark.slow
-def test_a_verb_loads_what_it_needs() -> None:
+def test_command_loads_only_what_it_needs() -> None:
     loaded = loaded_by_the_command("kv", "get", "--seeds", "127.0.0.1:1", "--timeout", "0.1", "key")
     assert "geraft.client.gateway" in loaded
     assert {name for name in loaded if name.startswith("geraft.cli.")} == {"geraft.cli.command", "geraft.cli.kv"}
@@ -103,8 +103,8 @@ def test_a_verb_loads_what_it_needs() -> None:
 
 
 @pytest.mark.slow
-def test_a_node_and_its_callers_load_grpc_for_those_who_speak_it() -> None:
-    """It takes 20 MB, and a fifth of the time of a start."""
+def test_node_and_client_load_grpc_only_when_it_is_used() -> None:
+    """gRPC takes 20 MB, and a fifth of the start time."""
     run = """
 import tempfile
 from geraft import Client, RaftNode, SqliteStorage, to_raft_app
@@ -120,9 +120,9 @@ with RaftNode(to_raft_app(KeyValueApp()), log, id="n1", listen="127.0.0.1:0", bo
 
 
 @pytest.mark.slow
-def test_a_served_node_loads_what_it_needs() -> None:
+def test_served_node_loads_only_what_it_needs() -> None:
     node = ("--id", "n1", "--listen", "127.0.0.1:0", "--bootstrap", "n1=127.0.0.1:7001", "--storage", "memory")
-    # Told to end when it runs: before, it would not load the rest.
+    # Stopped only when it runs, as it loads the rest until then.
     when_it_runs = "import geraft.signals, os, signal\ndef end(node): os.kill(os.getpid(), signal.SIGTERM)\n"
     loaded = loaded_by(
         f"{when_it_runs}geraft.signals.node_started.connect(end)\n{command('serve', *node)}",
@@ -171,30 +171,18 @@ assert RaftNode is geraft.node.raft_node.RaftNode
     )
 
 
-def test_a_name_that_is_not_there_is_told_as_ever() -> None:
+def test_missing_public_name_raises_the_usual_error() -> None:
     with pytest.raises(AttributeError, match="module 'geraft' has no attribute 'RaftNoed'"):
         geraft.RaftNoed  # type: ignore[attr-defined]  # noqa: B018
     with pytest.raises(ImportError, match="cannot import name 'RaftNoed'"):
         from geraft import RaftNoed  # type: ignore[attr-defined]  # noqa: F401
 
 
-def test_scripts_that_look_into_a_node_of_an_earlier_layout_still_run() -> None:
-    """Those that people keep to show a fault, for example."""
-    from geraft.core.raft import Raft, Settings
-    from geraft.runtime.supervisor import core_settings
-    from geraft.transport import codec, wire
-
-    node = geraft.RaftNode(geraft.to_raft_app(geraft.kv.KeyValueApp()), geraft.MemoryStorage(), id="n1")
-    assert node._supervisor.cause is None
-    assert codec.encode is wire.encode
-    assert isinstance(core_settings(geraft.Config()), Settings) and Raft.__module__ == "geraft.core.raft"
-
-
-def test_an_import_that_is_interrupted_is_whole_all_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Or whoever goes on, as in a notebook, would have half of a module for good."""
+def test_interrupted_lazy_import_is_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a notebook that continues after Ctrl-C would keep an incomplete module."""
     (tmp_path / "interrupted.py").write_text("import signal\nsignal.raise_signal(signal.SIGINT)\nfound = 1\n")
     monkeypatch.syspath_prepend(str(tmp_path))
-    load, _ = lazily({"__name__": "a_package"}, {"interrupted": ["found"]})
+    load, _ = lazy_exports({"__name__": "a_package"}, {"interrupted": ["found"]})
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):

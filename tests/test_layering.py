@@ -1,4 +1,4 @@
-"""Imports point one way: node -> runtime -> core. Reads every import in geraft/ and fails when an arrow turns round."""
+"""Imports point one way: node -> runtime -> core. This file checks every import in geraft/."""
 
 from __future__ import annotations
 
@@ -14,258 +14,234 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 
 CORE_TYPES = {"core.entries", "core.membership", "core.messages", "core.snapshots"}
-PLAIN = {"errors", "names", "config", "replicated.encoding", "pb", "common.logs"}
+PLAIN = {"errors", "names", "config", "replicated.encoding", "pb", "common.logs", "common.platform"}
 
-# Which parts of geraft each part may import; the longest name that fits a module counts. "*" is everything, "" are the
-# public names that geraft itself offers.
+# Parts of geraft that each part may import. The longest name that matches a module applies. "*" is everything, "" the
+# public names of geraft itself.
 MAY_IMPORT: dict[str, set[str]] = {
     "": {"*"},  # geraft/__init__.py re-exports
-    "common.lazy": set(),
-    "calls": set(),
     "common": set(),
-    "node": set(),
+    "calls": set(),
     "replicated": set(),
+    "common.lazy": set(),
     "errors": set(),
     "names": {"errors"},
-    "common.forks": {"errors"},
+    "common.forks": {"common.platform", "errors"},
+    "common.platform": {"errors"},
     "app": set(),
-    "common.logs": set(),
+    "common.logs": {"names"},
     "pb": {"pb"},
     "signals": set(),
-    "plugins": {"errors", "common.lazy", "common.logs", "threads.signal_handlers"},
-    "node.plugin_pages": {"plugins", "transport.visits", "errors", "common.logs"},
-    "threads": {"threads", "errors", "common.logs", "common.forks", "files"},  # below everything, so it knows nobody
-    "security": {"security", "simple", "files", "threads.native", "errors", "names", "common.logs"},
-    "calls.requests": {"threads.waiters", "errors", *CORE_TYPES},
+    "plugins": {"common.lazy", "common.logs", "errors", "threads.signal_handlers"},
+    "threads": {"common.forks", "common.logs", "common.platform", "errors", "files", "threads"},  # below everything
+    "security": {"common.logs", "common.platform", "errors", "files", "names", "security", "simple", "threads.native"},
+    "calls.requests": {"errors", "threads.waiters", *CORE_TYPES},
+    "calls.membership": {"errors", "names", "core.membership"},
     "rights": {"errors", "names", "pb"},
     "tracing": {"calls.requests"},
-    "versions": set(),
-    "replicated.state_hash": set(),
-    "replicated.unknown_commands": {"errors", "common.logs"},
+    "common.versions": set(),
+    "replicated.layered_dict": {"replicated.seeded_dict"},
+    "replicated.state_hash": {"replicated.layered_dict"},
+    "replicated.costly_commands": set(),
+    "replicated.unknown_commands": {"common.logs", "errors"},
     "threads.per_process": {"threads"},
-    "calls.fresh_reads": {"errors", "calls.requests", "threads"},
-    "files": set(),
+    "calls.fresh_reads": {"calls.requests", "errors", "threads"},
+    "files": {"common.platform"},
     "config": {"errors"},
-    "replicated.encoding": {"errors", "names", "pb", *CORE_TYPES},
-    "replicated.applied_time": {"app", "pb", "core.entries"},
-    "feeds": {"common.lazy", "feeds", "app", "errors", "common.logs", "names", "pb", "calls.requests", "threads"},
+    "replicated.encoding": {"common.versions", "errors", "names", "pb", *CORE_TYPES},
+    "replicated.applied_time": {"app", "core.entries", "pb"},
+    "feeds": {"app", "calls.requests", "common.lazy", "common.logs", "errors", "feeds", "names", "pb", "threads"},
     "replicated.sessions": {
-        "replicated.applied_time",
         "errors",
         "feeds.marks",
         "pb",
+        "replicated.applied_time",
         "replicated.encoding",
         "rights",
         *CORE_TYPES,
     },
     "core": {"core"},
-    "storage": {"common.lazy", "storage", "files", *CORE_TYPES, *PLAIN},
+    "storage": {"common.lazy", "files", "storage", *CORE_TYPES, *PLAIN},
     "transport": {
+        "app",
+        "calls.requests",
+        "common.forks",
+        "common.versions",
+        "feeds.items",
+        "replicated.applied_time",
         "rights",
         "security",
-        "common.forks",
-        "transport",
         "threads",
-        "calls.requests",
-        "app",
-        "replicated.applied_time",
         "tracing",
-        "feeds.items",
+        "transport",
         *CORE_TYPES,
         *PLAIN,
     },
     "runtime": {
-        "rights",
-        "security",
-        "runtime",
-        "threads",
-        "calls.requests",
-        "core",
-        "storage.base",
-        "transport",
         "app",
-        "replicated.applied_time",
+        "calls.requests",
+        "common.versions",
+        "core",
         "feeds",
-        "tracing",
-        "versions",
+        "replicated.applied_time",
+        "replicated.costly_commands",
         "replicated.sessions",
+        "rights",
+        "runtime",
+        "security",
         "signals",
+        "storage.base",
+        "threads",
+        "tracing",
+        "transport",
         *PLAIN,
     },
-    "simple": {"app", "errors", "files", "common.logs"},
+    "simple": {"app", "common.logs", "errors", "files"},
     "client": {
         "app",
-        "rights",
-        "security",
-        "common.forks",
+        "calls",
         "client",
+        "common.forks",
         "feeds",
-        "calls.fresh_reads",
-        "threads.per_process",
-        "transport",
-        "threads",
-        "calls.requests",
-        "tracing",
+        "rights",
         "runtime.measurements",
         "runtime.status",
+        "security",
+        "threads",
+        "threads.per_process",
+        "tracing",
+        "transport",
         *CORE_TYPES,
         *PLAIN,
     },
-    "recovery": {"replicated.sessions", "storage.base", "core.entries", "core.membership", "errors", "names"},
-    "node.raft_node": {
-        "security",
-        "node.raft_node",
-        "feeds",
-        "calls.fresh_reads",
-        "threads.per_process",
-        "threads",
-        "calls.requests",
-        "runtime",
+    "recovery": {"core.entries", "core.membership", "errors", "names", "replicated.sessions", "storage.base"},
+    "node": {
+        "app",
+        "calls",
+        "client",
+        "client.retry",
+        "common.lazy",
         "core",
-        "storage",
-        "transport",
-        "app",
-        "signals",
-        "tracing",
-        "plugins",
-        "node.plugin_pages",
-        "client",
-        *PLAIN,
-    },
-    "node.raft_host": {
-        "node.plugin_pages",
-        "threads.per_process",
-        "security",
-        "node.raft_node",
-        "threads",
-        "runtime.shared_runtime",
-        "storage.base",
-        "transport",
-        "app",
-        *PLAIN,
-    },
-    "node.takeover": {"client.retry", "storage.store_lock", "threads", "transport.grpc_mode", "common.logs"},
-    "node.signal_listener": {"signals", "runtime.told", "threads", "transport.grpc_mode", *PLAIN},
-    "node.opened_node": {
-        "node.signal_listener",
-        "security",
-        "node.raft_node",
         "feeds",
-        "calls.fresh_reads",
-        "node.takeover",
+        "node",
         "plugins",
-        "client",
-        "threads.per_process",
-        "calls.requests",
-        "runtime.measurements",  # what it gives, as runtime.status
+        "runtime",
+        "runtime.measurements",
+        "runtime.shared_runtime",
         "runtime.status",
+        "runtime.signal_buffer",
+        "security",
+        "signals",
+        "storage",
+        "storage.base",
         "storage.disk",
         "storage.store_lock",
         "threads",
+        "threads.per_process",
+        "tracing",
+        "transport",
         "transport.grpc_mode",
         *PLAIN,
     },
     "sql": {
-        "sql",
-        "replicated.state_hash",
-        "replicated.unknown_commands",
-        "common.lazy",
         "app",
-        "simple",
-        "objects",
-        "node.raft_node",
-        "node.opened_node",
-        "storage.sqlite",
+        "common.lazy",
+        "common.logs",
+        "errors",
         "files",
-        "errors",
-        "common.logs",
-    },
-    "watches": {"watches", "threads", "errors"},
-    "words": {"kv", "objects", "sql", "names"},
-    "objects": {
-        "common.lazy",
-        "replicated.unknown_commands",
+        "node",
         "objects",
-        "app",
-        "threads.per_process",
-        "rights",
-        "threads",
+        "replicated.state_hash",
+        "replicated.costly_commands",
+        "replicated.unknown_commands",
         "simple",
-        "node.raft_node",
-        "node.opened_node",
-        "errors",
+        "sql",
+        "storage.sqlite_file",
+        "threads.native",
+    },
+    "watches": {"errors", "threads", "watches"},
+    "words": {"kv", "names", "objects", "sql"},
+    "objects": {
+        "app",
+        "common.lazy",
         "common.logs",
+        "errors",
+        "node",
+        "objects",
+        "replicated.background_work",
+        "replicated.layered_dict",
+        "replicated.unknown_commands",
+        "rights",
+        "simple",
+        "threads",
+        "threads.per_process",
     },
     "structures": {
-        "structures",
-        "watches",
-        "objects",
-        "common.lazy",
-        "rights",
-        "replicated.state_hash",
-        "threads",
         "client.retry",
-        "signals",
-        "errors",
-        "common.logs",
-    },
-    "opening": {
-        "plugins",
-        "security",
-        "node.raft_node",
-        "node.opened_node",
-        "objects",
-        "simple",
-        "storage",
-        "threads.native",
-        "app",
-        *PLAIN,
-    },
-    "webhook": {"feeds", "node.raft_node", "node.opened_node", "words", "errors", "common.logs", "names"},
-    "web": {"plugins", "runtime.status", "calls.requests", "errors"},
-    "service": {"security", "common.forks", "node.raft_node", "threads", "storage.base", "transport", "app", *PLAIN},
-    "kv": {
         "common.lazy",
-        "replicated.state_hash",
-        "replicated.unknown_commands",
-        "kv",
-        "watches",
-        "app",
-        "simple",
-        "rights",
-        "errors",
         "common.logs",
+        "errors",
+        "objects",
+        "replicated.background_work",
+        "replicated.layered_dict",
+        "replicated.seeded_dict",
+        "replicated.state_hash",
+        "rights",
+        "signals",
+        "structures",
+        "threads",
+        "watches",
+    },
+    "opening": {"app", "node", "objects", "plugins", "security", "simple", "storage", "threads.native", *PLAIN},
+    "webhook": {"common.logs", "errors", "feeds", "names", "node", "words"},
+    "web": {"calls.requests", "errors", "plugins", "runtime.status"},
+    "service": {"app", "common.forks", "node", "security", "storage.base", "threads", "transport", *PLAIN},
+    "kv": {
+        "app",
+        "common.lazy",
+        "common.logs",
+        "errors",
+        "kv",
         "names",
         "pb",
+        "replicated.background_work",
+        "replicated.layered_dict",
+        "replicated.state_hash",
+        "replicated.unknown_commands",
+        "rights",
+        "simple",
+        "watches",
     },
-    "doctor": {"doctor", "config", "names", "security", "versions"},
+    "doctor": {"common.platform", "common.versions", "config", "doctor", "names", "security"},
     "cli": {"*"},
     "__main__": {"cli"},
     "testing": {
-        "security",
         "",
-        "testing",
-        "kv",
-        "sql",
-        "core",
-        "storage",
         "app",
-        "simple",
-        "objects",
-        "threads",
         "calls.requests",
-        "runtime",
-        "replicated.sessions",
-        "signals",
-        "feeds",
-        "node.raft_node",
         "client",
+        "common.versions",
+        "core",
+        "feeds",
+        "kv",
+        "node",
+        "objects",
+        "replicated.sessions",
+        "runtime",
+        "security",
+        "signals",
+        "simple",
+        "sql",
+        "storage",
+        "structures",
+        "testing",
+        "threads",
         "transport",
         *PLAIN,
     },
 }
 
-# The core gets time, chance and everything else from outside.
+# The core gets time and random numbers from outside.
 CORE_MUST_NOT_KNOW = {
     "gevent", "grpc", "google", "sqlite3", "sqlite_utils", "time", "datetime", "threading", "socket", "os", "asyncio",
     "subprocess", "select", "secrets", "uuid",
@@ -278,7 +254,7 @@ def is_type_checking(test: ast.expr) -> bool:
 
 @cache
 def imports_in(source: str) -> list[tuple[ast.Import | ast.ImportFrom, bool]]:
-    """Every import, also in a function, and whether it is for type checking only."""
+    """Return every import, also within functions, and whether it is for type checking only."""
     found = []
 
     def look(node: ast.AST, typing_only: bool) -> None:
@@ -298,7 +274,8 @@ def imports_in(source: str) -> list[tuple[ast.Import | ast.ImportFrom, bool]]:
 
 
 def imports_of(source: str, module: str, known: set[str]) -> Iterator[tuple[str, bool]]:
-    """(imported module, only for type checking) of every import; `from package import module` names the module."""
+    """Yield (imported module, only for type checking) for every import. `from package import module` counts as the
+    module."""
     for node, typing_only in imports_in(source):
         if isinstance(node, ast.Import):
             for alias in node.names:
@@ -319,7 +296,7 @@ def longest_rule(part: str) -> str:
 
 
 def complaints(source: str, module: str, known: set[str]) -> list[str]:
-    """What is wrong with the imports of geraft module `module`; known: all module names there are."""
+    """Return the forbidden imports of a module of geraft. known: names of all modules."""
     part = module.removeprefix("geraft").removeprefix(".")
     rule = longest_rule(part)
     if part and not rule:
@@ -354,7 +331,7 @@ def test_imports_point_one_way() -> None:
 
 
 def circles(graph: dict[str, set[str]]) -> list[set[str]]:
-    """The groups of modules that import each other, in whatever number of steps (Tarjan 1972)."""
+    """Return the groups of modules that import each other, directly or through others (Tarjan 1972)."""
     number: dict[str, int] = {}
     lowest: dict[str, int] = {}
     open_modules: list[str] = []
@@ -384,7 +361,7 @@ def circles(graph: dict[str, set[str]]) -> list[set[str]]:
 
 @cache
 def import_graph() -> dict[str, set[str]]:
-    """Which modules of geraft each one imports, also in a function or for type checking only."""
+    """Return the modules of geraft that each one imports, also within functions or for type checking only."""
     known = modules()
     return {
         module: {imported for imported, _ in imports_of(path.read_text(), module, set(known)) if imported in known}
@@ -398,17 +375,17 @@ def test_no_two_modules_of_the_core_import_each_other() -> None:
     assert circles({module: imported & graph.keys() for module, imported in graph.items()}) == []
 
 
-def test_nothing_in_the_core_knows_the_dispatch() -> None:
+def test_core_does_not_import_the_dispatch() -> None:
     users = {module for module, imported in import_graph().items() if "geraft.core.raft" in imported}
     assert users and not any(user.startswith("geraft.core") for user in users)
 
 
 def test_no_modules_import_each_other() -> None:
-    """In whatever number of steps, and for type checking neither."""
+    """Neither directly, nor through others, nor for type checking."""
     assert circles(import_graph()) == []
 
 
-def test_a_circle_is_found() -> None:
+def test_cycle_is_detected() -> None:
     graph = {"a": {"b"}, "b": {"c"}, "c": {"a", "d"}, "d": set(), "e": {"a"}, "f": {"f"}}
     assert sorted(map(sorted, circles(graph))) == [["a", "b", "c"], ["f"]]
 
@@ -417,7 +394,7 @@ def test_a_circle_is_found() -> None:
     ("module", "source"),
     [
         ("geraft.core.raft", "from geraft.threads.inbox import Inbox"),
-        ("geraft.core.raft", "from geraft.replicated import encoding"),
+        ("geraft.core.raft", "from geraft import records"),
         ("geraft.core.raft", "import random"),
         ("geraft.core.raft", "def now():\n    import time\n    return time.time()"),
         ("geraft.core.raft", "from ..storage import base"),
@@ -431,7 +408,7 @@ def test_a_circle_is_found() -> None:
         ("geraft.unheard_of", "import os"),
     ],
 )
-def test_an_import_that_points_back_is_found(module: str, source: str) -> None:
+def test_import_in_the_wrong_direction_is_detected(module: str, source: str) -> None:
     known = {
         "geraft.replicated.encoding",
         "geraft.core.raft",
@@ -442,7 +419,7 @@ def test_an_import_that_points_back_is_found(module: str, source: str) -> None:
     assert complaints(source, module, known)
 
 
-def test_what_is_allowed_is_not_complained_about() -> None:
+def test_allowed_imports_are_accepted() -> None:
     source = (
         "from __future__ import annotations\nfrom typing import TYPE_CHECKING\nfrom geraft.core import quorum\n"
         "if TYPE_CHECKING:\n    from random import Random\n"
@@ -450,10 +427,10 @@ def test_what_is_allowed_is_not_complained_about() -> None:
     assert complaints(source, "geraft.core.raft", {"geraft.core.quorum"}) == []
 
 
-def test_what_runs_on_our_native_threads_uses_nothing_that_gevent_patches() -> None:
-    """Its locks lose wake-ups there in a patched process; geraft.common.logs and geraft.threads have what is safe."""
+def test_code_on_native_threads_uses_nothing_that_gevent_patches() -> None:
+    """In a patched process gevent's locks lose wake-ups there. geraft.common.logs and geraft.threads have safe ones."""
     patched = re.compile(r"logging\.getLogger|^\s*(?:import|from) (?:threading|queue|subprocess|concurrent)\b", re.M)
-    # An ObjectApp runs where the code of users does, which is one hub in a patched process: its lock is one of theirs.
+    # An ObjectApp runs with the user's code, in a patched process on the user's hub, so its lock may be gevent's.
     never_there = (
         "geraft.common.logs",
         "geraft.threads.per_process",
@@ -461,21 +438,32 @@ def test_what_runs_on_our_native_threads_uses_nothing_that_gevent_patches() -> N
         "geraft.testing",
         "geraft.objects.app",
     )
-    # These take no more than exceptions from there, for their callers.
-    never_there += ("geraft.structures.queues", "geraft.structures.barriers")
-    never_there += ("geraft.webhook",)  # runs on a thread of the host's
+    # These modules import only exceptions from there, for their callers.
+    never_there += ("geraft.structures.queues", "geraft.structures.barriers", "geraft.structures.assignments")
+    never_there += ("geraft.webhook", "geraft.structures.workers")  # run on threads of the application
     never_there += ("geraft.doctor",)  # a command of its own
+    never_there += ("geraft.threads.native",)  # reads a flag at the end of the interpreter, and takes no lock
     users = {module for module, path in modules().items() if patched.search(path.read_text())}
-    # These two give gRPC futures, on the one hub that it has in such a process.
+    # These modules return futures of gRPC, on the only hub that gRPC has in such a process.
     assert {user for user in users if not user.startswith(never_there)} == {
+        "geraft.transport.dialer",
         "geraft.transport.grpc_mode",
         "geraft.service",
     }
 
 
+def test_only_verbs_for_trials_and_tests_import_test_code() -> None:
+    importers = {
+        module
+        for module, imported in import_graph().items()
+        if not module.startswith("geraft.testing") and any(one.startswith("geraft.testing") for one in imported)
+    }
+    assert importers == {f"geraft.cli.{name}" for name in ("chaos", "check_app", "cluster", "simulate")}
+
+
 def test_the_map_of_each_package_names_its_files() -> None:
-    """The map is the docstring of `__init__`; that of geraft itself stands in docs/architecture.md."""
-    rooms = (ROOT / "docs" / "architecture.md").read_text().split("## The rooms")[1].split("\n## ")[0]
+    """The map is the docstring of `__init__`. That of geraft itself is in docs/architecture.md."""
+    rooms = (ROOT / "docs" / "architecture.md").read_text().split("## Packages")[1].split("\n## ")[0]
     missing = []
     for init in sorted((ROOT / "geraft").rglob("__init__.py")):
         package = init.parent
@@ -491,7 +479,7 @@ def test_the_map_of_each_package_names_its_files() -> None:
 
 
 def test_no_two_modules_of_tests_share_a_name() -> None:
-    """Their folders are no packages, so pytest imports each by its bare name, and stops if two are alike."""
+    """Their folders are no packages, so pytest imports them by their bare names, and stops if two are equal."""
     tests = [*ROOT.glob("tests/**/test_*.py"), *ROOT.glob("plugins/*/tests/**/test_*.py")]
     names = Counter(path.name for path in tests)
     assert len(tests) > 50
@@ -499,7 +487,7 @@ def test_no_two_modules_of_tests_share_a_name() -> None:
 
 
 def test_no_packages_import_each_other() -> None:
-    """Not even by way of others: each can be read, and changed, without those above it."""
+    """Neither directly nor through others, so each package can be read and changed without those that use it."""
 
     def room_of(module: str) -> str:
         return module.removeprefix("geraft.").split(".")[0]

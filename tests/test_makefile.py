@@ -1,4 +1,4 @@
-"""make says nothing when a variable does not exist, and the recipe fails for those alone who have no .venv yet."""
+"""make reports no undefined variables, and their recipes would fail only for users without a .venv."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-GIVEN_BY_THE_CALLER = {"ARGS", "VERSION"}
+GIVEN_BY_THE_CALLER = {"ARGS", "MARKS", "VERSION"}
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("make") is None, reason="there is no make")
-def test_recipes_use_no_variable_that_nobody_sets() -> None:
+def test_makefile_recipes_use_defined_variables_only() -> None:
     targets = re.findall(r"^([a-z][\w-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE)
     command = ["make", "--dry-run", "--always-make", "--warn-undefined-variables", *targets]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)

@@ -1,4 +1,4 @@
-"""One rule for ids and one for addresses, the same at every door by which a name can come in."""
+"""Every interface applies the same checks to ids and to addresses."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import click
 import pytest
 
 from geraft import Client, MemoryStorage, RaftHost, RaftNode
-from geraft.cli.command import Address, Members, NodeId, one_line
+from geraft.cli.command import AddressParam, MembersParam, NodeIdParam, one_line
 from geraft.core.entries import EntryBatch, EntryKind
 from geraft.core.membership import Configuration, Member
 from geraft.errors import ConfigError, GeraftError
 from geraft.kv import KeyValueApp
-from geraft.names import checked_address, checked_members, member_address, printable
+from geraft.names import checked_address, checked_member_address, checked_members, printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.recovery import recover
 from geraft.replicated.encoding import BadRecord, decode_batch, encode_batch
@@ -32,7 +32,7 @@ WRONG_ADDRESSES = {
     "::1": "in brackets",
     "2001:db8::5:7001": "in brackets",
     "[::1]": "add the port",
-    "[n1]:7001": "no IPv6 address",
+    "[n1]:7001": "not an IPv6 address",
     "10.0.0.1": "add the port",
     "n1": "add the port",
     "": "add the port",
@@ -82,12 +82,12 @@ def configured(member: Member) -> None:
     decode_batch(encode_batch(batch))
 
 
-def asked(ask: Callable[[Client], object]) -> None:
+def call_without_server(ask: Callable[[Client], object]) -> None:
     with Client("127.0.0.1:1") as client:
         ask(client)
 
 
-ADDRESS_DOORS: dict[str, Callable[[str], object]] = {
+ADDRESS_INTERFACES: dict[str, Callable[[str], object]] = {
     "bootstrap": lambda address: node(bootstrap={"n1": "n1:1", "n2": address}),
     "listen": lambda address: node(listen=address or "x"),
     "advertise": lambda address: node(advertise=address or "x"),
@@ -96,9 +96,9 @@ ADDRESS_DOORS: dict[str, Callable[[str], object]] = {
     "dialled": lambda address: node(dial={"n1:1": address}),
     "RaftHost": RaftHost,
     "Client": lambda address: Client([address or "x"]),
-    "Client.take_snapshot": lambda address: asked(lambda client: client.take_snapshot(address)),
-    "Client.add_server": lambda address: asked(lambda client: client.add_server("n2", address)),
-    "Client.change_membership": lambda address: asked(
+    "Client.take_snapshot": lambda address: call_without_server(lambda client: client.take_snapshot(address)),
+    "Client.add_server": lambda address: call_without_server(lambda client: client.add_server("n2", address)),
+    "Client.change_membership": lambda address: call_without_server(
         lambda client: client.change_membership(voters={"n1": address or "x"})
     ),
     "AddServer": lambda address: admin_requests.decode_add(pb.AddServerReq(id="n2", address=address), 0.0),
@@ -107,18 +107,18 @@ ADDRESS_DOORS: dict[str, Callable[[str], object]] = {
     ),
     "an entry": lambda address: configured(Member("n1", address)),
     "recover": lambda address: recovered({"n1": address}),
-    "--listen": lambda address: Address().convert(address, None, None),
-    "--bootstrap": lambda address: Members().convert({"n1": address}, None, None),
+    "--listen": lambda address: AddressParam().convert(address, None, None),
+    "--bootstrap": lambda address: MembersParam().convert({"n1": address}, None, None),
 }
-ID_DOORS: dict[str, Callable[[str], object]] = {
+ID_INTERFACES: dict[str, Callable[[str], object]] = {
     "id": lambda id: node(id=id),
     "bootstrap": lambda id: node(bootstrap={"n1": "n1:1", id: "n2:1"}),
-    "Client.add_server": lambda id: asked(lambda client: client.add_server(id, "n2:1")),
-    "Client.remove_server": lambda id: asked(lambda client: client.remove_server(id)),
-    "Client.promote": lambda id: asked(lambda client: client.promote(id)),
-    "Client.demote": lambda id: asked(lambda client: client.demote(id)),
-    "Client.transfer_leadership": lambda id: asked(lambda client: client.transfer_leadership(id or " ")),
-    "Client.change_membership": lambda id: asked(lambda client: client.change_membership(voters=[id])),
+    "Client.add_server": lambda id: call_without_server(lambda client: client.add_server(id, "n2:1")),
+    "Client.remove_server": lambda id: call_without_server(lambda client: client.remove_server(id)),
+    "Client.promote": lambda id: call_without_server(lambda client: client.promote(id)),
+    "Client.demote": lambda id: call_without_server(lambda client: client.demote(id)),
+    "Client.transfer_leadership": lambda id: call_without_server(lambda client: client.transfer_leadership(id or " ")),
+    "Client.change_membership": lambda id: call_without_server(lambda client: client.change_membership(voters=[id])),
     "AddServer": lambda id: admin_requests.decode_add(pb.AddServerReq(id=id, address="n2:1"), 0.0),
     "the store of AddServer": lambda id: admin_requests.decode_add(
         pb.AddServerReq(id="n2", address="n2:1", store_id=id or " "), 0.0
@@ -127,8 +127,8 @@ ID_DOORS: dict[str, Callable[[str], object]] = {
     "TransferLeadership": lambda id: admin_requests.decode_transfer(pb.TransferLeadershipReq(target=id or " "), 0.0),
     "an entry": lambda id: configured(Member(id, "n1:1")),
     "recover": lambda id: recovered({"n1": "n1:1", id: "n2:1"}),
-    "--id": lambda id: NodeId().convert(id, None, None),
-    "--bootstrap": lambda id: Members().convert({"n1": "n1:1", id: "n2:1"}, None, None),
+    "--id": lambda id: NodeIdParam().convert(id, None, None),
+    "--bootstrap": lambda id: MembersParam().convert({"n1": "n1:1", id: "n2:1"}, None, None),
     **{
         f"the header's {name}": lambda id, name=name: wire.check_header(
             pb.Header(**{"cluster_id": "c", "sender": "n2", "receiver": "n1", "sender_store": "s2", name: id})
@@ -139,29 +139,29 @@ ID_DOORS: dict[str, Callable[[str], object]] = {
 REFUSALS = (ConfigError, BadMessage, BadRecord, click.BadParameter)
 
 
-def said(error: BaseException) -> str:
+def message_of(error: BaseException) -> str:
     return error.message if isinstance(error, click.BadParameter) else str(error)
 
 
-@pytest.mark.parametrize("door", ADDRESS_DOORS)
-def test_an_address_that_is_none_is_refused_with_its_mistake(door: str) -> None:
+@pytest.mark.parametrize("interface", ADDRESS_INTERFACES)
+def test_invalid_address_is_rejected_with_the_mistake_in_it(interface: str) -> None:
     for address, mistake in WRONG_ADDRESSES.items():
         with pytest.raises(REFUSALS) as refused:
-            ADDRESS_DOORS[door](address)
-        assert mistake in said(refused.value) or not address, (address, said(refused.value))
-        assert said(refused.value).isprintable()
+            ADDRESS_INTERFACES[interface](address)
+        assert mistake in message_of(refused.value) or not address, (address, message_of(refused.value))
+        assert message_of(refused.value).isprintable()
 
 
-@pytest.mark.parametrize("door", ID_DOORS)
-def test_an_id_that_is_none_is_refused(door: str) -> None:
+@pytest.mark.parametrize("interface", ID_INTERFACES)
+def test_invalid_id_is_rejected(interface: str) -> None:
     for id in WRONG_IDS:
         with pytest.raises(REFUSALS, match=r"printable ASCII|not of the form") as refused:
-            ID_DOORS[door](id)
-        assert said(refused.value).isprintable()
-        assert len(said(refused.value)) < 400
+            ID_INTERFACES[interface](id)
+        assert message_of(refused.value).isprintable()
+        assert len(message_of(refused.value)) < 400
 
 
-def test_equal_servers_have_equal_addresses() -> None:
+def test_equal_addresses_are_normalised_to_equal_text() -> None:
     for given, one_form in {
         "LOCALHOST:07001": "localhost:7001",
         "[0:0::1]:7001": "[::1]:7001",
@@ -173,23 +173,23 @@ def test_equal_servers_have_equal_addresses() -> None:
         assert checked_address(one_form) == one_form
 
 
-def test_a_member_is_where_it_can_be_reached() -> None:
+def test_member_address_must_be_reachable_by_others() -> None:
     for nowhere in ("0.0.0.0:7001", "[::]:7001", "[0::0]:7001", "10.0.0.1:0"):
-        with pytest.raises(ConfigError, match="where the others reach it"):
-            member_address(nowhere)
+        with pytest.raises(ConfigError, match="other nodes can connect to"):
+            checked_member_address(nowhere)
     for nowhere in ("0.0.0.0:7001", "[::]:7001"):
-        with pytest.raises(ConfigError, match="in the bootstrap list, the address of n1 is where the others reach it"):
+        with pytest.raises(ConfigError, match="in the bootstrap list, the address of n1 must be one that"):
             node(bootstrap={"n1": nowhere})
         assert node(listen=nowhere, bootstrap={"n1": "10.0.0.1:7001"}).address == nowhere
 
 
-def test_two_members_at_one_address_are_refused() -> None:
+def test_two_members_with_one_address_are_rejected() -> None:
     with pytest.raises(ConfigError, match="both at n1:7001"):
         checked_members({"a": "n1:7001", "b": "N1:7001"})
     assert checked_members({"a": "n1:7001", "b": "n1:7002"}) == {"a": "n1:7001", "b": "n1:7002"}
 
 
-def test_what_others_say_is_shown_and_not_obeyed() -> None:
+def test_control_characters_from_others_are_escaped() -> None:
     raw = "x\n2026-12-01 CRITICAL forged\x1b[31m red\u202e\0"
     shown = "x\\n2026-12-01 CRITICAL forged\\x1b[31m red\\u202e\\x00"
     assert printable(raw) == shown

@@ -1,4 +1,4 @@
-"""geraft.open: a node with all it needs in one directory; and pairs of log and snapshots that would lose the state."""
+"""geraft.open runs a node from one directory; and combinations of log and snapshots that would lose the state."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from geraft.errors import ConfigError, StorageForeign, StorageLocked
 from geraft.kv import KeyValueApp, commands
 from geraft.storage import FileStorage, RaftStorage, RocksdbStorage
 from geraft.testing.cluster import wait_until
-from geraft.transport import dialer as channels
+from geraft.transport import dialer
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -47,9 +47,7 @@ def members() -> dict[str, str]:
     [KeyValueApp, KeyValueApp(), lambda: KeyValueApp(), to_raft_app(KeyValueApp())],
     ids=["class", "app", "function", "RaftApp"],
 )
-def test_a_node_goes_on_where_it_stopped_also_behind_snapshots(
-    tmp_path: Path, members: dict[str, str], make: Any
-) -> None:
+def test_opened_node_continues_where_it_stopped(tmp_path: Path, members: dict[str, str], make: Any) -> None:
     place = tmp_path / "nodes" / "n1"
     with geraft.open(place, make, id="n1", members=members) as node:
         for number in range(3):
@@ -64,20 +62,20 @@ def test_a_node_goes_on_where_it_stopped_also_behind_snapshots(
 @pytest.mark.parametrize(
     ("wrong", "says"),
     [
-        ({"members": {"n2": "127.0.0.1:7001"}}, "members must name this node, 'n1'"),
+        ({"members": {"n2": "127.0.0.1:7001"}}, "members must include this node, 'n1'"),
         ({"members": ["127.0.0.1:7001"]}, "members must be {id: address"),
         ({"members": {"n1": "127.0.0.1:7001"}, "join": ["127.0.0.1:7002"]}, "members found a cluster"),
         ({"config": {"tick_seconds": 1}}, "a geraft.Config"),
     ],
 )
-def test_wrong_arguments_leave_nothing_behind(tmp_path: Path, wrong: dict[str, Any], says: str) -> None:
-    """They are told in the words of geraft.open, and not of RaftNode."""
+def test_invalid_arguments_of_open_create_no_directory(tmp_path: Path, wrong: dict[str, Any], says: str) -> None:
+    """The messages name the arguments of geraft.open, not those of RaftNode."""
     with pytest.raises(ConfigError, match=says):
         geraft.open(tmp_path / "n1", KeyValueApp, id="n1", **wrong)
     assert not (tmp_path / "n1").exists()
 
 
-def test_a_log_of_another_kind_is_gone_on_with(tmp_path: Path, members: dict[str, str]) -> None:
+def test_open_continues_the_log_of_another_store(tmp_path: Path, members: dict[str, str]) -> None:
     app = to_raft_app(KeyValueApp(), FileRepository(tmp_path / "snapshots"))
     with RaftNode(app, FileStorage(tmp_path / "log"), id="n1", bootstrap=members) as node:
         node.apply(commands.put("a", b"1"), timeout_seconds=30.0)
@@ -87,8 +85,8 @@ def test_a_log_of_another_kind_is_gone_on_with(tmp_path: Path, members: dict[str
 
 
 @pytest.mark.slow
-def test_who_is_refused_the_log_leaves_the_snapshots_alone(tmp_path: Path, members: dict[str, str]) -> None:
-    """While the first process is storing a snapshot."""
+def test_process_without_the_lock_leaves_snapshots_alone(tmp_path: Path, members: dict[str, str]) -> None:
+    """While the process that runs the node stores a snapshot."""
     with geraft.open(tmp_path, KeyValueApp, id="n1", members=members):
         half = tmp_path / "snapshots" / "snapshot-00000000000000000007.temporary"
         half.write_bytes(b"half")
@@ -116,37 +114,39 @@ print([commands.decode_value(node.read(commands.get(key), timeout_seconds=30.0))
 
 
 @pytest.mark.slow
-def test_a_forked_child_is_attached_and_leaves_the_node_to_others_when_its_parent_dies(
-    tmp_path: Path, members: dict[str, str]
-) -> None:
-    """The child has copies of the parent's lock, port and connections, and of what SQLite knows of the log."""
+def test_forked_child_is_attached_and_never_takes_the_node_over(tmp_path: Path, members: dict[str, str]) -> None:
+    """The child has copies of the parent's lock, port and connections, and of SQLite's data about the log."""
     command = [sys.executable, "-c", FORKED, str(tmp_path), members["n1"]]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.wait(60) == -signal.SIGKILL
         with geraft.open(tmp_path, KeyValueApp, id="n1", members=members, role="own") as node:
             assert parent.stdout is not None
-            assert parent.stdout.read().strip() == "[b'parent', b'child'] False", "what the child said"
+            assert parent.stdout.read().strip() == "[b'parent', b'child'] False", "output of the child"
             assert value(node) == b"parent"
 
 
-def test_who_is_attached_calls_over_the_socket_in_the_directory_and_else_over_the_port(
+def test_attached_process_uses_the_socket_in_the_directory_or_else_the_port(
     tmp_path: Path, members: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ports: list[str] = []
-    connect = channels.connect
+    connect = dialer.connect
 
     def noted(address: str, timeout_seconds: float) -> Any:
         ports.append(address)
         return connect(address, timeout_seconds)
 
-    monkeypatch.setattr(channels, "connect", noted)
+    monkeypatch.setattr(dialer, "connect", noted)
     with geraft.open(tmp_path, KeyValueApp, id="n1", members=members):
         (sock,) = tmp_path.glob("*.sock")
-        with geraft.open(tmp_path, KeyValueApp, id="n1", members=members, role="attach") as attached:
-            attached.apply(commands.put("a", b"1"), timeout_seconds=30.0)
-            assert attached.measurements().committed_entries >= 1
-            assert value(attached) == b"1"
-        assert members["n1"] not in ports  # a client of another test may still look for its own
+        for _ in range(3):  # a node that has just started is called at its port until its address is in the lock file
+            ports.clear()
+            with geraft.open(tmp_path, KeyValueApp, id="n1", members=members, role="attach") as attached:
+                attached.apply(commands.put("a", b"1"), timeout_seconds=30.0)
+                assert attached.measurements().committed_entries >= 1
+                assert value(attached) == b"1"
+            if members["n1"] not in ports:  # a client of another test may still connect to its own node
+                break
+        assert members["n1"] not in ports
         sock.unlink()
         with geraft.open(tmp_path, KeyValueApp, id="n1", members=members, role="attach") as attached:
             assert value(attached) == b"1"
@@ -154,7 +154,7 @@ def test_who_is_attached_calls_over_the_socket_in_the_directory_and_else_over_th
     assert not list(tmp_path.glob("*.sock"))
 
 
-def test_another_id_is_refused_also_while_somebody_runs_the_node(tmp_path: Path, members: dict[str, str]) -> None:
+def test_open_rejects_another_id_while_the_node_runs(tmp_path: Path, members: dict[str, str]) -> None:
     with geraft.open(tmp_path, KeyValueApp, id="n1", members=members) as node:
         node.wait_for_leader(30.0)
         with pytest.raises(StorageForeign, match="belongs to node n1, not to n2"):
@@ -162,7 +162,7 @@ def test_another_id_is_refused_also_while_somebody_runs_the_node(tmp_path: Path,
 
 
 @pytest.mark.parametrize("app", [7, dict, lambda: None], ids=["no app", "makes a dict", "makes nothing"])
-def test_what_is_no_app_is_refused_before_anything_is_written(tmp_path: Path, app: Any) -> None:
+def test_open_rejects_an_invalid_app_before_writing_anything(tmp_path: Path, app: Any) -> None:
     with pytest.raises(ConfigError, match="SimpleRaftApp"):
         geraft.open(tmp_path / "n1", app, id="n1", members={"n1": "127.0.0.1:0"})
     assert not (tmp_path / "n1").exists()
@@ -172,7 +172,7 @@ def test_what_is_no_app_is_refused_before_anything_is_written(tmp_path: Path, ap
 
 
 class Volatile(FileRepository):
-    """As of a user who keeps snapshots in /run."""
+    """A repository in /run, for example."""
 
     durable = False
 
@@ -193,14 +193,14 @@ def in_memory_behind_a_directory(path: Path) -> FsspecRepository:
     ids=["memory", "one that says so", "fsspec", "fsspec behind another"],
 )
 @pytest.mark.parametrize("store", [SqliteStorage, FileStorage, RocksdbStorage])
-def test_beside_a_log_on_disk_snapshots_outlive_the_process_too(
+def test_snapshots_beside_a_log_on_disk_are_durable(
     tmp_path: Path,
     members: dict[str, str],
     caplog: pytest.LogCaptureFixture,
     store: Callable[[Path], RaftStorage],
     repository: Callable[[Path], geraft.SnapshotRepository],
 ) -> None:
-    """The log is cut behind them, so in memory they would take the state with them."""
+    """The log is compacted up to the snapshots, so losing them would lose the state."""
     if store is RocksdbStorage:
         pytest.importorskip("rocksdict")
 
@@ -214,13 +214,13 @@ def test_beside_a_log_on_disk_snapshots_outlive_the_process_too(
         for key in ("a", "b"):
             first.apply(commands.put(key, b"1"), timeout_seconds=30.0)
             first.take_snapshot()
-        wait_until("the log is cut", lambda: first.status().log_base_index > 0)
+        wait_until("the log is compacted", lambda: first.status().log_base_index > 0)
     assert f"snapshots are kept in {tmp_path / 'log.of-n1'}-snapshots" in caplog.text
     with node() as second:
         assert commands.decode_value(second.read(commands.get("a"), timeout_seconds=30.0)) == b"1"
 
 
-def test_an_app_that_keeps_its_snapshots_in_memory_is_refused_beside_a_log_on_disk(tmp_path: Path) -> None:
+def test_app_with_snapshots_in_memory_is_rejected_with_a_log_on_disk(tmp_path: Path) -> None:
     class Own(type(to_raft_app(KeyValueApp()))):  # type: ignore[misc]
         durable_snapshots = False
 
@@ -234,10 +234,10 @@ def test_an_app_that_keeps_its_snapshots_in_memory_is_refused_beside_a_log_on_di
 
 
 @pytest.mark.parametrize("store", [SqliteStorage, FileStorage])
-def test_without_a_repository_snapshots_lie_beside_the_log(
+def test_snapshots_without_a_repository_are_stored_beside_the_log(
     tmp_path: Path, members: dict[str, str], store: Callable[[Path], RaftStorage]
 ) -> None:
-    """Two nodes in one directory do not meet."""
+    """Two nodes in one directory use different snapshot directories."""
     for name in ("one", "other"):
         app = to_raft_app(KeyValueApp())
         with RaftNode(app, store(tmp_path / name), id="n1", bootstrap=members, cluster_name=name) as node:

@@ -1,10 +1,9 @@
-"""What is built from this tree can be installed, holds what it needs, and can be tested by whoever has only that."""
+"""The built packages can be installed, are complete, and contain their tests."""
 
 from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tarfile
@@ -14,14 +13,10 @@ from pathlib import Path
 from zipfile import ZipFile
 
 import pytest
+from source_tree import ROOT, copy_tree
 
 pytestmark = pytest.mark.slow  # builds packages
 
-ROOT = Path(__file__).resolve().parent.parent
-DIRECTORIES = ("benchmarks", "deploy", "docs", "geraft", "plugins", "proto", "tests", "tools")
-FILES = ("CHANGELOG.md", "CONTRIBUTING.md", "LICENSE", "MANIFEST.in", "Makefile", "README.md", "SECURITY.md")
-SETTINGS = ("pyproject.toml", "setup.cfg", "setup.py")
-LEFT_BY_TOOLS = ("__pycache__", "*.pyc", "*.egg-info", "found", ".*")
 BUILD = "import sys, setuptools.build_meta as backend; getattr(backend, 'build_' + sys.argv[1])(sys.argv[2])"
 
 
@@ -45,12 +40,9 @@ def files_below(directory: Path) -> set[str]:
 
 @pytest.fixture(scope="module")
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of what belongs to this tree, as building leaves files behind."""
+    """Copy the files of this repository, as building leaves files behind."""
     copy = tmp_path_factory.mktemp("tree")
-    for name in DIRECTORIES:
-        shutil.copytree(ROOT / name, copy / name, ignore=shutil.ignore_patterns(*LEFT_BY_TOOLS))
-    for name in (*FILES, *SETTINGS):
-        shutil.copy(ROOT / name, copy)
+    copy_tree(copy)
     return copy
 
 
@@ -73,14 +65,14 @@ def test_the_source_distribution_holds_the_whole_tree_and_its_tests_run(tree: Pa
     assert " passed" in run(["-m", "pytest", "-q", "-p", "no:cacheprovider", *tests], source)
 
 
-def test_a_wheel_made_of_it_holds_what_runs_and_nothing_else(source: Path, tmp_path: Path) -> None:
+def test_wheel_contains_the_program_and_nothing_else(source: Path, tmp_path: Path) -> None:
     run(["-c", BUILD, "wheel", tmp_path], source)
     (wheel,) = tmp_path.glob("*.whl")
     with ZipFile(wheel) as opened:
         names = {name for name in opened.namelist() if ".dist-info/" not in name}
         (metadata,) = [opened.read(name).decode() for name in opened.namelist() if name.endswith("/METADATA")]
     ours = {f"geraft/{name}" for name in files_below(ROOT / "geraft") if "__pycache__" not in name}
-    assert names == ours
+    assert names == ours | {"geraft_pytest.py"}
 
     description = message_from_string(metadata)
     assert "MIT" in (description["License-Expression"] or description["License"])
@@ -89,13 +81,13 @@ def test_a_wheel_made_of_it_holds_what_runs_and_nothing_else(source: Path, tmp_p
     for_tests = [name for name, _, when in needed if "extra" in when and "test" in when]
     assert sorted(re.findall(r"^\w+", name)[0] for name in for_tests) == ["hypothesis", "pytest"]
     page = description.get_payload()
-    assert isinstance(page, str) and "docs/snapshots.md" in page
+    assert isinstance(page, str) and "docs/index.md" in page
     targets = re.findall(r"\]\(([^)]+)\)", page)
     assert [target for target in targets if not target.startswith(("https://", "#"))] == []
 
 
-def test_a_type_checker_finds_what_was_installed_from_a_clone(tree: Path, tmp_path: Path) -> None:
-    """It reads the path of an environment, and runs none of the code by which setuptools may lead Python there."""
+def test_type_checker_finds_packages_installed_from_a_clone(tree: Path, tmp_path: Path) -> None:
+    """Type checkers read only the path of an environment, and run no import hooks of setuptools."""
     run(["-c", BUILD, "editable", tmp_path], tree)
     (wheel,) = tmp_path.glob("*.whl")
     with ZipFile(wheel) as opened:
@@ -105,7 +97,7 @@ def test_a_type_checker_finds_what_was_installed_from_a_clone(tree: Path, tmp_pa
         assert "package_dir =\n    = ." in plugin.read_text(), plugin
 
 
-def test_links_of_the_readme_lead_somewhere() -> None:
+def test_links_of_the_readme_have_targets() -> None:
     targets = re.findall(r"\]\(([^)#]+)[^)]*\)", (ROOT / "README.md").read_text())
     assert len(targets) > 10
     assert [target for target in targets if not target.startswith("https://") and not (ROOT / target).is_file()] == []

@@ -1,4 +1,4 @@
-"""Signals reach their receivers, and plugins are found by their entry points; a broken one harms nobody."""
+"""Plugins are found by their entry points, and a broken one affects nothing else."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from click.testing import CliRunner, Result
 import geraft
 from geraft import MemoryStorage, RaftNode, plugins, signals, to_raft_app
 from geraft.cli import main
-from geraft.cli.serve import StorageKind, make_app_and_storage
+from geraft.cli.serve import StorageParam, make_app_and_storage
 from geraft.errors import ConfigError
 from geraft.kv import KeyValueApp
-from geraft.node.plugin_pages import Pages, PagesOfGroups
+from geraft.node.plugin_pages import GroupPages, Pages
 from geraft.plugins import load_plugins
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.web import readiness
@@ -97,7 +97,7 @@ own = a_geraft_plugin:Repository
 lag = a_geraft_plugin:lags
 raises = a_geraft_plugin:broken
 
-[geraft.node.plugin_pages]
+[geraft.pages]
 own = a_geraft_plugin:page
 raises = a_geraft_plugin:broken
 """
@@ -105,7 +105,7 @@ raises = a_geraft_plugin:broken
 
 @pytest.fixture
 def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A distribution with plugins of each kind, some of which raise or are not there."""
+    """Install a package with plugins of each kind, some of which raise an exception or are missing."""
     (tmp_path / "a_geraft_plugin.py").write_text(PLUGIN)
     metadata = tmp_path / "a_geraft_plugin-1.0.dist-info"
     metadata.mkdir()
@@ -116,15 +116,17 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]
     monkeypatch.setattr(plugins, "_off", set())
     monkeypatch.setattr(plugins, "_searched", False)
     monkeypatch.setattr(plugins, "_checks", None)
-    monkeypatch.setenv("GERAFT_PLUGINS_OFF", "audit, otel, prometheus")  # those of the tree have tests of their own
+    monkeypatch.setenv(
+        "GERAFT_PLUGINS_OFF", "audit, otel, prometheus"
+    )  # the plugins of this repository have tests of their own
     yield
     sys.modules.pop("a_geraft_plugin", None)
 
 
-def test_a_signal_that_comes_while_plugins_are_loaded_ends_the_process(
+def test_process_signal_during_plugin_loading_ends_the_process(
     installed: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As SIGTERM does whose handler calls sys.exit(); the plugin is not held to have failed."""
+    """As of SIGTERM with a handler that calls sys.exit(). The plugin does not count as failed."""
 
     def leave(*_: object) -> None:
         raise SystemExit("told to end")
@@ -141,10 +143,10 @@ def test_a_signal_that_comes_while_plugins_are_loaded_ends_the_process(
     assert not plugins._loaded
     monkeypatch.setattr(point, "load", lambda: lambda: None)
     plugins.load_plugins_once()
-    assert plugins._loaded, "a process that goes on all the same has it with its next node"
+    assert plugins._loaded, "the next node of the process loads it"
 
 
-def test_plugins_are_loaded_and_a_broken_one_is_left_out(installed: None, caplog: pytest.LogCaptureFixture) -> None:
+def test_plugins_are_loaded_and_broken_ones_skipped(installed: None, caplog: pytest.LogCaptureFixture) -> None:
     outcomes = {plugin.name: plugin.error for plugin in load_plugins() if not plugin.off}
     assert outcomes.keys() == {"absent", "leaves", "raises", "works"}
     assert outcomes["works"] is None
@@ -163,18 +165,19 @@ def test_a_plugin_is_called_once_in_a_process(installed: None) -> None:
     assert sys.modules["a_geraft_plugin"].calls == [1]
 
 
-def test_the_first_node_of_a_process_loads_them(installed: None) -> None:
+def test_first_node_of_a_process_loads_the_plugins(installed: None) -> None:
     (address,) = free_addresses(1)
     for id in ("n1", "n2"):
         with RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), id=id, bootstrap={id: address}) as node:
             node.wait_for_leader(30)
             wait_until(
-                "the plugin heard", lambda node=node: node in [who for who, _ in sys.modules["a_geraft_plugin"].heard]
+                "the plugin got the signal",
+                lambda node=node: node in [who for who, _ in sys.modules["a_geraft_plugin"].heard],
             )
     assert sys.modules["a_geraft_plugin"].calls == [1]
 
 
-def test_a_program_says_that_it_wants_none(installed: None) -> None:
+def test_switch_off_without_names_disables_all_plugins(installed: None) -> None:
     plugins.switch_off("leaves", "raises")
     assert {plugin.name for plugin in load_plugins() if plugin.off} >= {"leaves", "raises"}
     plugins.switch_off()
@@ -192,28 +195,32 @@ def test_a_plugin_that_is_switched_off_is_not_loaded(
     assert "a_geraft_plugin" not in sys.modules or sys.modules["a_geraft_plugin"].calls == []
 
 
-def test_a_process_that_wants_none_does_not_look_for_any(installed: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_without_plugins_does_not_search_for_any(installed: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GERAFT_PLUGINS_OFF", "all")
     monkeypatch.setattr("importlib.metadata.entry_points", lambda **_: pytest.fail("it looked for plugins"))
     plugins.load_plugins_once()
     assert plugins.names(plugins.STORES) == {}
 
 
-def test_verbs_of_plugins_stand_beside_those_of_geraft_and_a_broken_one_harms_nobody(installed: None) -> None:
+def test_plugin_verbs_are_listed_and_broken_ones_reported(installed: None) -> None:
     def run(*arguments: str) -> Result:
         return CliRunner().invoke(main, arguments)
 
     assert run("does").output == "done\n"
     assert "Says what it is for." in run("does", "--help").output
-    assert "Show how each node is" in run("status", "--help").output  # no plugin takes the place of ours
+    assert "Show the state of each node" in run("status", "--help").output  # a plugin can't replace a verb of geraft
     listed = run("--help").output.partition("Commands of plugins")[2]
-    assert re.findall(r"^  (\w+)  +Of a-geraft-plugin 1.0.$", listed, re.MULTILINE) == ["absent", "does", "wrong"]
+    assert re.findall(r"^  (\w+)  +Provided by a-geraft-plugin 1.0.$", listed, re.MULTILINE) == [
+        "absent",
+        "does",
+        "wrong",
+    ]
     for verb, why in (("absent", "nowhere"), ("wrong", "click command"), ("none", "No such command")):
         result = run(verb)
         assert result.exit_code in (1, 2) and len(result.output.splitlines()) == 1 and why in result.output
 
 
-def test_the_list_of_plugins_has_what_each_package_adds_and_what_fails(installed: None) -> None:
+def test_list_of_plugins_shows_packages_and_failures(installed: None) -> None:
     result = CliRunner().invoke(main, ["plugins"])
     (mine,) = re.findall(r"^a-geraft-plugin 1\.0\n((?:    .*\n)+)", result.output, re.MULTILINE)
     assert re.findall(r"^    (.*?)(?:  (\w+).*)?$", mine, re.MULTILINE) == [
@@ -238,8 +245,8 @@ def test_the_list_of_plugins_has_what_each_package_adds_and_what_fails(installed
     assert as_json.exit_code == 0 and all(one["off"] for one in json.loads(as_json.output)["plugins"])
 
 
-def test_a_node_can_have_the_store_and_the_snapshots_of_a_plugin(installed: None, tmp_path: Path) -> None:
-    kind = StorageKind()
+def test_node_runs_with_store_and_snapshot_repository_of_plugins(installed: None, tmp_path: Path) -> None:
+    kind = StorageParam()
     assert [kind.convert(name, None, None) for name in ("own", "file")] == ["own", "file"]
     with pytest.raises(click.BadParameter, match="sqlite"):
         kind.convert("other", None, None)
@@ -249,13 +256,13 @@ def test_a_node_can_have_the_store_and_the_snapshots_of_a_plugin(installed: None
     assert app.repository.url == "own://bucket/n1"  # type: ignore[attr-defined]
     with pytest.raises(click.UsageError, match="--storage own"):
         make_app_and_storage("sqlite", directory, "full")
-    with pytest.raises(ConfigError, match="the store own"):
+    with pytest.raises(ConfigError, match="the store plugin own"):
         geraft.open(directory, KeyValueApp, id="n1", members={"n1": "127.0.0.1:7001"})
     with pytest.raises(ConfigError, match="the store absent of a-geraft-plugin"):
         make_app_and_storage("absent", tmp_path / "n2", "full")
 
 
-def test_a_node_is_not_ready_while_a_health_check_objects(installed: None, caplog: pytest.LogCaptureFixture) -> None:
+def test_node_is_not_ready_while_a_health_check_fails(installed: None, caplog: pytest.LogCaptureFixture) -> None:
     status = SimpleNamespace(id="n1", leader_id="n1", apply_error="", explanation="", commit_index=500, last_applied=3)
     node: Any = SimpleNamespace(status=lambda: status)
     assert readiness(node) == (503, {"ready": False, "node": "n1", "explanation": "lag: it lags"})
@@ -270,17 +277,17 @@ def ask_page(pages: Any, path: str, role: str = "read") -> tuple[str, str]:
     return told[0].partition(" ")[0], body.decode()
 
 
-def test_a_node_serves_the_pages_of_plugins_and_a_broken_one_harms_nobody(
+def test_node_serves_plugin_pages_and_a_broken_page_affects_no_other(
     installed: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("GERAFT_PLUGINS_OFF", "web")  # which would have every other path
+    monkeypatch.setenv("GERAFT_PLUGINS_OFF", "web")  # the page "web" would get every other path
     node: Any = SimpleNamespace(id="n1")
     pages = Pages(node)
     assert ask_page(pages, "/own/a/b") == ("200", "n1 /own /a/b")
     assert ask_page(pages, "/raises") == ("500", ask_page(pages, "/raises")[1])
     status, links = ask_page(pages, "/")
     assert status == "404" and re.findall('href="(.*?)"', links) == ["/own/", "/raises/"]
-    several = PagesOfGroups(lambda: {"orders": pages})
+    several = GroupPages(lambda: {"orders": pages})
     assert ask_page(several, "/groups/orders/own/a") == ("200", "n1 /groups/orders/own /a")
     assert ask_page(several, "/")[0] == "200" and 'href="/groups/orders/"' in ask_page(several, "/")[1]
     assert ask_page(several, "/groups/none/")[0] == "404"
@@ -292,17 +299,15 @@ def test_a_node_serves_the_pages_of_plugins_and_a_broken_one_harms_nobody(
 @pytest.mark.parametrize(
     ("name", "why"),
     [
-        ("My_Alarm", "small letters"),
+        ("My_Alarm", "lower-case letters"),
         ("json", "Python package"),
         ("doctor", "a verb"),
-        ("old", "there"),
+        ("old", "exists"),
         ("class", "word of Python"),
         ("chart", "geraft-charts 1.0 adds chart"),
     ],
 )
-def test_a_plugin_does_not_begin_under_a_name_that_is_taken(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, why: str
-) -> None:
+def test_new_plugin_rejects_a_taken_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, why: str) -> None:
     monkeypatch.setattr(plugins, "names", lambda group: {"chart": "geraft-charts 1.0"} if "pages" in group else {})
     (tmp_path / "old").mkdir()
     monkeypatch.chdir(tmp_path)
@@ -312,10 +317,10 @@ def test_a_plugin_does_not_begin_under_a_name_that_is_taken(
 
 @pytest.mark.slow  # installs a package, and builds it
 @pytest.mark.timeout(600)
-def test_what_the_documentation_teaches_works(tmp_path: Path) -> None:
-    """Its commands, one after the other, in an environment that has geraft and no plugin."""
+def test_plugin_tutorial_works(tmp_path: Path) -> None:
+    """Runs the commands in order, in an environment with geraft but without plugins."""
     page = (ROOT / "docs" / "plugins.md").read_text()
-    taught = page.partition("## From nothing to a package")[2].partition("\n## ")[0]
+    taught = page.partition("## Create a plugin")[2].partition("\n## ")[0]
     commands = "".join(re.findall(r"```sh\n(.*?)```", taught, re.DOTALL)).splitlines()
     assert len(commands) >= 6
     venv.create(tmp_path / "venv", symlinks=True)
@@ -332,8 +337,8 @@ def test_what_the_documentation_teaches_works(tmp_path: Path) -> None:
             "PATH": f"{bin}:{os.environ['PATH']}",
             "HOME": str(tmp_path),
             "PIP_NO_INDEX": "1",
-            "PIP_NO_DEPS": "1",  # they are there
-            "PIP_NO_BUILD_ISOLATION": "0",  # which means none, as pip reads it
+            "PIP_NO_DEPS": "1",  # the dependencies are installed
+            "PIP_NO_BUILD_ISOLATION": "0",  # pip reads 0 as "no isolation"
             "PIP_DISABLE_PIP_VERSION_CHECK": "1",
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
             "GERAFT_PLUGINS_OFF": "prometheus,otel,audit",

@@ -1,4 +1,4 @@
-"""Each plugin where nothing is installed but geraft and what the plugin asks for: its tests pass there."""
+"""Each plugin passes its tests in an environment with only geraft and the plugin's own dependencies."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]  # installs everything anew, from an index of packages
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]  # installs everything again from a package index
 
 ROOT = Path(__file__).resolve().parent.parent
 ALONE = [
@@ -24,7 +24,7 @@ ALONE = [
     "geraft-prometheus[test]",
     "geraft-web",
 ]
-"""Those with extras have backends for other packages, of which no two need to be there."""
+"""Plugins with extras support several other packages, each of which is optional."""
 
 
 class Environment:
@@ -58,7 +58,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Environmen
 
 
 @pytest.mark.parametrize("plugin", ALONE)
-def test_a_plugin_needs_nothing_that_it_does_not_ask_for(environment: Environment, plugin: str) -> None:
+def test_plugin_works_with_its_declared_dependencies_only(environment: Environment, plugin: str) -> None:
     name = plugin.partition("[")[0]
     before = environment.installed()
     try:

@@ -1,4 +1,4 @@
-"""make prove: it plays what it says, and anything that fails makes it fail."""
+"""`make prove` runs all checks that it reports, and any failure makes it fail."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def pretend(tmp_path: Path, *, bad_seed: int = 0, bad_kind: str = "3", bad_chaos
 
 
 @pytest.mark.slow
-def test_every_seed_is_played_once_and_chaos_as_long_as_asked(tmp_path: Path) -> None:
+def test_prove_runs_every_seed_once_and_chaos_for_the_requested_time(tmp_path: Path) -> None:
     code, said = prove("--geraft", pretend(tmp_path), "--seeds", "1234", "--chaos-seconds", "250")
     summary = said.partition("\nprove: ok")[2]
     assert code == 0
@@ -72,7 +72,7 @@ def test_every_seed_is_played_once_and_chaos_as_long_as_asked(tmp_path: Path) ->
     ],
 )
 @pytest.mark.slow
-def test_one_failure_fails_it_all_and_is_told(tmp_path: Path, bad: dict[str, Any], failed: str) -> None:
+def test_one_failure_fails_prove_and_is_reported(tmp_path: Path, bad: dict[str, Any], failed: str) -> None:
     code, said = prove("--geraft", pretend(tmp_path, **bad), "--seeds", "1100", "--chaos-seconds", "150")
     summary = said.partition("\nprove: FAILED")[2]
     assert code == 1
@@ -80,14 +80,14 @@ def test_one_failure_fails_it_all_and_is_told(tmp_path: Path, bad: dict[str, Any
     assert "bad_seed" not in bad or "two leaders in term 4" in said
 
 
-def test_a_part_that_does_not_run_at_all_fails_it(tmp_path: Path) -> None:
+def test_part_that_can_not_run_fails_prove(tmp_path: Path) -> None:
     code, said = prove("--geraft", f"{sys.executable} {tmp_path}/nowhere.py", "--seeds", "3", "--chaos-seconds", "10")
     assert code == 1
     assert "prove: FAILED" in said and "failed: geraft simulate" in said and "failed: geraft chaos" in said
 
 
 @pytest.mark.slow
-def test_the_real_simulator_is_understood() -> None:
+def test_prove_parses_the_output_of_the_simulator() -> None:
     geraft = f"{sys.executable} -m geraft"
     code, said = prove("--geraft", geraft, "--seeds", "10", "--chaos-seconds", "0", "--jobs", "2")
     assert code == 0, said

@@ -1,4 +1,4 @@
-"""make release cuts a version once, from what is committed, and checks what the packages hold."""
+"""`make release` makes each version once, from committed files, and checks the content of the packages."""
 
 from __future__ import annotations
 
@@ -57,11 +57,11 @@ def test_a_release_gets_its_version_and_its_part_of_the_changelog(release: Modul
         release.cut(tree, "0.3.0", TODAY)
 
 
-def test_what_comes_after_a_release_is_told_from_it(release: ModuleType) -> None:
+def test_version_after_a_release_is_the_next_development_version(release: ModuleType) -> None:
     assert (release.after("0.2.9"), release.after("1.2.0rc1")) == ("0.2.10.dev0", "1.2.0rc2.dev0")
 
 
-def test_no_release_is_cut_twice_or_from_what_nobody_has(release: ModuleType, tree: Path) -> None:
+def test_release_rejects_an_existing_version_and_uncommitted_changes(release: ModuleType, tree: Path) -> None:
     git(tree, "tag", "v0.2.0")
     with pytest.raises(SystemExit, match="never comes twice"):
         release.cut(tree, "0.2.0", TODAY)
@@ -73,12 +73,12 @@ def test_no_release_is_cut_twice_or_from_what_nobody_has(release: ModuleType, tr
 
 
 def test_a_plugin_that_has_changed_gets_a_version_of_its_own(release: ModuleType, tree: Path) -> None:
-    """An index would refuse it, or go on to give the old one."""
+    """A package index would reject the same version, or keep serving the old package."""
     plugin = tree / "plugins" / "geraft-door"
     (plugin / "tests").mkdir(parents=True)
     (plugin / "setup.cfg").write_text("[metadata]\nname = geraft-door\nversion = 0.1.0\n")
     commit(tree)
-    release.check_plugins(tree)  # as nothing was released yet
+    release.check_plugins(tree)  # there is no release yet
     git(tree, "tag", "v0.1.0")
     (plugin / "tests" / "test_door.py").write_text("")
     commit(tree)

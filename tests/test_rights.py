@@ -1,4 +1,4 @@
-"""Rules for keys: what they allow, where they are kept, and what requests are about."""
+"""Access rules for keys: what they permit, where they are stored, and which keys requests use."""
 
 from __future__ import annotations
 
@@ -8,14 +8,22 @@ from typing import Any
 import pytest
 
 from geraft import MemoryStorage, RaftNode
-from geraft.calls.requests import Call, Caller, CallKind
+from geraft.calls.requests import Call, CallKind, RemoteCaller, SessionWrite
 from geraft.errors import AccessDenied, ConfigError, Refused, Rejected
 from geraft.kv import KeyValueApp, commands
 from geraft.objects.app import ObjectApp
-from geraft.objects.calls import pack_at_once, pack_call, seal_method
+from geraft.objects.calls import pack_batch, pack_call, seal_method
 from geraft.objects.methods import command
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated.sessions import Answer, Limits, SessionTable, expiring_all, made_anew, opening, recording
+from geraft.replicated.sessions import (
+    SessionAnswer,
+    SessionLimits,
+    SessionTable,
+    admin_act_command,
+    expire_sessions_command,
+    open_session_command,
+    restored_session_table,
+)
 from geraft.rights import (
     EVERYBODY,
     PREFIXES_MAX,
@@ -28,12 +36,12 @@ from geraft.rights import (
     encode_rule,
     keys_reader,
 )
-from geraft.runtime.key_authorizer import Judge
+from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.simple import to_raft_app
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 from geraft.threads.native import monotonic
-from geraft.watches.changes import Place
+from geraft.watches.changes import WatchPosition
 
 RULES = AccessRules(
     {
@@ -47,21 +55,21 @@ def refused(client: str, *keys: Key) -> bool:
     return RULES.refusal(client, keys, is_command=True) is not None
 
 
-def test_a_rule_allows_what_begins_so_and_nothing_else() -> None:
+def test_access_rule_permits_its_prefixes_only() -> None:
     assert not refused("web", Key("prices/tea"), Key("orders/7", writes=True), Key("carts/7"))
     assert refused("web", Key("prices/tea", writes=True))
     assert refused("web", Key("orders", writes=True))
     assert refused("web", Key("orders/7", writes=True), Key("users/ann"))
     assert not refused("web", Key("orders/2026/", begins=True))
-    assert refused("web", Key("ord", begins=True)), "some of them begin otherwise"
+    assert refused("web", Key("ord", begins=True)), "some of the keys have another prefix"
     assert refused("web", Key("", begins=True))
     assert not refused("ann", Key("prices/tea")) and refused("ann", Key("orders/7"))
-    denied = RULES.refusal("web", None, is_command=True)  # nobody knows what it is about
-    assert isinstance(denied, AccessDenied) and "client web may not write everything" in str(denied)
+    denied = RULES.refusal("web", None, is_command=True)  # its keys are unknown
+    assert isinstance(denied, AccessDenied) and "client web may not write all keys" in str(denied)
     assert AccessRules({}).refusal("web", None, is_command=True) is None
 
 
-def test_a_rule_that_can_not_be_one_is_refused() -> None:
+def test_invalid_access_rule_is_rejected() -> None:
     with pytest.raises(ConfigError, match="name the client"):
         checked_rule("")
     with pytest.raises(ConfigError, match="lists of prefixes"):
@@ -75,26 +83,26 @@ def test_a_rule_that_can_not_be_one_is_refused() -> None:
     assert isinstance(changed(full, encode_rule(AccessRule("7", ("a",)))), AccessRules)
 
 
-def test_rules_are_kept_with_the_sessions_and_outlive_a_recovery_and_a_restore() -> None:
+def test_access_rules_survive_recovery_and_restore() -> None:
     table = SessionTable()
-    table.note_changes()
+    table.track_changes()
     table.changes()
 
     def apply(index: int, command: bytes) -> None:
         table.apply(index, command, lambda command, index: b"")
 
     def act(**rule: Any) -> bytes:
-        return recording(pb.AdminAct(who="ann", did="it", access=pb.AccessRule(**rule)).SerializeToString())
+        return admin_act_command(pb.AdminAct(who="ann", did="it", access=pb.AccessRule(**rule)).SerializeToString())
 
     apply(1, act(client="web", write=["orders/"]))
     apply(2, act(client="ann", read=["a", "b"]))
-    apply(3, recording(pb.AdminAct(who="ann", did="removed n3").SerializeToString()))
+    apply(3, admin_act_command(pb.AdminAct(who="ann", did="removed n3").SerializeToString()))
     assert table.access is not None
     rules = list(table.access)
     assert rules == [AccessRule("ann", ("a", "b")), AccessRule("web", (), ("orders/",))]
     assert "access" in table.changes() and "access" not in table.changes()
-    apply(4, expiring_all(7))
-    for encoded in (table.encode(), made_anew(pb.AppliedTime(), table.encode())):
+    apply(4, expire_sessions_command(7))
+    for encoded in (table.encode(), restored_session_table(pb.AppliedTime(), table.encode())):
         kept = SessionTable.decode(encoded).access
         assert kept is not None and list(kept) == rules
     apply(5, act(client="web", dropped=True))
@@ -103,17 +111,17 @@ def test_rules_are_kept_with_the_sessions_and_outlive_a_recovery_and_a_restore()
     assert table.changes()["access"] == b""
 
 
-# What requests are about
+# Keys of requests
 
 
-def test_the_key_value_store_tells_the_keys() -> None:
+def test_key_value_store_reports_the_keys_of_requests() -> None:
     read = keys_reader(to_raft_app(KeyValueApp()))
     assert read(commands.put("a", b"1"), True) == [Key("a", writes=True)]
     assert read(commands.delete("a"), True) == [Key("a", writes=True)]
     assert read(commands.compare_and_set("a", None, b"1"), True) == [Key("a", writes=True)]
     assert read(commands.get("a"), False) == [Key("a")]
     assert read(commands.list_pairs("a", 7, "ab"), False) == [Key("a", begins=True)]
-    assert read(commands.changes("a", Place(1, 2, 3)), False) == [Key("a", begins=True)]
+    assert read(commands.changes("a", WatchPosition(1, 2, 3)), False) == [Key("a", begins=True)]
     for request in (b"", b"\xff", b"text"):
         assert read(request, True) is None and read(request, False) is None
 
@@ -129,9 +137,10 @@ def call(kind: type[Structures], name: str, *arguments: Any) -> bytes:
     return pack_call(seal_method(kind._geraft_name, method), method, arguments)
 
 
-def test_structures_tell_their_names_and_what_a_class_adds_may_be_about_anything() -> None:
+def test_structures_report_their_names_and_other_methods_may_use_any_key() -> None:
     read = keys_reader(to_raft_app(ObjectApp(Shop)))
     samples = {"guards": [["a", 1, []]], "changes": [["a", 1, [2], 0]], "claims": [["a", b"x", 1.0]], "prefix": "a"}
+    samples["puts"] = [["a", [1], 0, 0]]
     for name, method in Structures._geraft_methods.items():
         arguments = ["a" if each == "name" else samples.get(each, 0) for each in method.parameters]
         keys = read(call(Shop, name, *arguments), method.noun == "command")
@@ -139,22 +148,38 @@ def test_structures_tell_their_names_and_what_a_class_adds_may_be_about_anything
         assert any(key.writes for key in keys) == (method.noun == "command"), name
     change = call(Shop, "dicts_change", [["a", 1, []]], [["b", 1, [2], 0]])
     assert read(change, True) == [Key("a"), Key("b", writes=True)]
-    both = pack_at_once([call(Shop, "counter_add", "a", 1), call(Shop, "delete", "b")])
+    both = pack_batch([call(Shop, "counter_add", "a", 1), call(Shop, "delete", "b")])
     assert read(both, True) == [Key("a", writes=True), Key("b", writes=True)]
-    assert read(pack_at_once([call(Shop, "counter_add", "a", 1), call(Shop, "sell", "a")]), True) is None
+    assert read(pack_batch([call(Shop, "counter_add", "a", 1), call(Shop, "sell", "a")]), True) is None
     assert read(call(Shop, "sell", "a"), True) is None
     assert read(call(Shop, "counter_add", 7, 1), True) is None
-    assert read(call(Shop, "counter_add", "a", 1), False) is None, "a command is no query"
+    assert read(call(Shop, "counter_add", "a", 1), False) is None, "a command is not a query"
     assert read(b"text", True) is None
 
 
-def test_who_may_not_do_something_with_keys_is_logged_without_the_key_once_a_minute(
+def test_feed_name_counts_as_a_written_key() -> None:
+    judge = KeyAuthorizer(to_raft_app(KeyValueApp()), lambda: RULES)
+
+    def moved(client: str, name: str) -> AccessDenied | None:
+        mark = pb.FeedMark(name=name, reader=7, opens=True).SerializeToString()
+        session = SessionWrite(0, 0, 0)
+        call = Call(CallKind.MARK_FEED, mark, deadline=0.0, session=session, caller=RemoteCaller(client))
+        return judge.refusal(RULES, call)
+
+    assert moved("web", "orders/index") is None
+    assert moved("", "billing") is None, "the node itself and admins are not restricted"
+    denied = moved("web", "billing")
+    assert denied is not None and "client web may not read the feed 'billing'" in str(denied)
+    assert moved("web", "prices/index") is not None, "the name may be read, but not written"
+
+
+def test_denied_access_is_logged_once_a_minute_without_the_key(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    judge = Judge(to_raft_app(KeyValueApp()), lambda: RULES)
+    judge = KeyAuthorizer(to_raft_app(KeyValueApp()), lambda: RULES)
 
     def ask(kind: CallKind, message: bytes) -> bool:
-        return judge.refusal(RULES, Call(kind, message, deadline=0.0, caller=Caller("web"))) is not None
+        return judge.refusal(RULES, Call(kind, message, deadline=0.0, caller=RemoteCaller("web"))) is not None
 
     assert not ask(CallKind.READ, commands.get("orders/7")) and not caplog.messages
     for _ in range(3):
@@ -167,8 +192,9 @@ def test_who_may_not_do_something_with_keys_is_logged_without_the_key_once_a_min
     assert len(caplog.messages) == 3
 
 
-def test_nobody_can_foretell_the_name_of_a_session() -> None:
-    """Who has one is answered in the place of its owner, and some generators give themselves away by what they gave."""
+def test_session_names_are_unpredictable() -> None:
+    """The holder of a session name gets the answers of its owner, and earlier values reveal later ones with some
+    generators."""
     (address,) = free_addresses(1)
     with RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), id="n1", bootstrap={"n1": address}) as node:
         assert isinstance(node._runtime.parts.raft.rng, random.SystemRandom)
@@ -178,12 +204,13 @@ def test_access_denied_is_final() -> None:
     assert issubclass(AccessDenied, Rejected)
 
 
-def test_a_release_that_does_not_know_acts_takes_one_for_the_end_of_no_session() -> None:
-    """So members of both may be one cluster: what it can't read of the command is left out here."""
-    record = pb.SessionCommand.FromString(recording(pb.AdminAct(who="ann", did="it").SerializeToString()))
+def test_earlier_release_ignores_an_admin_act() -> None:
+    """Members of both releases can form one cluster. Here the command has only the fields that the earlier release
+    reads."""
+    record = pb.SessionCommand.FromString(admin_act_command(pb.AdminAct(who="ann", did="it").SerializeToString()))
     record.ClearField("act")
     table = SessionTable()
-    table.apply(1, opening(Limits()), lambda command, index: b"")
+    table.apply(1, open_session_command(SessionLimits()), lambda command, index: b"")
     before = table.encode()
-    assert table.apply(2, record.SerializeToString(), lambda command, index: b"") == Answer(2)
+    assert table.apply(2, record.SerializeToString(), lambda command, index: b"") == SessionAnswer(2)
     assert table.encode() == before

@@ -1,4 +1,4 @@
-"""A node sends the signals that docs/signals.md promises, with those arguments, and no receiver can harm it."""
+"""A node sends the signals of docs/signals.md with the documented arguments, and no receiver can disturb it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import pytest
 from geraft import Config, MakeSnapshot, MemoryRepository, MemoryStorage, RaftNode, signals, to_raft_app
 from geraft.errors import SnapshotFailed, StorageFailed
 from geraft.kv import KeyValueApp, commands
-from geraft.runtime import observer
+from geraft.runtime import node_signals
 from geraft.testing.cluster import free_addresses, wait_until
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
@@ -33,20 +33,20 @@ OF_SEVERAL = {
     "snapshot_installed",
     "transfer_ended",
 }
-"""Signals that it takes several nodes for."""
+"""Signals that need several nodes."""
 PASSING = {"apply_stuck", "disk_slow", "hub_stalled"}
-"""Those that a slow machine may cause at any time."""
+"""Signals that a slow machine may cause at any time."""
 
 
-def test_a_receiver_that_nobody_holds_is_warned_of_where_it_is_connected() -> None:
-    signal = type(signals.node_started)("tried", "One of its own, as plugins hear the others.")
+def test_receiver_without_another_reference_causes_a_warning_at_connect() -> None:
+    signal = type(signals.node_started)("tried", "A signal for this test.")
 
     class Plugin:
         def hear(self, node: object) -> None: ...
 
     def hear(node: object) -> None: ...
 
-    with pytest.warns(RuntimeWarning, match="nobody holds this receiver of tried") as warned:
+    with pytest.warns(RuntimeWarning, match="the receiver of tried has no other reference") as warned:
         signal.connect(lambda node: None)
         signal.connect(Plugin().hear)
     assert [warning.filename for warning in warned] == [__file__] * 2
@@ -72,7 +72,7 @@ class FailsOnce(KeyValueApp):
 
 
 class FullOnce(MemoryRepository):
-    """Has no room for the first snapshot."""
+    """Fails to store the first snapshot."""
 
     full = True
 
@@ -89,14 +89,14 @@ def promised_arguments() -> dict[str, set[str]]:
 
 
 @pytest.fixture
-def heard() -> Iterator[list[tuple[str, object, dict[str, Any]]]]:
-    """What was heard: signal, sender, arguments, in order. Beside it, each signal has a receiver that raises."""
-    heard: list[tuple[str, object, dict[str, Any]]] = []
+def received() -> Iterator[list[tuple[str, object, dict[str, Any]]]]:
+    """Collect the signals as (name, sender, arguments), in order. Each signal also has a receiver that raises."""
+    received: list[tuple[str, object, dict[str, Any]]] = []
     receivers = []
     for name in signals.__all__:
 
         def listen(sender: object, _name: str = name, **arguments: Any) -> None:
-            heard.append((_name, sender, arguments))
+            received.append((_name, sender, arguments))
 
         def fail(sender: object, **_: Any) -> None:
             raise RuntimeError("a receiver of a test")
@@ -105,12 +105,12 @@ def heard() -> Iterator[list[tuple[str, object, dict[str, Any]]]]:
         for receiver in (fail, listen):
             signal.connect(receiver)
             receivers.append((signal, receiver))
-    yield heard
+    yield received
     for signal, receiver in receivers:
         signal.disconnect(receiver)
 
 
-def test_a_node_tells_what_the_documentation_promises(heard: list[tuple[str, object, dict[str, Any]]]) -> None:
+def test_node_sends_the_documented_signals(received: list[tuple[str, object, dict[str, Any]]]) -> None:
     (address,) = free_addresses(1)
     node = RaftNode(to_raft_app(FailsOnce(), FullOnce()), MemoryStorage(), id="n1", bootstrap={"n1": address})
     with node:
@@ -119,7 +119,7 @@ def test_a_node_tells_what_the_documentation_promises(heard: list[tuple[str, obj
         with pytest.raises(SnapshotFailed, match="no room"):
             node.take_snapshot(timeout_seconds=30.0)
         assert node.take_snapshot(timeout_seconds=30.0) == last_index
-    wait_until("signals come after the fact", lambda: heard[-1][0] == "node_stopped")
+    wait_until("the signals have arrived", lambda: received[-1][0] == "node_stopped")
 
     promised = promised_arguments()
     # No node sends it: tests/structures/test_locks.py.
@@ -128,36 +128,36 @@ def test_a_node_tells_what_the_documentation_promises(heard: list[tuple[str, obj
     assert promised.pop("state_diverged") == {"index", "error"}
     # It takes a tracer: plugins/geraft-otel/tests.
     assert promised.pop("write_traced") == {"step", "index", "context", "began", "ended"}
-    told = {name: set(arguments) for name, _, arguments in heard if name not in PASSING}
-    assert told == {name: arguments for name, arguments in promised.items() if name not in OF_SEVERAL | PASSING}
-    assert {sender for _, sender, _ in heard} == {node}
-    names = [name for name, _, _ in heard]
+    sent = {name: set(arguments) for name, _, arguments in received if name not in PASSING}
+    assert sent == {name: arguments for name, arguments in promised.items() if name not in OF_SEVERAL | PASSING}
+    assert {sender for _, sender, _ in received} == {node}
+    names = [name for name, _, _ in received]
     assert names[0] == "node_started"
     begun, ended = names.index("leader_confirmed"), names.index("leader_lost")
     assert begun < ended < names.index("node_stopped")
-    assert heard[-1][2] == {"cause": None}
-    (failure,) = [arguments for name, _, arguments in heard if name == "apply_failed"]
+    assert received[-1][2] == {"cause": None}
+    (failure,) = [arguments for name, _, arguments in received if name == "apply_failed"]
     assert (failure["attempt"], str(failure["error"])) == (1, "the disk is full")
-    leaders = [arguments["leader_id"] for name, _, arguments in heard if name == "leader_changed"]
+    leaders = [arguments["leader_id"] for name, _, arguments in received if name == "leader_changed"]
     assert "n1" in leaders
     ranges = [
-        (arguments["first_index"], arguments["last_index"]) for name, _, arguments in heard if name == "committed"
+        (arguments["first_index"], arguments["last_index"]) for name, _, arguments in received if name == "committed"
     ]
     assert ranges[-1][1] == last_index
     assert all(first <= last for first, last in ranges)
     assert all(last + 1 == first for (_, last), (first, _) in pairwise(ranges)), "none left out"
-    applied = [(told["first_index"], told["last_index"]) for name, _, told in heard if name == "applied"]
+    applied = [(sent["first_index"], sent["last_index"]) for name, _, sent in received if name == "applied"]
     assert applied[0][0] == 1 and applied[-1][1] == last_index
     assert all(last + 1 == first for (_, last), (first, _) in pairwise(applied)), "none left out"
 
 
-def heard_of(heard: list[tuple[str, object, dict[str, Any]]], name: str, sender: object) -> list[dict[str, Any]]:
-    return [arguments for told, by, arguments in list(heard) if (told, by) == (name, sender)]
+def signals_from(received: list[tuple[str, object, dict[str, Any]]], name: str, sender: object) -> list[dict[str, Any]]:
+    return [arguments for sent, by, arguments in list(received) if (sent, by) == (name, sender)]
 
 
 @pytest.mark.slow
-def test_members_of_a_cluster_tell_of_each_other(heard: list[tuple[str, object, dict[str, Any]]]) -> None:
-    """One comes late and needs a snapshot, leadership is handed over, and one goes."""
+def test_members_send_signals_about_each_other(received: list[tuple[str, object, dict[str, Any]]]) -> None:
+    """One member joins late and needs a snapshot, leadership is transferred, and one member is removed."""
     voters = dict(zip(["n1", "n2", "n3"], free_addresses(3), strict=True))
     patient = Config(acceptable_pause_seconds=3.0, trailing_entries=0)
     nodes = {
@@ -173,38 +173,41 @@ def test_members_of_a_cluster_tell_of_each_other(heard: list[tuple[str, object, 
         for _ in range(2):
             leader.apply(commands.put("a", b"1" * 10_000), timeout_seconds=30.0)
             leader.take_snapshot(timeout_seconds=30.0)
-        wait_until("the log is cut", lambda: heard_of(heard, "log_compacted", leader))
+        wait_until("the log is compacted", lambda: signals_from(received, "log_compacted", leader))
         late = nodes["n3"]
         late.start()
         running.callback(late.stop)
 
         def peers(name: str) -> list[str]:
-            return [told["peer"] for told in heard_of(heard, name, leader)]
+            return [sent["peer"] for sent in signals_from(received, name, leader)]
 
         wait_until("n3 has caught up", lambda: "n3" in peers("peer_caught_up"))
         assert "n3" in peers("peer_connected")
-        wait_until("n3 tells of it", lambda: heard_of(heard, "snapshot_installed", late))
-        fetched = heard_of(heard, "snapshot_fetch", late)[-1]
+        wait_until("n3 sends its signals", lambda: signals_from(received, "snapshot_installed", late))
+        fetched = signals_from(received, "snapshot_fetch", late)[-1]
         assert fetched["fetched_bytes"] == fetched["size_bytes"] > 10_000 and fetched["leader_id"] == leader.id
         late.stop()
-        wait_until("the leader misses n3", lambda: "n3" in peers("peer_lost"))
+        wait_until("the leader sends peer_lost for n3", lambda: "n3" in peers("peer_lost"))
         wait_until("it is the only leader", lambda: leader.lease_seconds() > 0)
-        heir = next(id for id in ("n1", "n2") if id != leader.id)
-        leader.transfer_leadership(heir, timeout_seconds=30.0)
+        new_leader = next(id for id in ("n1", "n2") if id != leader.id)
+        leader.transfer_leadership(new_leader, timeout_seconds=30.0)
         assert leader.lease_seconds() == 0.0
         wait_until(
-            "the hand-over is told", lambda: {"target": heir, "error": ""} in heard_of(heard, "transfer_ended", leader)
+            "transfer_ended is sent",
+            lambda: {"target": new_leader, "error": ""} in signals_from(received, "transfer_ended", leader),
         )
-        (*_, lost) = heard_of(heard, "leader_lost", leader)  # before, it may have had too little time itself
-        assert lost["seconds_left"] > 0, "there was time to end what only the leader may do"
+        (*_, lost) = signals_from(
+            received, "leader_lost", leader
+        )  # earlier, the leader may have had too little time itself
+        assert lost["seconds_left"] > 0, "there was time to end the work of the leader"
     promised = promised_arguments()
-    assert {name: set(told) for name, _, told in heard if name in OF_SEVERAL} == {
+    assert {name: set(sent) for name, _, sent in received if name in OF_SEVERAL} == {
         name: promised[name] for name in OF_SEVERAL
     }
 
 
 class SlowStorage(MemoryStorage):
-    """Takes as long for each write as it is told to."""
+    """Delays each write by a given time."""
 
     seconds = 0.0
 
@@ -214,7 +217,7 @@ class SlowStorage(MemoryStorage):
 
 
 class SlowApp(KeyValueApp):
-    """The same of each command."""
+    """Delays each command by a given time."""
 
     seconds = 0.0
 
@@ -224,11 +227,11 @@ class SlowApp(KeyValueApp):
 
 
 @pytest.mark.slow
-def test_what_lasts_is_told_while_it_does(
-    heard: list[tuple[str, object, dict[str, Any]]], monkeypatch: pytest.MonkeyPatch
+def test_signals_of_stalls_are_sent_while_the_stall_lasts(
+    received: list[tuple[str, object, dict[str, Any]]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(observer, "APP_SLOW_SECONDS", 0.3)
-    monkeypatch.setattr(observer, "DISK_SLOW_SECONDS", 0.3)
+    monkeypatch.setattr(node_signals, "APP_SLOW_SECONDS", 0.3)
+    monkeypatch.setattr(node_signals, "DISK_SLOW_SECONDS", 0.3)
     (address,) = free_addresses(1)
     app, storage = SlowApp(), SlowStorage()
     node = RaftNode(to_raft_app(app, MemoryRepository()), storage, id="n1", bootstrap={"n1": address})
@@ -241,15 +244,16 @@ def test_what_lasts_is_told_while_it_does(
         storage.seconds = 0.0
         node._runtime.hub.post(time.sleep, 1.5)  # as a log handler of the host's might do
         wait_until(
-            "the hub is missed", lambda: any(told["what"] == "hub" for told in heard_of(heard, "hub_stalled", node))
+            "the stall of the hub is reported",
+            lambda: any(sent["what"] == "hub" for sent in signals_from(received, "hub_stalled", node)),
         )
         node.apply(commands.put("a", b"4"), timeout_seconds=30.0)
         assert node.status().hub_stalls >= 1
     promised = promised_arguments()
-    told = {name: arguments for name, _, arguments in heard}
+    sent = {name: arguments for name, _, arguments in received}
     for name in PASSING:
-        assert set(told[name]) == promised[name], name
-    assert told["apply_stuck"]["index"] >= 3 and told["disk_slow"]["size_bytes"] > 0
+        assert set(sent[name]) == promised[name], name
+    assert sent["apply_stuck"]["index"] >= 3 and sent["disk_slow"]["size_bytes"] > 0
 
 
 OPENER = """
@@ -273,7 +277,7 @@ sys.stdin.readline()
 
 
 @pytest.mark.slow
-def test_of_several_processes_the_one_that_runs_the_node_hears_it(tmp_path: Path) -> None:
+def test_signals_reach_the_process_that_runs_the_node(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     with ExitStack() as ending:
         processes = []
@@ -284,8 +288,8 @@ def test_of_several_processes_the_one_that_runs_the_node_hears_it(tmp_path: Path
             ending.callback(process.kill)
             processes.append(process)
             assert process.stdout is not None
-            told = {process.stdout.readline() for _ in range(2 if process is processes[0] else 1)}
-            assert told == ({"node_started\n", "True\n"} if process is processes[0] else {"False\n"})
+            sent = {process.stdout.readline() for _ in range(2 if process is processes[0] else 1)}
+            assert sent == ({"node_started\n", "True\n"} if process is processes[0] else {"False\n"})
         processes[0].kill()
         assert processes[1].stdout is not None
-        assert processes[1].stdout.readline() == "node_started\n", "it has taken the node over"
+        assert processes[1].stdout.readline() == "node_started\n", "the process has taken the node over"

@@ -1,4 +1,4 @@
-"""SimpleRaftApp: an app whose snapshot is bytes, and the places that keep the bytes."""
+"""SimpleRaftApp, whose snapshot is bytes, and the snapshot repositories."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from geraft.simple import (
     SnapshotRepository,
     to_raft_app,
 )
+from geraft.storage import SqliteStorage
 
 
 class Sum(SimpleRaftApp):
@@ -52,7 +53,7 @@ class Sum(SimpleRaftApp):
 
 
 class Bucket:
-    """What the repository of docs/snapshots.md keeps snapshots with."""
+    """The storage used by the repository in docs/snapshots.md."""
 
     def __init__(self) -> None:
         self.stored: dict[str, bytes] = {}
@@ -101,6 +102,15 @@ def test_writes_are_answered_and_snapshot_requests_passed_on(repository: Snapsho
     assert repository.indexes() == []
 
 
+def test_snapshots_are_for_their_owner_alone(tmp_path: Path) -> None:
+    """Also in a directory that other users may read."""
+    for kind in ("file", "fsspec file"):
+        directory = tmp_path / kind
+        directory.mkdir(mode=0o755)
+        make_repository(kind, directory).save(5, [b"state"])
+        assert [one.stat().st_mode & 0o777 for one in directory.iterdir()] == [0o600]
+
+
 def test_a_copy_holds_the_state_of_its_index_and_can_be_installed(repository: SnapshotRepository) -> None:
     app = to_raft_app(Sum(), repository)
     app.process_write(b"5", 1)
@@ -108,7 +118,7 @@ def test_a_copy_holds_the_state_of_its_index_and_can_be_installed(repository: Sn
     store = app.copy_snapshot(2)
     assert store is not None
     app.process_write(b"100", 3)
-    assert repository.indexes() == [], "storing it is not for the thread that applies writes"
+    assert repository.indexes() == [], "another thread stores it, not the one that applies writes"
     store()
     assert repository.indexes() == [2]
     app.install_snapshot(2)
@@ -121,32 +131,48 @@ def test_a_fold_is_the_old_snapshot_and_the_commands_since(repository: SnapshotR
     app = to_raft_app(Sum(), repository)
     app.fold_snapshot(None, [b"1", b"2"], 2)
     app.fold_snapshot(2, [b"10"], 3)
-    assert app.process_read(b"") == b"0", "folding must not touch the state in use"
+    assert app.process_read(b"") == b"0", "folding must not change the present state"
     app.install_snapshot(3)
     assert app.process_read(b"") == b"13"
 
 
-def test_an_app_that_can_not_begin_without_a_snapshot_is_told_of_it() -> None:
+def test_snapshots_in_memory_work_beside_an_open_store(tmp_path: Path) -> None:
+    """As in a simulation beside a running node, whose snapshots and log are in memory."""
+    storage = SqliteStorage(tmp_path / "log.db")
+    storage.open()
+    try:
+        app = to_raft_app(Sum(), MemoryRepository())
+        app.process_write(b"copy", 1)
+        store = app.copy_snapshot(1)
+        assert store is not None
+        store()
+        app.fold_snapshot(1, [b"5"], 2)
+        assert b"".join(app.open_snapshot(2)) == b"5"
+    finally:
+        storage.close()
+
+
+def test_app_that_fails_without_a_snapshot_gets_an_explanation() -> None:
     class Forgetful(Sum):
         def restore(self, snapshot: bytes | None) -> None:
             self.total = int(snapshot)  # type: ignore[arg-type]
 
     with pytest.raises(TypeError) as raised:
         to_raft_app(Forgetful()).install_snapshot(None)
-    assert "restore(None) was called: it has to make the empty state" in raised.value.__notes__[0]
+    assert "restore(None) was called, which must set the empty state" in raised.value.__notes__[0]
 
 
-def test_folding_an_app_that_needs_arguments_says_what_to_do() -> None:
+def test_folding_an_app_with_arguments_raises_a_helpful_error() -> None:
     class Named(Sum):
         def __init__(self, name: str) -> None:
             super().__init__()
 
-    with pytest.raises(TypeError, match=r"Named can't be made without arguments .* a fold\(\) of its own"):
+    with pytest.raises(TypeError, match=r"Named can't be created without arguments .* override its method fold"):
         Named("x").fold(None, [])
 
 
 @pytest.mark.parametrize("length", [0, 1, CHUNK_BYTES, 3 * CHUNK_BYTES + 5])
-def test_what_is_saved_comes_back(repository: SnapshotRepository, length: int) -> None:
+def test_saved_snapshot_is_read_back(repository: SnapshotRepository, length: int) -> None:
     snapshot = os.urandom(length)
     repository.save(7, [snapshot[:10], snapshot[10:]])
     chunks = list(repository.open(7))
@@ -168,7 +194,7 @@ def test_snapshots_are_listed_replaced_and_deleted(repository: SnapshotRepositor
 
 
 @pytest.mark.parametrize("kind", ["file", "fsspec file"])
-def test_a_source_that_breaks_off_leaves_nothing_behind(tmp_path: Path, kind: str) -> None:
+def test_interrupted_source_leaves_no_partial_snapshot(tmp_path: Path, kind: str) -> None:
     def chunks() -> Iterator[bytes]:
         yield b"half"
         raise ConnectionError("the sender is gone")
@@ -180,7 +206,7 @@ def test_a_source_that_breaks_off_leaves_nothing_behind(tmp_path: Path, kind: st
 
 
 @pytest.mark.parametrize("kind", ["file", "fsspec file"])
-def test_a_snapshot_that_has_no_room_leaves_nothing_and_the_next_one_is_whole(tmp_path: Path, kind: str) -> None:
+def test_snapshot_on_a_full_disk_leaves_nothing_and_the_next_one_succeeds(tmp_path: Path, kind: str) -> None:
     repository = make_repository(kind, tmp_path)
     repository.save(1, [b"older"])
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -197,7 +223,7 @@ def test_a_snapshot_that_has_no_room_leaves_nothing_and_the_next_one_is_whole(tm
 
 @pytest.mark.parametrize("kind", ["file", "fsspec file"])
 def test_a_directory_that_was_deleted_is_made_again(tmp_path: Path, kind: str) -> None:
-    """By a cleaner of /tmp, or of /run."""
+    """For example by a clean-up of /tmp or /run."""
     repository = make_repository(kind, tmp_path / "snapshots")
     repository.save(1, [b"older"])
     shutil.rmtree(tmp_path / "snapshots")
@@ -211,7 +237,7 @@ def test_a_directory_that_was_deleted_is_made_again(tmp_path: Path, kind: str) -
 
 
 @pytest.mark.parametrize("kind", ["file", "fsspec file"])
-def test_what_a_crash_left_is_swept_by_the_next_start(tmp_path: Path, kind: str) -> None:
+def test_next_start_deletes_files_left_over_from_a_crash(tmp_path: Path, kind: str) -> None:
     make_repository(kind, tmp_path).save(1, [b"whole"])
     (tmp_path / "snapshot-00000000000000000002.temporary").write_bytes(b"half")
     (tmp_path / "notes.txt").write_bytes(b"not ours")
@@ -234,7 +260,7 @@ def test_what_a_crash_left_is_swept_by_the_next_start(tmp_path: Path, kind: str)
     ids=["last byte", "half", "magic only", "empty", "magic", "one bit", "checksum", "tail"],
 )
 @pytest.mark.parametrize("kind", ["file", "fsspec file"])
-def test_a_damaged_file_is_found_before_it_is_installed(
+def test_damaged_snapshot_is_detected_before_it_is_installed(
     tmp_path: Path, damage: Callable[[bytes], bytes], kind: str
 ) -> None:
     repository = make_repository(kind, tmp_path)
@@ -249,17 +275,17 @@ def test_a_damaged_file_is_found_before_it_is_installed(
     assert app.total == 99
 
 
-def test_a_url_that_no_file_system_serves_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_url_without_a_file_system_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("fsspec")
     with pytest.raises(ConfigError, match="nonsense"):
         FsspecRepository("nonsense://bucket/n1")
     monkeypatch.setitem(sys.modules, "fsspec.core", None)
-    with pytest.raises(ConfigError, match=r"geraft\[fsspec\]"):
+    with pytest.raises(ConfigError, match="pip install fsspec"):
         FsspecRepository("memory://n1")
 
 
 @pytest.mark.parametrize("kind", ["file", "fsspec file"])
-def test_what_a_file_holds_is_the_same_however_it_was_written(tmp_path: Path, kind: str) -> None:
+def test_file_and_fsspec_repositories_share_one_format(tmp_path: Path, kind: str) -> None:
     make_repository(kind, tmp_path).save(7, [b"a" * 1000, b"b"])
     for other in ("file", "fsspec file"):
         assert b"".join(make_repository(other, tmp_path).open(7)) == b"a" * 1000 + b"b"

@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 
 from geraft import FsspecRepository
-from geraft.cli.backup_files import BackupPlace, fetched
+from geraft.cli.backup_files import BackupDirectory, fetched_backup
 from geraft.cli.command import Failed
 from geraft.errors import StorageCorrupt, StorageFailed
 
 
 @pytest.fixture
 def url(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """Of the server. What it is made of takes seconds to load, which only the process of this test is to pay."""
+    """Return the URL of the server. It is imported here, as that takes seconds which other tests need not spend."""
     moto_server = pytest.importorskip("moto.server")
     boto3 = pytest.importorskip("boto3")
     pytest.importorskip("s3fs")
@@ -67,19 +67,19 @@ def test_snapshots_are_objects_of_a_bucket(url: str) -> None:
 @pytest.mark.slow
 def test_backups_are_objects_of_a_bucket(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", url)
-    place = BackupPlace("s3://snapshots/backups/")
-    assert place.names() == []
-    days = [datetime(2026, 12, day, 18, tzinfo=UTC) for day in (22, 23, 24)]
+    place = BackupDirectory("s3://snapshots/backups/")
+    assert place.names(datetime.now(UTC)) == []
+    days = [datetime(2025, 12, day, 18, tzinfo=UTC) for day in (22, 23, 24)]
     for day in days:
         (tmp_path / "backup").write_text(str(day))
-        assert place.put(tmp_path / "backup", day, day.day).startswith("s3://snapshots/backups/2026-12-")
-    assert [name[:10] for name in place.keep(2)] == ["2026-12-22"]
+        assert place.put(tmp_path / "backup", day, day.day).startswith("s3://snapshots/backups/2025-12-")
+    assert [name[:10] for name in place.keep(2, days[2])] == ["2025-12-22"]
     for source, at, expected in (
         ("s3://snapshots/backups", None, days[2]),
-        ("s3://snapshots/backups", datetime(2026, 12, 24, 17, tzinfo=UTC), days[1]),
-        (f"s3://snapshots/backups/{place.names()[0]}", None, days[1]),
+        ("s3://snapshots/backups", datetime(2025, 12, 24, 17, tzinfo=UTC), days[1]),
+        (f"s3://snapshots/backups/{place.names(days[2])[0]}", None, days[1]),
     ):
-        with fetched(source, at) as file:
+        with fetched_backup(source, at) as file:
             assert file.read_text() == str(expected)
-    with pytest.raises(Failed, match="has no backup of"), fetched("s3://snapshots/backups", days[0]):
+    with pytest.raises(Failed, match="has no backup of"), fetched_backup("s3://snapshots/backups", days[0]):
         pass

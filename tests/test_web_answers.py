@@ -1,4 +1,4 @@
-"""Errors as HTTP answers, and what a load balancer is told."""
+"""HTTP answers for errors, and the readiness check for load balancers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PAGE = Path(__file__).resolve().parent.parent / "docs" / "web.md"
 CLASSES = [value for value in vars(errors).values() if isinstance(value, type)]
 
 
-def test_the_status_of_each_error_stands_in_the_documentation() -> None:
+def test_http_status_of_each_error_is_documented() -> None:
     rows = re.findall(r"^\| (`\w+`.*?) \| (\d+)[^|]* \|", PAGE.read_text(), re.MULTILINE)
     documented = {name: int(status) for names, status in rows for name in re.findall(r"`(\w+)`", names)}
     assert len(documented) > 5
@@ -28,14 +28,14 @@ def test_the_status_of_each_error_stands_in_the_documentation() -> None:
 
 
 @pytest.mark.parametrize("kind", CLASSES, ids=lambda kind: kind.__name__)
-def test_only_what_changed_nothing_may_be_tried_again_at_once(kind: type[GeraftError]) -> None:
+def test_only_errors_that_changed_nothing_have_retry_after(kind: type[GeraftError]) -> None:
     answer = answer_to(kind("n1 at 10.0.0.1:7001"))
     again = answer is not None and answer.headers.get("Retry-After") == str(web.RETRY_SECONDS)
     assert again == issubclass(kind, NothingHappened)
     assert answer is None or kind is Refused or "10.0.0.1" not in answer.sentence
 
 
-def test_a_refusal_is_told_in_the_words_of_the_app() -> None:
+def test_refusal_is_answered_with_the_message_of_the_app() -> None:
     answer = answer_to(Refused("the balance is <20>"))
     assert answer is not None
     content_type, problem = answer.body("*/*")
@@ -46,9 +46,26 @@ def test_a_refusal_is_told_in_the_words_of_the_app() -> None:
     assert answer.body("application/json, text/html;q=0.5")[0] == "application/problem+json"
 
 
-def test_a_mistake_in_the_program_has_no_answer() -> None:
+def test_bug_in_the_program_has_no_http_answer() -> None:
     for mistake in (WrongKind("'jobs' is a queue"), errors.ArgumentRefused("cents"), KeyError("ann")):
         assert answer_to(mistake) is None
+
+
+@pytest.mark.parametrize(
+    ("sentence", "told"),
+    [
+        ("can't open /srv/site/n1/log.db: it is locked", "can't open ...: it is locked"),
+        ("[Errno 2] No such file: '/srv/my site/n1'", "[Errno 2] No such file: ..."),
+        (
+            "no answer (n2 at 10.0.0.2:7001: late; n3 at [::1]:7001: late)",
+            "no answer (n2 at ...: late; n3 at ...: late)",
+        ),
+        ("db.example.com:7001 refuses", "... refuses"),
+        ("lag: it lags since 12:30; 3 entries wait", "lag: it lags since 12:30; 3 entries wait"),
+    ],
+)
+def test_paths_and_addresses_are_removed_from_messages(sentence: str, told: str) -> None:
+    assert web.without_places(sentence) == told
 
 
 def test_a_node_is_ready_once_it_knows_a_leader() -> None:

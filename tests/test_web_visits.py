@@ -1,4 +1,4 @@
-"""Visitors see what they have written, on whatever node their next request ends."""
+"""Visitors see their own writes, on whichever node their next request arrives."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from geraft.web import NOW, Visits
 
 
 class Node:
-    """As much of a node as a way to it needs: it has applied so many entries, and the leader `leader` more."""
+    """A node stub that has applied `applied` entries, while the leader has `leader` more."""
 
     def __init__(self) -> None:
         self.applied = 0
@@ -45,7 +45,7 @@ class Node:
         return self
 
 
-def test_the_next_request_waits_for_what_the_last_one_wrote() -> None:
+def test_next_request_waits_for_the_last_write() -> None:
     visits, node = Visits(), Node()
     way = visits.through(node)
     with visits.visit("") as visit:
@@ -58,11 +58,11 @@ def test_the_next_request_waits_for_what_the_last_one_wrote() -> None:
         way.read(b"", "stale")
         way.read(b"", "linearizable")
         assert visit.mark() == ""
-    way.read(b"", "stale")  # by nobody's request
+    way.read(b"", "stale")  # outside of a request
     assert node.reads == [("stale", 0), ("stale", 1), ("linearizable", 0), ("stale", 0)]
 
 
-def test_a_node_that_lags_leaves_the_read_to_the_leader_and_the_visitor_gets_another_mark() -> None:
+def test_lagging_node_leaves_the_read_to_the_leader_and_the_mark_is_renewed() -> None:
     visits, node = Visits(), Node()
     node.behind = 3
     with visits.visit("900") as visit:
@@ -91,7 +91,7 @@ def test_a_write_of_unknown_outcome_counts_as_one(write: str) -> None:
 
 
 @pytest.mark.parametrize("mark", ["", "-1", "²", "9" * 10_000, "1.5"])
-def test_a_mark_that_means_nothing_is_none(mark: str) -> None:
+def test_invalid_mark_is_ignored(mark: str) -> None:
     with Visits().visit(mark) as visit:
         assert (visit.index, visit.unsettled) == (0, False)
 
@@ -101,5 +101,5 @@ def test_objects_reach_their_node_through_visits() -> None:
     store = Structures.over(visits.through(node), consistency="stale", timeout_seconds=3.0)
     assert store.node.applied == 0  # type: ignore[union-attr]
     with visits.visit("") as visit, pytest.raises(Exception, match="holds no Structures"):
-        store.dict("a")["b"] = 1  # this node is no real one
+        store.dict("a")["b"] = 1  # the stub can't answer
     assert visit.mark() == ""

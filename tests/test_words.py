@@ -1,4 +1,4 @@
-"""Commands of every kind are shown to people in words."""
+"""Commands of every kind have a readable description."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Bank(geraft.ReplicatedObject):
         return self.balance
 
 
-def test_each_kind_has_its_words() -> None:
+def test_commands_of_each_kind_are_described() -> None:
     (deposit,) = record(Bank, lambda bank: bank.deposit(5)).commands
     assert in_words(deposit) == "Bank.deposit(5)"
     assert in_words(put("color", b"green")) == "put color green"
@@ -33,7 +33,7 @@ def test_each_kind_has_its_words() -> None:
     assert in_words(both) == "insert into dogs values (?) ['Cleo']; delete from cats"
 
 
-def test_the_calls_of_an_object_come_with_what_came_of_them() -> None:
+def test_method_calls_returns_calls_with_their_outcomes() -> None:
     (deposit,) = record(Bank, lambda bank: bank.deposit(5)).commands
     assert method_calls(deposit) == [MethodCall("Bank", "deposit", (5,))]
     refused = Refused("no")

@@ -1,6 +1,6 @@
 # kubectl apply --kustomize deploy/kubernetes-tls
-# What deploy/kubernetes has, with certificates. The secrets geraft-0, geraft-1, geraft-2 and geraft-backup must be there, each with the
-# three files that `geraft certs` writes, or cert-manager.
+# deploy/kubernetes with certificates. The secrets geraft-0, geraft-1, geraft-2 and geraft-backup must exist, each with the three files
+# that `geraft certs` or cert-manager writes.
 resources: [../kubernetes]
 patches:
   - target: {kind: StatefulSet, name: geraft}

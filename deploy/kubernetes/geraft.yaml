@@ -58,11 +58,11 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
-            # The name of the service, under which the page and its API answer, too.
+            # The name of the service, which the web page and its API accept as a host name.
             - {name: GERAFT_WEB_HOSTS, value: geraft}
           ports:
             - {name: geraft, containerPort: 7001}
-          # A node that leads hands over before it ends. SIGTERM does that too: this one also waits until somebody leads.
+          # A leader transfers leadership before it ends. SIGTERM does that too, but this also waits for the new leader.
           lifecycle:
             preStop:
               exec:

@@ -1,4 +1,6 @@
-"""Requests of callers to a node.
+"""Calls of users and clients on their way into a node.
 
-Files: fresh_reads, requests.
+requests.py     calls, admin requests and their waiters; consistency levels of reads
+membership.py   membership changes, as RaftNode, OpenedNode and Client offer them
+fresh_reads.py  reads that may be stale, but only up to a maximum age
 """

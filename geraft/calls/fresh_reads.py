@@ -1,11 +1,11 @@
-"""Reads whose answer is at most so old: any member gives it, and the leader is asked only now and then."""
+"""Reads with max_age_seconds: any member answers them, and the leader is asked only when its last answer is too old."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import NamedTuple
 
-from geraft.calls.requests import LOCAL, Consistency, checked_consistency
+from geraft.calls.requests import LOCAL_CONSISTENCIES, Consistency, checked_consistency
 from geraft.errors import ConfigError
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import check_timeout
@@ -14,14 +14,14 @@ AGE_SECONDS_MAX = 1e9
 
 
 class _Seen(NamedTuple):
-    """How far the cluster had come, and when that was asked."""
+    """An index that the cluster had committed, and the time at which it was asked for."""
 
     asked_at: float = float("-inf")
     entry: int = 0
 
 
 class FreshReads:
-    """Knows which entry a member must have applied for its answer to be young enough. Any thread."""
+    """Finds the entry that a member must have applied so that its answer is recent enough. Any thread."""
 
     def __init__(self) -> None:
         self._seen = _Seen()
@@ -34,10 +34,10 @@ class FreshReads:
         timeout_seconds: float,
         read_index: Callable[[float], int],
     ) -> tuple[int, float]:
-        """The min_index with which a stale read is young enough, and the seconds that are left for it.
+        """Return the min_index for a stale read of that maximum age, and the time left for the read.
 
-        read_index: asks the leader, in so many seconds; called if what it said last is too old itself. Raises
-        ConfigError, and as that.
+        read_index: asks the leader within so many seconds; called only if its last answer is older than
+        max_age_seconds. Raises ConfigError, and what read_index raises.
         """
         _check(max_age_seconds, consistency)
         check_timeout(timeout_seconds)
@@ -50,9 +50,9 @@ class FreshReads:
 
 
 def _check(max_age_seconds: float, consistency: Consistency | str | None) -> None:
-    """Raises ConfigError unless a read can be asked for so."""
+    """Raise ConfigError unless the arguments of the read fit together."""
     is_number = isinstance(max_age_seconds, int | float) and not isinstance(max_age_seconds, bool)
     if not is_number or not 0 <= max_age_seconds <= AGE_SECONDS_MAX:
         raise ConfigError(f"max_age_seconds must be a number from 0 to {AGE_SECONDS_MAX:.0f}, not {max_age_seconds!r}")
-    if consistency is not None and checked_consistency(consistency) not in LOCAL:
+    if consistency is not None and checked_consistency(consistency) not in LOCAL_CONSISTENCIES:
         raise ConfigError('max_age_seconds is for consistency="stale": the answer to other reads is never old')

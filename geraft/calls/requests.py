@@ -1,4 +1,4 @@
-"""Calls and admin requests: what crosses into a node, and waits for its answer."""
+"""Calls and admin requests: what callers send to a node, and how they wait for its answer."""
 
 from __future__ import annotations
 
@@ -14,23 +14,24 @@ from geraft.threads import waiters
 from geraft.threads.waiters import Waiter
 
 ANSWER_GRACE_SECONDS = 0.25
-"""Each who waits for an answer waits so much longer than the next one on the way to who gives it, as that one knows why
-there is none: a server than its node, a caller of the server than that, and so on."""
+"""Extra time that each waiting party allows the next one on the path to the answer, because that one knows the reason
+for a delay: a client waits longer than its server, and the server longer than its node."""
 SWEEP_GRACE_SECONDS = 5.0
-"""For so long past its deadline a call is kept that somebody else should have ended."""
+"""Time after its deadline for which a call is kept, in case another component still answers it."""
 
 
 TIMEOUT_MS_MAX = 2**31 - 1
 
 
-def in_ms(timeout_seconds: float) -> int:
-    """As it stands in a request: at least 1, as 0 asks for the receiver's default, and no more than a field holds."""
+def timeout_in_ms(timeout_seconds: float) -> int:
+    """Convert a timeout to milliseconds: at least 1, because 0 means the receiver's default, and at most the field's
+    maximum."""
     timeout_ms = timeout_seconds * 1000
     return int(timeout_ms) if 1 <= timeout_ms <= TIMEOUT_MS_MAX else 1 if timeout_ms < 1 else TIMEOUT_MS_MAX
 
 
 class CallKind(IntEnum):
-    """What a caller asks for; the numbers are those of proto/geraft.proto."""
+    """Kinds of calls. The numbers are those of proto/geraft.proto."""
 
     APPLY = 1
     COMMIT = 2
@@ -38,41 +39,45 @@ class CallKind(IntEnum):
     OPEN_SESSION = 4
     CLOSE_SESSION = 5
     INDEX = 6
-    """How far the app is, once it is as far as a read would need: a read that the app is not asked."""
+    """A read that does not ask the app: returns the applied index once a read of that consistency may be answered."""
     READ_INDEX = 7
-    """How far a read needs the app to be (Raft dissertation 6.4). Asked by followers that answer reads themselves."""
+    """Asks the leader for the index that a linearizable read must wait for (Raft dissertation 6.4). Sent by followers
+    that answer reads themselves."""
     MARK_FEED = 8
-    """A consumer tells how far it is: written as what is of sessions, and answered with how the mark stands then."""
+    """Stores the position of a feed's consumer, as a session command. Returns the stored mark."""
     RECORD_ACT = 9
-    """What an admin did is to stand in the log, and to be done if it was to give a client a rule. Of members only."""
+    """Writes an admin action into the log, where its access rules take effect. Sent by members only."""
 
 
 NO_SESSION_KINDS = frozenset({CallKind.OPEN_SESSION, CallKind.MARK_FEED, CallKind.RECORD_ACT})
-"""Written as what is of sessions, though they name none."""
+"""Session commands that name no session."""
 INDEX_KINDS = frozenset({CallKind.COMMIT, CallKind.CLOSE_SESSION, CallKind.INDEX, CallKind.READ_INDEX})
-"""Answered with the index of an entry, and all others with bytes."""
+"""Answered with the index of an entry. All other kinds are answered with bytes."""
 READ_KINDS = frozenset({CallKind.READ, CallKind.INDEX, CallKind.READ_INDEX})
-"""They change nothing, so they may be asked again."""
+"""These change nothing, so they may be repeated."""
 
 
 class Consistency(IntEnum):
-    """How fresh a read must be; the numbers are those of proto/geraft.proto."""
+    """Consistency of a read. The numbers are those of proto/geraft.proto."""
 
     LINEARIZABLE = 0
     LEASE = 1
     STALE = 2
     REACHED = 3
-    """As STALE, once the asked node has applied the entry that the caller names: what min_index makes of STALE."""
+    """STALE, but only after the node has applied the entry named by min_index. STALE with a min_index becomes this."""
 
 
-LOCAL = frozenset({Consistency.STALE, Consistency.REACHED})
-"""Answered by whoever is asked, without the leader."""
+LOCAL_CONSISTENCIES = frozenset({Consistency.STALE, Consistency.REACHED})
+"""Answered by any node without the leader."""
 
 _BY_NAME = {level.name.lower(): level for level in Consistency if level is not Consistency.REACHED}
 
 
 def checked_consistency(wanted: Consistency | str | None, min_index: int = 0) -> Consistency:
-    """What a read needs, of what its caller says; None: linearizable, or stale with a min_index. Raises ConfigError."""
+    """Return the consistency of a read from its arguments. Raises ConfigError.
+
+    None stands for LINEARIZABLE, or for STALE if there is a min_index.
+    """
     if wanted is None:
         level: Any = Consistency.STALE if min_index else Consistency.LINEARIZABLE
     else:
@@ -82,7 +87,7 @@ def checked_consistency(wanted: Consistency | str | None, min_index: int = 0) ->
     if min_index == 0:
         return level
     check_index(min_index, "min_index")
-    if level not in LOCAL:
+    if level not in LOCAL_CONSISTENCIES:
         raise ConfigError(
             'min_index is for consistency="stale": other reads see every write that was answered before them'
         )
@@ -90,16 +95,16 @@ def checked_consistency(wanted: Consistency | str | None, min_index: int = 0) ->
 
 
 def check_index(index: int, what: str) -> None:
-    """Raises ConfigError unless an entry can have the index."""
+    """Raise ConfigError unless the number can be the index of an entry."""
     if not isinstance(index, int) or not 0 <= index <= INDEX_MAX:
         raise ConfigError(f"{what} must be the index of an entry, as commit gives it, not {index!r}")
 
 
 class SessionWrite(NamedTuple):
-    """Names a write that is applied once however often it is sent: the session's name, and the write's number there.
+    """Identifies a write that is applied once however often it is sent: by its session, and its number there.
 
-    answered_below: the caller has the answers to all writes of a lower number. Of an opening all are 0, of a closing
-    the numbers, and of the mark of a feed all.
+    answered_below: the client has the answers to all writes with lower numbers. All three are 0 for NO_SESSION_KINDS;
+    both numbers are 0 to close a session.
     """
 
     session: int
@@ -107,47 +112,47 @@ class SessionWrite(NamedTuple):
     answered_below: int
 
 
-def check_size(message: bytes, bytes_max: int) -> None:
-    """Raises CommandTooLarge. The same sentence at every door."""
+def check_message_size(message: bytes, bytes_max: int) -> None:
+    """Raise CommandTooLarge if the message is longer than bytes_max."""
     if len(message) > bytes_max:
         raise CommandTooLarge(
             f"{len(message)} bytes are more than the {bytes_max} that command_bytes_max and message_bytes_max allow"
         )
 
 
-class Account(Protocol):
-    """Keeps count of the time that a client takes."""
+class UsageMeter(Protocol):
+    """Measures the time that reads of a client take, and delays clients that take too much."""
 
     def took(self, seconds: float) -> None: ...
 
     def wait_for_turn(self, is_waited_for: Callable[[], bool]) -> None: ...
 
 
-class Caller:
-    """Somebody beyond the wire, who may be gone before the answer comes; then nobody need look for it any more.
+class RemoteCaller:
+    """The remote client of a call. Once its connection has ended, the answer is not needed.
 
-    client: his name, if there may be a rule for what he does with keys (geraft.rights); "" for who may do all. account:
-    is told for how long the app was at each read of his, if that counts.
+    client: name of the client if access rules may apply to it (geraft.rights); "" without restrictions. account:
+    measures the client's reads, if they are metered.
     """
 
     __slots__ = ("account", "client", "gone")
 
-    def __init__(self, client: str = "", account: Account | None = None) -> None:
+    def __init__(self, client: str = "", account: UsageMeter | None = None) -> None:
         self.client = client
         self.account = account
         self.gone = False
 
     def leave(self) -> None:
-        """Any thread; never blocks."""
+        """Note that the client is gone. Any thread; never blocks."""
         self.gone = True
 
 
 class Call(Waiter):
-    """What a caller asks of the node, and waits for.
+    """A call to a node, and the waiter for its answer.
 
-    deadline: of monotonic(), until which the node keeps looking for a leader and for an answer. forwarded: a member was
-    asked first, so it is not forwarded again. session: set for a write of a session, its opening and its closing.
-    caller: who asks, if it is somebody beyond the wire. min_index: for a read with Consistency.REACHED.
+    deadline: on the clock `monotonic`; until then the node looks for a leader and an answer. forwarded: a member has
+    forwarded the call, so it is not forwarded again. session: for writes of a session and for its opening and closing.
+    caller: the remote client, if any. min_index: for reads with Consistency.REACHED.
     """
 
     __slots__ = (
@@ -166,17 +171,17 @@ class Call(Waiter):
     def result(self, timeout_seconds: float | None, on_timeout: Callable[[], BaseException]) -> Any:
         if not self.wait(timeout_seconds):
             late = on_timeout()
-            self.is_call = False  # it has failed, and can do so once
-            if waiters.failures is not None:
-                waiters.failures[type(late).__name__] += 1
+            self.is_call = False  # the timeout is counted here, and a later failure is not counted again
+            if waiters.call_failures is not None:
+                waiters.call_failures[type(late).__name__] += 1
             raise late
         error = self.error
         if error is not None:
             try:
-                # All who failed together share it: without this each would add its own frames to it.
+                # Several callers share the error: without this, each would append its own frames to the traceback.
                 raise error.with_traceback(None)
             finally:
-                del self, error  # no cycle of the error, this frame and the call
+                del self, error  # avoids a reference cycle of error, frame and call
         return self.value
 
     def __init__(
@@ -189,7 +194,7 @@ class Call(Waiter):
         consistency: Consistency = Consistency.LINEARIZABLE,
         forwarded: bool = False,
         session: SessionWrite | None = None,
-        caller: Caller | None = None,
+        caller: RemoteCaller | None = None,
         min_index: int = 0,
     ) -> None:
         Waiter.__init__(self)
@@ -205,20 +210,20 @@ class Call(Waiter):
         self.min_index = min_index
 
 
-class OwnRead(Call):
-    """A read whose caller runs process_read himself: answered with None once that may be done here.
+class InlineRead(Call):
+    """A read for which the caller runs process_read itself. Answered with None as soon as this node may answer it.
 
-    If another member has answered it as a whole, with what that said.
+    If another member has answered the read instead, the answer is that member's.
     """
 
     __slots__ = ()
 
 
 class RemoteCall(Call):
-    """A call that came over the wire. Nobody waits for it in this process: `sink` gets it when it is finished,
+    """A call of a remote client. No thread of this process waits for it.
 
-    together with the others that finished in the same batch: sink([call, ...]), in any thread, must not block.
-    number: what the caller named it.
+    sink: called with the finished calls of one batch, sink([call, ...]), in any thread; must not block. number: the
+    client's number for the call.
     """
 
     __slots__ = ("number",)
@@ -235,13 +240,13 @@ class RemoteCall(Call):
         consistency: Consistency = Consistency.LINEARIZABLE,
         forwarded: bool = False,
         session: SessionWrite | None = None,
-        caller: Caller | None = None,
+        caller: RemoteCaller | None = None,
         min_index: int = 0,
     ) -> None:
         self.value = None
         self.error = None
         self.done = False
-        self._home = sink
+        self._deliver_to = sink
         self.is_call = True
         self.kind = kind
         self.message = message
@@ -255,8 +260,8 @@ class RemoteCall(Call):
         self.number = number
 
 
-class Barrier(Call):
-    """Answered once the app of this node, which must lead, has all that was answered before."""
+class AppliedBarrier(Call):
+    """Answered once the app of this node, which must lead, has applied all writes that were answered before."""
 
     __slots__ = ()
 
@@ -265,9 +270,10 @@ class Barrier(Call):
 
 
 class AdminRequest(Waiter):
-    """What a caller wants of the leader now and then, and waits for.
+    """An admin request to the leader, and the waiter for its answer.
 
-    deadline: of monotonic(), until which a leader is looked for. forwarded: it is not forwarded again.
+    deadline: on the clock `monotonic`; until then a leader is looked for. forwarded: a member has forwarded the
+    request, so it is not forwarded again.
     """
 
     __slots__ = ("deadline", "forwarded")
@@ -278,12 +284,14 @@ class AdminRequest(Waiter):
         self.forwarded = forwarded
 
     def timed_out(self) -> OutcomeUnknown:
-        """What the caller is told that got no answer within its time."""
-        return OutcomeUnknown("the change was not complete in time: look at the members, and ask again if need be")
+        """Return the error for a caller whose timeout expired."""
+        return OutcomeUnknown(
+            "the change was not complete in time: check the members, and repeat the request if needed"
+        )
 
 
-class Transfer(AdminRequest):
-    """Leadership is to be handed over. target: a voter's id, "" for the most caught-up one."""
+class TransferRequest(AdminRequest):
+    """Transfer leadership. target: id of a voter, "" for the one whose log is most up to date."""
 
     __slots__ = ("target",)
 
@@ -292,11 +300,11 @@ class Transfer(AdminRequest):
         self.target = target
 
     def timed_out(self) -> OutcomeUnknown:
-        return OutcomeUnknown("no outcome in time; the transfer may still come about")
+        return OutcomeUnknown("the transfer was not complete in time, and may still succeed")
 
 
-class Change(AdminRequest):
-    """The members are to change. Answered with the configuration that came of it."""
+class MembershipRequest(AdminRequest):
+    """Change the members. Answered with the resulting configuration."""
 
     __slots__ = ("change",)
 

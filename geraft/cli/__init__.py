@@ -1,17 +1,17 @@
-"""The command `geraft`. VERBS says what each verb is for; its module is loaded when it is called.
+"""The command line `geraft`. SECTIONS lists its verbs; the module of a verb is loaded when the verb is called.
 
-command     what all verbs share: errors as one line, options that several have
-serve, kv, demo, bench          the key-value store, and apps of the user's
-status, cluster_info, monitor, config, membership, snapshot, feed     what running nodes are asked
-monitoring  a cluster as people watch it: in a terminal, and in a browser
-doctor      what is wrong with a machine or a cluster
-log, log_tables, replay, recover     what stands in the store of a stopped node
-backup, restore, backup_files   the state of a cluster, kept elsewhere; a new cluster made of it
-certs       who may belong to a cluster, and who may call it
-access      who may do what with keys
-check_app, simulate, chaos      tests
-plugins     what other packages add
-cluster     nodes in processes of their own, for demo and bench
+command         shared by all verbs: groups, parameter types, options, errors as one line
+serve           runs a node of the key-value store or of an app
+status, monitor, config, membership     status, settings and members of running nodes
+monitoring      state of a cluster over time, for `geraft monitor` and the page of geraft-web
+doctor          prints what geraft.doctor finds
+access, certs   rules for clients, certificates and tokens
+backup, restore, backup_files   backups of a running cluster, and new clusters from them
+log, replay, recover            the log store of a stopped node
+kv, feed        data of a cluster
+demo, bench, check_app, simulate, chaos     trials and tests
+plugins         packages that add something to geraft
+cluster         nodes in processes of their own, for demo and bench
 """
 
 from __future__ import annotations
@@ -24,63 +24,80 @@ import click
 
 from geraft.cli.command import LazyVerbGroup
 
-VERBS = {
-    "access": ("access", "Say which client may do what with keys."),
-    "add-server": ("membership", "Let a server into the cluster."),
-    "backup": ("backup", "Write the state of a running cluster to a file."),
-    "bench": ("bench", "Measure a local cluster: writes and reads per second."),
-    "change-membership": ("membership", "Make these the members of the cluster, and no others."),
-    "certs": ("certs", "Make certificates for members and clients."),
-    "chaos": ("chaos", "Check what callers see of real nodes under faults."),
-    "check-app": ("check_app", "Find out whether an app is deterministic."),
-    "cluster-info": ("cluster_info", "Show who leads and who is a member."),
-    "config": ("config", "Read and change the settings of running nodes."),
-    "demo": ("demo", "Kill the leader under load, and lose nothing."),
-    "demote": ("membership", "Make a voter a learner."),
-    "doctor": ("doctor", "Find out what is wrong with a machine or a cluster."),
-    "feed": ("feed", "See what is committed, as it comes, and who else reads it."),
-    "kv": ("kv", "Write to and read from the key-value store."),
-    "log": ("log", "Look into the log store of a stopped node."),
-    "monitor": ("monitor", "Watch a cluster, live."),
-    "new-plugin": ("plugins", "Begin a package that adds something to geraft."),
-    "plugins": ("plugins", "Show what other packages add, and what of it fails."),
-    "promote": ("membership", "Make a learner a voter."),
-    "recover": ("recover", "Go on with one store after the quorum was lost."),
-    "remove-server": ("membership", "Take a member out of the cluster."),
-    "replay": ("replay", "Take a fresh app to any entry of a stopped node's log."),
-    "restore": ("restore", "Make a node's data directory from a backup."),
-    "serve": ("serve", "Run a node of the key-value store, or of your app."),
-    "simulate": ("simulate", "Play whole clusters on virtual time, under faults."),
-    "snapshot": ("snapshot", "Have a node make a snapshot now."),
-    "status": ("status", "Show how each node is."),
-    "timeout-now": ("membership", "Let a node stand for election at once."),
-    "transfer": ("membership", "Let the leader hand over to another voter."),
+SECTIONS = {
+    "Run a node": {
+        "serve": ("serve", "Run a node of the key-value store or of your app."),
+        "certs": ("certs", "Create certificates for members and clients."),
+        "doctor": ("doctor", "Find problems of a machine or a cluster."),
+    },
+    "Look at a cluster": {
+        "status": ("status", "Show the state of each node."),
+        "cluster-info": ("status", "Show the leader and the members."),
+        "monitor": ("monitor", "Watch a cluster live."),
+    },
+    "Change a cluster": {
+        "add-server": ("membership", "Add a member."),
+        "remove-server": ("membership", "Remove a member."),
+        "promote": ("membership", "Make a learner a voter."),
+        "demote": ("membership", "Make a voter a learner."),
+        "change-membership": ("membership", "Replace the list of members in one step."),
+        "transfer": ("membership", "Transfer leadership to another voter."),
+        "timeout-now": ("membership", "Make a node the leader."),
+        "config": ("config", "Show and change settings of running nodes."),
+        "access": ("access", "Restrict clients to some keys."),
+    },
+    "Back up and restore": {
+        "backup": ("backup", "Write the state of a running cluster to a file."),
+        "restore": ("restore", "Create a node of a new cluster from a backup."),
+        "snapshot": ("backup", "Create a snapshot on a node now."),
+        "recover": ("recover", "Continue with one store after the quorum was lost."),
+    },
+    "Data": {
+        "kv": ("kv", "Read and write the key-value store."),
+        "feed": ("feed", "Follow applied commands, and manage feeds."),
+        "log": ("log", "Show the log store of a stopped node."),
+        "replay": ("replay", "Replay the log of a stopped node up to any entry."),
+    },
+    "Develop and test": {
+        "demo": ("demo", "Kill the leader under load, and check that no write is lost."),
+        "bench": ("bench", "Measure reads and writes of a local cluster."),
+        "check-app": ("check_app", "Check that an app is deterministic."),
+        "simulate": ("simulate", "Simulate clusters under random faults."),
+        "chaos": ("chaos", "Check a real cluster under random faults."),
+        "plugins": ("plugins", "List installed plugins and their errors."),
+        "new-plugin": ("plugins", "Create a package for a new plugin."),
+    },
 }
+"""The verbs as `geraft --help` groups them, each with its module and its summary."""
+VERBS = {name: verb for section in SECTIONS.values() for name, verb in section.items()}
 
 
 @click.group(
     cls=LazyVerbGroup,
-    verbs={name: (f"geraft.cli.{module}", summary) for name, (module, summary) in VERBS.items()},
+    sections={
+        title: {name: (f"geraft.cli.{module}", summary) for name, (module, summary) in verbs.items()}
+        for title, verbs in SECTIONS.items()
+    },
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
 @click.version_option(package_name="geraft")
 def main() -> None:
-    """Run and use geraft, a Raft toolkit: a replicated key-value store to try, and tools to look at a cluster.
+    """Run, inspect and change clusters of geraft, a Raft toolkit for Python.
 
     \b
-    Example: see a leader die while 64 callers write, and nothing get lost
+    Example: kill a leader while 64 clients write, and check that no write is lost
       geraft demo
     """
 
 
 def run_for(seeds: Iterable[str], arguments: Sequence[str], *, tls_dir: str = "", **options: Any) -> None:
-    """The command, for a framework that knows the nodes: they stand for --seeds, unless GERAFT_SEEDS names others.
+    """Run the command with these defaults for --seeds and --tls-dir, for a framework that knows the nodes.
 
-    tls_dir: stands for --tls-dir in the same way. options: those of click.Command.main, as prog_name and
-    standalone_mode.
+    The environment variables GERAFT_SEEDS and GERAFT_TLS_DIR take precedence. options: arguments of click.Command.main,
+    such as prog_name and standalone_mode.
     """
-    known = {"GERAFT_SEEDS": ",".join(seeds), "GERAFT_TLS_DIR": tls_dir}
-    set_here = {name: value for name, value in known.items() if value and name not in os.environ}
+    defaults = {"GERAFT_SEEDS": ",".join(seeds), "GERAFT_TLS_DIR": tls_dir}
+    set_here = {name: value for name, value in defaults.items() if value and name not in os.environ}
     os.environ.update(set_here)
     try:
         main(list(arguments), **options)

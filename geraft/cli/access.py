@@ -1,4 +1,4 @@
-"""geraft access: rules for what clients may do with keys."""
+"""geraft access: rules for which keys a client may read and write."""
 
 from __future__ import annotations
 
@@ -6,15 +6,16 @@ import json
 
 import click
 
-from geraft.cli.command import Text, VerbGroup, client_of, cluster_options, one_line, timeout_option
+from geraft.cli.command import TextParam, VerbGroup, client_of, cluster_options, one_line, timeout_option
 
 
 @click.group(cls=VerbGroup)
 def access() -> None:
-    """Say which client may read and write which keys.
+    """Restrict clients to some keys.
 
-    A client who has a rule may do nothing else with keys. One without may do what his role allows, unless there is a
-    rule for * . Rules hold in the key-value store, and for the names of structures; admins need none.
+    A client with a rule may access only the keys in that rule. A client without one may do what its role allows, or
+    what the rule for * allows if there is one. Rules apply to the key-value store and to the names of structures.
+    Admins need no rule.
 
     \b
     Example
@@ -25,9 +26,15 @@ def access() -> None:
 
 
 @access.command("set")
-@click.argument("client", type=Text())
-@click.option("--read", type=Text(), multiple=True, metavar="PREFIX", help="Keys that begin so may be read.")
-@click.option("--write", type=Text(), multiple=True, metavar="PREFIX", help="Keys that begin so may be written, too.")
+@click.argument("client", type=TextParam())
+@click.option("--read", type=TextParam(), multiple=True, metavar="PREFIX", help="Allow reading these keys.")
+@click.option(
+    "--write",
+    type=TextParam(),
+    multiple=True,
+    metavar="PREFIX",
+    help="Allow reading and writing these keys.",
+)
 @cluster_options
 @timeout_option
 def set_(
@@ -38,10 +45,10 @@ def set_(
     group: str,
     timeout_seconds: float,
 ) -> None:
-    """Let CLIENT do this with keys, and nothing else: in the place of the rule that he has.
+    """Set the rule of CLIENT, replacing an earlier one.
 
-    CLIENT is the name in a certificate, or of a token; * stands for all who have no rule. Without an option he may do
-    nothing with keys. "" stands for all keys.
+    CLIENT is the name in a certificate or of a token; * stands for all clients without a rule. The options can be
+    repeated. Without any, the client may access no keys. The prefix "" stands for all keys.
 
     \b
     Example
@@ -53,11 +60,13 @@ def set_(
 
 
 @access.command()
-@click.argument("client", type=Text())
+@click.argument("client", type=TextParam())
 @cluster_options
 @timeout_option
 def drop(client: str, seeds: tuple[str, ...], group: str, timeout_seconds: float) -> None:
-    """Take the rule of CLIENT back: he may do what * may, or else all that his role allows.
+    """Remove the rule of CLIENT.
+
+    The client may then do what the rule for * allows, or what its role allows if there is none.
 
     \b
     Example
@@ -65,13 +74,13 @@ def drop(client: str, seeds: tuple[str, ...], group: str, timeout_seconds: float
     """
     with client_of(seeds, timeout_seconds, group) as admin:
         admin.drop_access(client)
-    click.echo(f"{one_line(client)} has no rule of his own")
+    click.echo(f"{one_line(client)} has no rule of its own")
 
 
 @access.command("list")
 @cluster_options
 @timeout_option
-@click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each rule.")
+@click.option("--json", "as_json", is_flag=True, help="Print one line of JSON per rule.")
 def list_(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: bool) -> None:
     """Print all rules.
 

@@ -1,4 +1,4 @@
-"""The files of `geraft backup`: read, and kept below a URL, each named by the time up to which it goes."""
+"""Files of `geraft backup`: verification, encryption, and directories of backups below a URL."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 import re
 import tempfile
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from zlib import crc32
 
@@ -15,36 +15,43 @@ import click
 
 from geraft.cli.command import Failed, Verb, one_line
 from geraft.client.backups import HEAD, MAGIC
-from geraft.files import sync
+from geraft.files import make_directory, make_private, sync
 from geraft.pb import geraft_pb2 as pb
 
 CHUNK_BYTES = 1024 * 1024
 INDEX_MOST = 1 << 56
-"""Entries that no cluster writes in its life."""
+"""Index of the last log entry that a backup may have. No cluster reaches it."""
 SEALED = "backup"
 SEALED_MAGIC = b"geraft encrypted 1\n"
-"""As geraft.security.at_rest has it, which needs more than others have installed."""
+"""Copy of the constant in geraft.security.at_rest, which needs the package cryptography."""
 NAME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}Z)-(\d+)\.geraft")
 NAMED_TIME = "%Y-%m-%dT%H-%M-%S.%fZ"
+CLOCKS_DIFFER = timedelta(hours=1)
+"""Difference between two clocks that are both taken for correct."""
 
 
-class BackupPlace:
-    """Backups below an fsspec URL. What goes wrong there raises Failed."""
+class BackupDirectory:
+    """Backups below an fsspec URL, each named after the time of its last write. File system errors raise Failed."""
 
     def __init__(self, url: str) -> None:
-        from geraft.simple import files_at
+        from geraft.simple import file_system_at, is_local_file_system
 
         self.url = url.rstrip("/")
-        self._files, root = files_at(url)
+        self._files, root = file_system_at(url)
         self._root = root.rstrip("/")
+        self._is_local = is_local_file_system(self._files)
 
     def put(self, file: Path, at: datetime, last_index: int) -> str:
-        """Copy the backup there, and give its URL. It appears under its name once it is whole."""
+        """Upload a backup and return its URL. The file gets its name once it is complete."""
         name = f"{at:{NAMED_TIME}}-{last_index}.geraft"
         path = f"{self._root}/{name}"
-        with self._told("written"):
+        with self._explaining_errors("written"):
+            if self._is_local:
+                make_directory(self._root)
             self._files.makedirs(self._root, exist_ok=True)
             try:
+                if self._is_local:
+                    make_private(f"{path}.temporary")
                 self._files.put_file(str(file), f"{path}.temporary")
                 if os.path.isfile(f"{path}.temporary"):
                     sync(f"{path}.temporary")
@@ -55,36 +62,41 @@ class BackupPlace:
                 raise
         return f"{self.url}/{name}"
 
-    def names(self) -> list[str]:
-        """All backups, the oldest first."""
-        with self._told("listed"):
+    def names(self, now: datetime) -> list[str]:
+        """Return the names of all backups, the oldest first.
+
+        Backups with a time in the future count as the oldest: the clocks were wrong when they were written, and they
+        must not displace later backups.
+        """
+        with self._explaining_errors("listed"):
             self._files.invalidate_cache()
             try:
                 paths = self._files.ls(self._root, detail=False)
             except FileNotFoundError:
                 return []
         found = [match for path in paths if (match := NAME.fullmatch(path.rpartition("/")[2]))]
-        return [match[0] for match in sorted(found, key=lambda match: (match[1], int(match[2])))]
+        latest = f"{now + CLOCKS_DIFFER:{NAMED_TIME}}"
+        return [match[0] for match in sorted(found, key=lambda match: (match[1] <= latest, match[1], int(match[2])))]
 
-    def keep(self, count: int) -> list[str]:
-        """Delete all but the newest; gives the names of those that are gone."""
-        gone = self.names()[:-count]
-        with self._told("tidied"):
-            for name in gone:
+    def keep(self, count: int, now: datetime) -> list[str]:
+        """Delete all but the newest backups, and return the deleted names. now: time of the latest backup."""
+        deleted = self.names(now)[:-count]
+        with self._explaining_errors("cleaned up"):
+            for name in deleted:
                 self._files.rm_file(f"{self._root}/{name}")
-        return gone
+        return deleted
 
     def fetch(self, name: str, file: Path) -> None:
-        with self._told("read"):
+        with self._explaining_errors("read"):
             self._files.get_file(f"{self._root}/{name}", str(file))
 
     @contextlib.contextmanager
-    def _told(self, done: str) -> Iterator[None]:
-        """What file systems over a network raise has as many kinds as there are of them."""
+    def _explaining_errors(self, action: str) -> Iterator[None]:
+        """Raise Failed for any exception: each fsspec file system has its own types."""
         try:
             yield
         except Exception as error:
-            raise Failed(f"{self.url} can't be {done}: {one_line(error) or type(error).__name__}") from error
+            raise Failed(f"{self.url} can't be {action}: {one_line(error) or type(error).__name__}") from error
 
 
 def key_option(verb: Verb) -> Verb:
@@ -94,12 +106,12 @@ def key_option(verb: Verb) -> Verb:
         default=None,
         envvar="GERAFT_BACKUP_KEY_FILE",
         show_envvar=True,
-        help="File with keys of 64 hexadecimal digits: the first encrypts, each decrypts its own. Needs geraft[tls].",
+        help="File with keys of 64 hexadecimal digits: the first encrypts, all can decrypt. Needs cryptography.",
     )(verb)
 
 
-def sealed(pieces: Iterator[bytes], key_file: Path | None) -> Iterator[bytes]:
-    """The bytes of a backup, encrypted if there is a key."""
+def encrypt_backup(pieces: Iterator[bytes], key_file: Path | None) -> Iterator[bytes]:
+    """Encrypt the pieces of a backup with the first key of the file. Without a key file, return them unchanged."""
     if key_file is None:
         return pieces
     from geraft.security.at_rest import keys_in, seal
@@ -108,24 +120,23 @@ def sealed(pieces: Iterator[bytes], key_file: Path | None) -> Iterator[bytes]:
 
 
 @contextlib.contextmanager
-def unsealed(file: Path, key_file: Path | None) -> Iterator[Path]:
-    """The backup as it was before it was encrypted, if it is. Raises Failed, and what `unseal` does.
+def decrypted_backup(file: Path, key_file: Path | None) -> Iterator[Path]:
+    """Yield the path of the decrypted backup, or of the file itself if it is not encrypted. Raises Failed.
 
-    Who has a key wants what was made with it: any other file may be that of somebody who can write where backups lie.
+    With a key file, an unencrypted backup is rejected: anyone who can write to the place of the backups may have put it
+    there.
     """
-    if not file.is_file():  # a pipe would be read to no end
+    if not file.is_file():  # a pipe can be read only once
         yield file
         return
     with file.open("rb") as opened:
         if opened.read(len(SEALED_MAGIC)) != SEALED_MAGIC:
             if key_file is not None:
-                raise Failed(
-                    f"{file} is not encrypted, so anybody may have made it: leave out the key to take it as it is"
-                )
+                raise Failed(f"{file} is not encrypted, so it may be forged: leave out --key-file to accept it")
             yield file
             return
         if key_file is None:
-            raise Failed(f"{file} is encrypted: name the file with its key by --key-file")
+            raise Failed(f"{file} is encrypted: name the file with its key with --key-file")
         from geraft.security.at_rest import keys_in, unseal
 
         opened.seek(0)
@@ -138,25 +149,26 @@ def unsealed(file: Path, key_file: Path | None) -> Iterator[Path]:
 
 
 @contextlib.contextmanager
-def fetched(source: str, at: datetime | None) -> Iterator[Path]:
-    """The backup as a file here. source: a file, the URL of one, or the URL of many, of which it is the newest.
+def fetched_backup(source: str, at: datetime | None) -> Iterator[Path]:
+    """Yield a local file with the backup. Raises Failed.
 
-    at: no newer one than that. Raises Failed.
+    source: a file, the URL of a backup, or the URL of a directory of backups, of which the newest is taken. at: take
+    the newest one that is not later than this.
     """
     if "://" not in source:
         if not os.path.exists(source):
             raise Failed(f"there is no file {source}")
         if os.path.isdir(source):
             newest = f"file://{os.path.abspath(source)}"
-            raise Failed(f"{source} is a directory: name a file in it, or {newest} for the newest of its backups")
+            raise Failed(f"{source} is a directory: name a file in it, or use {newest} for the newest of its backups")
         yield Path(source)
         return
     above, _, name = source.rpartition("/")
     if NAME.fullmatch(name):
-        place = BackupPlace(above)
+        place = BackupDirectory(above)
     else:
-        place = BackupPlace(source)
-        names = place.names()
+        place = BackupDirectory(source)
+        names = place.names(datetime.now(UTC))
         if at is not None:
             names = [name for name in names if datetime.strptime(name[:27], NAMED_TIME).replace(tzinfo=UTC) <= at]
         if not names:
@@ -168,11 +180,11 @@ def fetched(source: str, at: datetime | None) -> Iterator[Path]:
         yield file
 
 
-def checked_head(file: Path) -> pb.BackupHead:
-    """The head of a file that is whole. Raises Failed."""
+def read_verified_head(file: Path) -> pb.BackupHead:
+    """Verify the whole file and return its head. Raises Failed."""
     from geraft.errors import ConfigError
     from geraft.names import check_id
-    from geraft.replicated.encoding import BadRecord, decode_snapshot
+    from geraft.replicated.encoding import BadRecord, check_level, decode_snapshot, level_in_session_table
 
     head = _head(file)
     try:
@@ -180,15 +192,21 @@ def checked_head(file: Path) -> pb.BackupHead:
         check_id(head.node_id)
         decode_snapshot(head.snapshot)
     except (BadRecord, ConfigError) as error:
-        raise Failed(f"{file} is no backup that geraft has made: {error}") from None
+        raise Failed(f"{file} is not a valid backup of geraft: {error}") from None
+    try:
+        check_level(level_in_session_table(head.sessions))
+    except BadRecord as error:
+        raise Failed(f"{file} can't be restored by this release: {error}") from None
     if head.snapshot.last_entry.index > INDEX_MOST:
-        raise Failed(f"{file} is no backup that geraft has made: no cluster comes to {head.snapshot.last_entry.index}")
+        raise Failed(
+            f"{file} is not a valid backup of geraft: no cluster reaches entry {head.snapshot.last_entry.index}"
+        )
     size_bytes, checksum = 0, 0
-    for chunk in app_bytes(file):
+    for chunk in read_app_state(file):
         size_bytes += len(chunk)
         checksum = crc32(chunk, checksum)
     if (size_bytes, checksum) != (head.snapshot.size_bytes, head.snapshot.checksum):
-        raise Failed(f"{file} is damaged: {size_bytes} bytes that are not the {head.snapshot.size_bytes} of the backup")
+        raise Failed(f"{file} is damaged: its {size_bytes} bytes of state don't match size or checksum in its head")
     return head
 
 
@@ -197,21 +215,22 @@ def _head(file: Path) -> pb.BackupHead:
 
     with file.open("rb") as opened:
         if not opened.seekable():
-            raise Failed(f"{file} is a pipe, and a backup is read more than once: write it into a file first")
+            raise Failed(f"{file} is a pipe, but a backup is read more than once: write it to a file first")
         start = opened.read(len(MAGIC) + HEAD.size)
         if len(start) < len(MAGIC) + HEAD.size or not start.startswith(MAGIC):
-            raise Failed(f"{file} is no backup of geraft")
+            raise Failed(f"{file} is not a backup of geraft")
         length, checksum = HEAD.unpack(start[len(MAGIC) :])
         encoded = opened.read(min(length, 1 << 30))
     if len(encoded) < length or crc32(encoded) != checksum:
-        raise Failed(f"{file} is damaged: its head is not what was written")
+        raise Failed(f"{file} is damaged: the checksum of its head is wrong")
     try:
         return pb.BackupHead.FromString(encoded)
     except DecodeError:
-        raise Failed(f"{file} is damaged: its head can't be read") from None
+        raise Failed(f"{file} is damaged: its head can't be decoded") from None
 
 
-def app_bytes(file: Path) -> Iterator[bytes]:
+def read_app_state(file: Path) -> Iterator[bytes]:
+    """Yield the state of the app in a backup, behind its head."""
     with file.open("rb") as opened:
         opened.seek(len(MAGIC))
         length, _ = HEAD.unpack(opened.read(HEAD.size))

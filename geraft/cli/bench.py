@@ -1,4 +1,4 @@
-"""geraft bench: writes and reads per second of a local cluster of three nodes, or as many as you say."""
+"""geraft bench: measures writes and reads per second of a cluster on this machine."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ import click
 
 from geraft.cli.cluster import ADMIN, LocalCluster, directory_on_disk
 from geraft.cli.command import Failed, Verb, VerbGroup
-from geraft.cli.serve import StorageKind, make_app_and_storage
+from geraft.cli.serve import StorageParam, make_app_and_storage
 from geraft.doctor.disk import filesystem_of
 
 if TYPE_CHECKING:
     from geraft.node.raft_node import RaftNode
 
 KEYS = 1000
-"""Distinct keys that are written and read."""
+"""Number of keys that are written and read."""
 TIMEOUT_SECONDS = 30.0
 
 Operation = Callable[[int], object]
-"""Does the operation of that number, and returns when it is answered."""
+"""Executes the operation with this number, and returns when it is answered."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Setting:
-    """What is measured."""
+class BenchmarkSetting:
+    """Parameters of a measurement."""
 
     operation: str
     nodes: int
@@ -52,8 +52,8 @@ class Setting:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Result:
-    """What came out; latencies in milliseconds, CPU in microseconds per operation by process."""
+class BenchmarkResult:
+    """Measured values. CPU time is in microseconds per operation, by process."""
 
     seconds: float
     operations_per_second: float
@@ -65,15 +65,20 @@ class Result:
 
 def bench_options(verb: Verb) -> Verb:
     for option in (
-        click.option("--nodes", type=click.IntRange(min=1), default=3, show_default=True, help="Size of the cluster."),
-        click.option("--callers", type=click.IntRange(min=1), default=64, show_default=True, help="Callers at once."),
+        click.option("--nodes", type=click.IntRange(min=1), default=3, show_default=True, help="Number of nodes."),
         click.option(
-            "--operations", type=click.IntRange(min=1), default=None, help="How many; by default enough for seconds."
+            "--callers", type=click.IntRange(min=1), default=64, show_default=True, help="Number of concurrent callers."
         ),
         click.option(
-            "--value-bytes", type=click.IntRange(min=0), default=100, show_default=True, help="Of each value."
+            "--operations",
+            type=click.IntRange(min=1),
+            default=None,
+            help="Number of operations.  [default: enough for some seconds]",
         ),
-        click.option("--storage", type=StorageKind(), default="sqlite", show_default=True, help="The log store."),
+        click.option(
+            "--value-bytes", type=click.IntRange(min=0), default=100, show_default=True, help="Size of each value."
+        ),
+        click.option("--storage", type=StorageParam(), default="sqlite", show_default=True, help="The log store."),
         click.option(
             "--sync",
             type=click.Choice(["full", "normal", "off"]),
@@ -86,18 +91,16 @@ def bench_options(verb: Verb) -> Verb:
             type=click.Choice(["node", "client"]),
             default="node",
             show_default=True,
-            help="node: callers in the leader's process call the node. client: callers outside use a Client.",
+            help="node: callers run in the leader's process. client: callers run in another process with a Client.",
         ),
-        click.option(
-            "--threads", is_flag=True, help="Let the callers be threads; else they are greenlets, which take less."
-        ),
+        click.option("--threads", is_flag=True, help="Run callers as threads instead of greenlets, which cost less."),
         click.option(
             "--directory",
             type=click.Path(file_okay=False, path_type=Path),
             default=None,
-            help="Where to put the nodes' data; by default a temporary directory on disk.",
+            help="Directory for the data of the nodes.  [default: a temporary one on disk]",
         ),
-        click.option("--tls", is_flag=True, help="Encrypt all that is said, with certificates made for this."),
+        click.option("--tls", is_flag=True, help="Encrypt all connections, with new certificates."),
         click.option("--json", "as_json", is_flag=True, help="Print JSON."),
     ):
         verb = option(verb)
@@ -106,7 +109,7 @@ def bench_options(verb: Verb) -> Verb:
 
 @click.group(cls=VerbGroup)
 def bench() -> None:
-    """Measure a local cluster: its nodes run on this machine, in processes of their own, and share it with the load.
+    """Measure a cluster on this machine. Its nodes run in processes of their own and share the machine with the load.
 
     \b
     Example
@@ -117,7 +120,7 @@ def bench() -> None:
 
 @bench.command()
 @bench_options
-@click.option("--exactly-once", is_flag=True, help="Number the writes, so that a repeated one is applied once.")
+@click.option("--exactly-once", is_flag=True, help="Write in a session, so that retried writes take effect once.")
 def write(
     nodes: int,
     callers: int,
@@ -132,14 +135,14 @@ def write(
     as_json: bool,
     exactly_once: bool,
 ) -> None:
-    """Writes per second, each answered once a quorum has it on disk and it is applied.
+    """Measure writes. Each is answered once a quorum has it on disk and the leader has applied it.
 
     \b
     Example
       geraft bench write --callers 1
       geraft bench write --callers 512 --value-bytes 1000 --through client --json
     """
-    setting = Setting(
+    setting = BenchmarkSetting(
         operation="write",
         nodes=nodes,
         callers=callers,
@@ -162,7 +165,7 @@ def write(
     type=click.Choice(["linearizable", "lease", "stale"]),
     default="linearizable",
     show_default=True,
-    help="How sure a read must be that nothing newer was acknowledged.",
+    help="Consistency of the reads.",
 )
 def read(
     nodes: int,
@@ -178,14 +181,14 @@ def read(
     as_json: bool,
     consistency: str,
 ) -> None:
-    """Reads per second, each of one key.
+    """Measure reads, each of one key.
 
     \b
     Example
       geraft bench read --callers 64
       geraft bench read --callers 64 --consistency stale
     """
-    setting = Setting(
+    setting = BenchmarkSetting(
         operation="read",
         nodes=nodes,
         callers=callers,
@@ -201,7 +204,7 @@ def read(
     _measure_and_print(setting, directory, as_json)
 
 
-def _measure_and_print(setting: Setting, directory: Path | None, as_json: bool) -> None:
+def _measure_and_print(setting: BenchmarkSetting, directory: Path | None, as_json: bool) -> None:
     with _directory(directory) as place:
         if not as_json:
             disk = "" if setting.storage == "memory" else f" on {filesystem_of(place)}"
@@ -237,8 +240,8 @@ def _directory(given: Path | None) -> Iterator[Path]:
         shutil.rmtree(own, ignore_errors=True)
 
 
-def measure(setting: Setting, directory: Path) -> Result:
-    """Start a cluster in the directory, do the operations, and stop it."""
+def measure(setting: BenchmarkSetting, directory: Path) -> BenchmarkResult:
+    """Start a cluster in the directory, run the operations, and stop the cluster."""
     inside = ("n1",) if setting.through == "node" else ()
     cluster = LocalCluster(
         setting.nodes,
@@ -256,20 +259,20 @@ def measure(setting: Setting, directory: Path) -> Result:
 
     app, storage = make_app_and_storage(setting.storage, directory / "n1", setting.sync)
     node = RaftNode(app, storage, id="n1", bootstrap=cluster.members, tls=cluster.credentials_of("n1"))
-    node.start()  # first, so that it is likely to be the one that campaigns first
+    node.start()  # first, so that it probably starts the first election
     try:
         with cluster:
             try:
                 _make_leader(node, cluster)
                 return _through_node(setting, cluster, node)
             finally:
-                node.stop()  # while there are others to hand over to
+                node.stop()  # while there are other nodes to transfer leadership to
     finally:
         node.stop()
 
 
 def _make_leader(node: RaftNode, cluster: LocalCluster) -> None:
-    """Have the cluster led by the node in this process: whoever else leads is halted until another is elected."""
+    """Make the node in this process the leader, by suspending any other leader until a new one is elected."""
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while (leader_id := node.wait_for_leader(TIMEOUT_SECONDS)) != node.id:
         with cluster.nodes[leader_id].halted():
@@ -279,7 +282,7 @@ def _make_leader(node: RaftNode, cluster: LocalCluster) -> None:
                 time.sleep(0.05)
 
 
-def _through_node(setting: Setting, cluster: LocalCluster, node: RaftNode) -> Result:
+def _through_node(setting: BenchmarkSetting, cluster: LocalCluster, node: RaftNode) -> BenchmarkResult:
     writer = node.session() if setting.exactly_once else node
     return _run(
         setting,
@@ -289,7 +292,7 @@ def _through_node(setting: Setting, cluster: LocalCluster, node: RaftNode) -> Re
     )
 
 
-def _through_client(setting: Setting, cluster: LocalCluster) -> Result:
+def _through_client(setting: BenchmarkSetting, cluster: LocalCluster) -> BenchmarkResult:
     from geraft.client import Client
 
     with Client(
@@ -303,8 +306,8 @@ def _through_client(setting: Setting, cluster: LocalCluster) -> Result:
         )
 
 
-def _run_all(operation: Operation, count: int, setting: Setting) -> list[float]:
-    """Do so many operations, with all callers at once; gives what each has taken, in seconds."""
+def _run_all(operation: Operation, count: int, setting: BenchmarkSetting) -> list[float]:
+    """Run this number of operations with all callers, and return the duration of each in seconds."""
     latencies: list[float] = []
     numbers = iter(range(count))
 
@@ -320,7 +323,7 @@ def _run_all(operation: Operation, count: int, setting: Setting) -> list[float]:
             try:
                 done, _ = wait(callers, return_when=FIRST_EXCEPTION)
             finally:
-                list(numbers)  # after an error or Ctrl-C there is nothing more to do for the others
+                list(numbers)  # after an error or Ctrl-C, leave nothing to do for the other callers
             for ended in done:
                 ended.result()
     else:
@@ -331,12 +334,12 @@ def _run_all(operation: Operation, count: int, setting: Setting) -> list[float]:
 
 
 def _run(
-    setting: Setting,
+    setting: BenchmarkSetting,
     cluster: LocalCluster,
     *,
     apply: Callable[[bytes], bytes],
     read: Callable[[bytes], bytes],
-) -> Result:
+) -> BenchmarkResult:
     from geraft.kv import commands
 
     value = random.Random(1).randbytes(setting.value_bytes)
@@ -350,7 +353,7 @@ def _run(
     def read_one(number: int) -> object:
         return read(gets[number % KEYS])
 
-    _run_all(write_one, KEYS, setting)  # the keys to read, and a warm-up for all
+    _run_all(write_one, KEYS, setting)  # writes the keys to read, and warms up all nodes
     operation = write_one if setting.operation == "write" else read_one
     _run_all(operation, max(1, setting.operations // 20), setting)
 
@@ -360,7 +363,7 @@ def _run(
     seconds = time.perf_counter() - began
     cpu_after = _cpu_seconds(cluster)
     count = len(latencies)
-    return Result(
+    return BenchmarkResult(
         seconds=seconds,
         operations_per_second=count / seconds,
         p50_ms=latencies[count // 2] * 1000,

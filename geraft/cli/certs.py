@@ -1,4 +1,4 @@
-"""geraft certs: the certificates with which members and clients show who they are."""
+"""geraft certs: creates and shows the certificates and tokens of members and clients."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from collections.abc import Callable
 
 import click
 
-from geraft.cli.command import Failed, NodeId, Text, Verb, VerbGroup
+from geraft.cli.command import Failed, NodeIdParam, TextParam, Verb, VerbGroup
 
 DIRECTORY = click.Path(file_okay=False)
 DAYS_MAX = 36_500
 TOKENS = "tokens"
-"""As geraft.security.tls has it, which takes longer to load."""
+"""Copy of the constant in geraft.security.tls, which takes long to import."""
 
 
 @click.group(cls=VerbGroup)
 def certs() -> None:
-    """Make certificates for the members of a cluster and for its clients, and see when they end.
+    """Create certificates for the members of a cluster and for its clients, and show when they expire.
 
-    Needs the extra tls: pip install geraft[tls].
+    Needs the package cryptography: `pip install cryptography`.
 
     \b
-    Example: all that a cluster of three needs, and an admin
+    Example: certificates for a cluster of three nodes and an admin
       geraft certs ca
       geraft certs member n1 n2 n3
       geraft certs client ann --role admin
@@ -36,7 +36,7 @@ def ca_option(verb: Verb) -> Verb:
         type=DIRECTORY,
         default="certs",
         show_default=True,
-        help="Directory of the authority. What it makes gets a directory below, named like whom it is for.",
+        help="Directory of the authority. Each certificate gets a subdirectory with the name of its owner.",
     )(verb)
 
 
@@ -46,7 +46,7 @@ def days_option(days: int) -> Callable[[Verb], Verb]:
         type=click.IntRange(1, DAYS_MAX),
         default=days,
         show_default=True,
-        help="For so long it is valid.",
+        help="Period of validity.",
     )
 
 
@@ -56,27 +56,28 @@ def role_option(verb: Verb) -> Verb:
         type=click.Choice(["read", "write", "admin"]),
         default="write",
         show_default=True,
-        help="What they may do: read; write, too; or change the cluster and its settings and take backups as well.",
+        help="read: may read. write: may also write. admin: may also change the cluster, its settings, and back it up.",
     )(verb)
 
 
 @certs.command()
-@click.option("--cluster", type=Text(), default="geraft", show_default=True, help="The cluster that it is for.")
+@click.option("--cluster", type=TextParam(), default="geraft", show_default=True, help="Name of the cluster.")
 @ca_option
 @days_option(3650)
 def ca(cluster: str, directory: str, days: int) -> None:
-    """Make an authority: a certificate that all members believe, and the key that makes others.
+    """Create an authority, which signs all certificates of a cluster.
 
-    Whoever has ca.key can make himself a member. No node needs it: keep it away from them.
+    The members trust its certificate. Anyone with ca.key can create a valid member. No node needs this file: store it
+    elsewhere.
 
     \b
     Example
       geraft certs ca --cluster bank
     """
-    from geraft.security.authority import AUTHORITY_KEY, Authority
+    from geraft.security.authority import AUTHORITY_KEY, CertificateAuthority
 
-    Authority.new(cluster, days).keep(directory)
-    click.echo(f"{directory} holds the authority of cluster {cluster}; keep {directory}/{AUTHORITY_KEY} to yourself")
+    CertificateAuthority.new(cluster, days).keep(directory)
+    click.echo(f"{directory} holds the authority of cluster {cluster}; keep {directory}/{AUTHORITY_KEY} secret")
 
 
 @certs.command()
@@ -84,9 +85,10 @@ def ca(cluster: str, directory: str, days: int) -> None:
 @ca_option
 @days_option(365)
 def member(ids: tuple[str, ...], directory: str, days: int) -> None:
-    """Make a certificate for each of these members, for --tls-dir of geraft serve, or tls= of RaftNode.
+    """Create a certificate for each member.
 
-    Again, it makes new ones in the place of the old: a node that uses the directory takes them within seconds.
+    Use it for --tls-dir of geraft serve, or tls= of RaftNode. Existing certificates are replaced by new ones, which a
+    running node loads within seconds.
 
     \b
     Example
@@ -102,7 +104,9 @@ def member(ids: tuple[str, ...], directory: str, days: int) -> None:
 @ca_option
 @days_option(365)
 def client(names: tuple[str, ...], role: str, directory: str, days: int) -> None:
-    """Make a certificate for each of these clients, for --tls-dir of the other verbs, or tls= of Client.
+    """Create a certificate for each client.
+
+    Use it for --tls-dir of the other verbs, or tls= of Client.
 
     \b
     Example
@@ -113,49 +117,51 @@ def client(names: tuple[str, ...], role: str, directory: str, days: int) -> None
 
 
 @certs.command()
-@click.argument("name", type=NodeId())
+@click.argument("name", type=NodeIdParam())
 @role_option
 @ca_option
 @days_option(90)
-@click.option("--withdraw", is_flag=True, help="Make none, and have the one of that name be worth nothing.")
+@click.option("--withdraw", is_flag=True, help="Revoke the token of that name instead.")
 def token(name: str, role: str, directory: str, days: int, withdraw: bool) -> None:
-    """Make a token: a long word that a client shows in the place of a certificate, over TLS as well.
+    """Create a token for a client.
 
-    Nodes take it whose credentials hold the file `tokens`, in which only digests stand. Those below the authority's
-    directory get it at once; copy it to the others.
+    A token is a secret that a client sends instead of a certificate, also over TLS. Nodes accept the tokens whose
+    digests are in the file `tokens` of their credentials. Those below the directory of the authority are updated at
+    once; copy the file to the others.
 
     \b
     Example
       geraft certs token web --role write
       GERAFT_TLS_DIR=certs/web geraft kv get color
     """
-    from geraft.security.authority import keep_token
+    from geraft.security.authority import save_token
     from geraft.security.identity import CLIENT_ROLES
 
-    place = keep_token(directory, name, None if withdraw else CLIENT_ROLES[role], days)
+    place = save_token(directory, name, None if withdraw else CLIENT_ROLES[role], days)
     if withdraw:
-        click.echo(f"the token of {name} is worth nothing where the new {directory}/tokens is")
+        click.echo(f"revoked the token of {name}; copy {directory}/tokens to nodes elsewhere")
     else:
-        click.echo(f"{place} holds the token of {name}; nodes elsewhere need the new {directory}/tokens")
+        click.echo(f"{place} holds the token of {name}; copy {directory}/tokens to nodes elsewhere")
 
 
 def _issue(names: tuple[str, ...], role: str, directory: str, days: int) -> None:
-    from geraft.security.authority import Authority, identity_for, keep_credentials
-    from geraft.security.identity import Role
+    from geraft.security.authority import CertificateAuthority, identity_for, save_credentials
+    from geraft.security.identity import SecurityRole
 
-    authority = Authority.read(directory)
-    identities = [identity_for(Role[role.upper()], name, authority.cluster) for name in names]
+    authority = CertificateAuthority.read(directory)
+    identities = [identity_for(SecurityRole[role.upper()], name, authority.cluster) for name in names]
     for identity in identities:
-        place = keep_credentials(directory, identity, authority, days)
+        place = save_credentials(directory, identity, authority, days)
         click.echo(f"{place} holds the certificate of {identity} of cluster {identity.cluster}")
 
 
 @certs.command()
 @click.argument("places", nargs=-1, type=click.Path(exists=True), metavar="[PATH]...")
 def show(places: tuple[str, ...]) -> None:
-    """Show whom certificates are for, and when they end: of files, or of directories with all below them. Tokens, too.
+    """Show owner and expiry of certificates and tokens.
 
-    Exits with 1 if one has ended, or ends within 30 days.
+    PATH is a file, or a directory that is searched with all subdirectories. Exits with 1 if a certificate or token has
+    expired, or expires within 30 days.
 
     \b
     Example
@@ -170,13 +176,14 @@ def show(places: tuple[str, ...]) -> None:
         is_token = os.path.basename(path) == TOKENS
         for found in described_tokens(path) if is_token else described(path):
             days = found.days_left
-            ends = f"until {found.ends_at:%Y-%m-%d}, {days} days" if days >= 0 else f"ended {found.ends_at:%Y-%m-%d}"
-            whose = f"{found.identity or 'authority'} of cluster {found.cluster or '(none)'}"
-            click.echo(f"{path}: {f'token of {found.identity}' if is_token else whose}, {ends}")
+            date = f"{found.ends_at:%Y-%m-%d}"
+            ends = f"valid until {date}, {days} days" if days >= 0 else f"expired on {date}"
+            owner = f"{found.identity or 'authority'} of cluster {found.cluster or '(none)'}"
+            click.echo(f"{path}: {f'token of {found.identity}' if is_token else owner}, {ends}")
             if days < WARNED_SECONDS / DAY:
                 late.append(path)
     if late:
-        raise Failed(f"to be made anew soon: {', '.join(dict.fromkeys(late))}")
+        raise Failed(f"replace these soon: {', '.join(dict.fromkeys(late))}")
 
 
 def _certificates_in(places: tuple[str, ...]) -> list[str]:
@@ -186,7 +193,7 @@ def _certificates_in(places: tuple[str, ...]) -> list[str]:
             found.append(place)
             continue
         below = [os.path.join(where, name) for where, _, names in os.walk(place) for name in names]
-        tokens = os.path.join(place, TOKENS)  # not those below: all members have the same
+        tokens = os.path.join(place, TOKENS)  # not those in subdirectories: all members have the same file
         found += sorted(path for path in below if path.endswith((".crt", ".pem")) or path == tokens)
     if not found:
         raise Failed(f"there is no certificate in {', '.join(places)}")

@@ -1,4 +1,4 @@
-"""geraft chaos: real processes under load and faults, and whether what callers saw can be explained."""
+"""geraft chaos: runs real nodes under load and faults, and checks that the recorded history is linearizable."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from geraft.testing.chaos import Outcome, Setting
 
 
-class Kinds(click.ParamType[tuple[str, ...]]):
-    """Names of kinds of faults, with commas."""
+class FaultKindsParam(click.ParamType[tuple[str, ...]]):
+    """Kinds of faults, separated by commas."""
 
     name = "kind,..."
 
@@ -34,8 +34,8 @@ class Kinds(click.ParamType[tuple[str, ...]]):
         return kinds
 
 
-class Storages(click.ParamType[tuple[str, ...]]):
-    """What `geraft serve --storage` takes and keeps over a SIGKILL, with commas."""
+class StoragesParam(click.ParamType[tuple[str, ...]]):
+    """Durable log stores of `geraft serve --storage`, separated by commas."""
 
     name = "storage,..."
 
@@ -48,61 +48,73 @@ class Storages(click.ParamType[tuple[str, ...]]):
 
 
 @click.command()
-@click.option("--seconds", type=click.FloatRange(min=10), default=60.0, show_default=True, help="How long.")
-@click.option("--seed", type=int, default=1, show_default=True, help="Of the plan of faults, and of what callers do.")
-@click.option("--nodes", type=click.IntRange(min=1, max=16), default=5, show_default=True, help="Size of the cluster.")
+@click.option("--seconds", type=click.FloatRange(min=10), default=60.0, show_default=True, help="Duration.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed for the faults and the calls.")
+@click.option("--nodes", type=click.IntRange(min=1, max=16), default=5, show_default=True, help="Number of nodes.")
 @click.option(
     "--patched",
     type=click.IntRange(min=0),
     default=1,
     show_default=True,
-    help="How many of the nodes run in a process that gevent has monkey-patched.",
+    help="Number of nodes in a process with gevent monkey-patching.",
 )
-@click.option("--callers", type=click.IntRange(min=1), default=6, show_default=True, help="Threads with a Client each.")
 @click.option(
-    "--callers-inside", type=click.IntRange(min=0), default=2, show_default=True, help="Threads within each node."
+    "--callers", type=click.IntRange(min=1), default=6, show_default=True, help="Number of threads with a Client each."
+)
+@click.option(
+    "--callers-inside",
+    type=click.IntRange(min=0),
+    default=2,
+    show_default=True,
+    help="Number of threads in the process of each node.",
 )
 @click.option(
     "--calls-per-second",
     type=click.FloatRange(min=1),
     default=150.0,
     show_default=True,
-    help="Of all callers together, if nothing keeps them waiting.",
+    help="Rate of all callers together, without faults.",
 )
 @click.option(
     "--reads",
     type=click.Choice(["both", "linearizable", "lease", "stale"]),
     default="both",
     show_default=True,
-    help="How callers read. stale breaks what the history is checked for: to see that the check fails.",
+    help="Consistency of the reads. With stale the check of the history must fail.",
 )
 @click.option(
     "--storages",
-    type=Storages(),
+    type=StoragesParam(),
     default="sqlite,sqlite,file",
     show_default=True,
-    help="How the nodes store their logs, by turns.",
+    help="Log stores of the nodes, assigned in turn.",
 )
-@click.option("--faults", "kinds", type=Kinds(), default=None, help="Only these kinds; --list-faults says which.")
+@click.option(
+    "--faults",
+    "kinds",
+    type=FaultKindsParam(),
+    default=None,
+    help="Kinds of faults; see --list-faults.  [default: all]",
+)
 @click.option(
     "--namespaces",
     is_flag=True,
-    help="Each node in a network namespace, where packets are lost, instead of behind proxies. Only root can.",
+    help="Run each node in a network namespace with packet loss, instead of behind proxies. Needs root.",
 )
-@click.option("--tls", is_flag=True, help="Encrypt all that is said, by certificates that end and are made anew.")
-@click.option("--list-faults", is_flag=True, help="Print the kinds of faults and end.")
+@click.option("--tls", is_flag=True, help="Encrypt all connections, with certificates that expire and are replaced.")
+@click.option("--list-faults", is_flag=True, help="Print the kinds of faults and exit.")
 @click.option(
     "--directory",
     type=click.Path(file_okay=False, path_type=Path),
     default=None,
-    help="Where to keep data, logs, plan and history. By default a temporary one, gone at the end if all is well.",
+    help="Directory for data, logs, plan and history.  [default: a temporary one, deleted after success]",
 )
 @click.option(
     "--check",
     "history",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     default=None,
-    help="Only check the history.jsonl that an earlier run has kept.",
+    help="Only check the history.jsonl of an earlier run.",
 )
 @click.option("--quiet", is_flag=True, help="Print no progress.")
 def chaos(
@@ -123,13 +135,16 @@ def chaos(
     history: Path | None,
     quiet: bool,
 ) -> None:
-    """Kill, halt, cut off and slow down real nodes under load, and check that what callers saw is linearizable.
+    """Run real nodes under load, kill, suspend, disconnect and slow them down, and check that the history is
+    linearizable.
 
-    The nodes are `geraft serve` processes on loopback, with links between them that can be cut one way or both,
-    slowed and broken. Callers outside use a Client, callers inside the node of their process; some reads are by
-    quorum, some by lease. Ends with the faults that were played, the figures, and the verdict on the history. The
-    seed decides the plan, not what comes of it. Exits with 1 if the history has no explanation, nodes differ at the
-    end or do not recover, or a node failed by itself; then all that is needed to look into it is kept.
+    The nodes are `geraft serve` processes on loopback. The links between them can be cut in one or both directions,
+    slowed down and reset. Some callers use a Client, others call the node in its process; reads use a quorum or a
+    lease. Prints the faults, figures, and the result of the check. The seed determines the plan of faults, but not its
+    effects.
+
+    Exits with 1 if the history is not linearizable, if nodes differ or don't recover, or if a node fails by itself. The
+    data to investigate is then kept.
 
     \b
     Example
@@ -179,14 +194,14 @@ def chaos(
 
 
 def _enter_namespace() -> None:
-    """Begin again in a network namespace of our own, unless this is one."""
+    """Restart this command in a network namespace of its own, unless it runs in one."""
     from geraft.testing.namespaces import inside_own_namespace, unavailable
 
     if inside_own_namespace():
         return
     reason = unavailable()
     if reason:
-        raise Failed(f"there can be no network namespaces here: {reason}")
+        raise Failed(f"network namespaces are not available: {reason}")
     sys.stdout.flush()
     os.execvp("unshare", ["unshare", "--net", sys.executable, "-m", "geraft", *sys.argv[1:]])
 
@@ -227,4 +242,4 @@ def _check(history: Path) -> None:
     report = check(operations, KeyValue())
     click.echo(str(report))
     if report.verdict is not Verdict.OK:
-        raise Failed(f"the history in {history} has no explanation" if report.part else "undecided")
+        raise Failed(f"the history in {history} is not linearizable" if report.part else "undecided")

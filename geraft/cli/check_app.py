@@ -1,9 +1,11 @@
-"""geraft check-app: does a state machine come to the same state on every node?"""
+"""geraft check-app: checks that a state machine reaches the same state on every node."""
 
 from __future__ import annotations
 
 import base64
 import binascii
+import codecs
+import contextlib
 import os
 import pkgutil
 import sys
@@ -23,9 +25,9 @@ if TYPE_CHECKING:
     "--commands",
     "file",
     type=click.File("rb"),
-    help="The commands, one a line; - for stdin.  [default: 100 that are made up]",
+    help="File with one command per line; - for stdin.  [default: 100 generated commands]",
 )
-@click.option("--base64", "is_base64", is_flag=True, help="The lines are base64, not text.")
+@click.option("--base64", "is_base64", is_flag=True, help="Lines are base64 instead of text.")
 @click.option(
     "--timeout",
     "timeout_seconds",
@@ -33,17 +35,17 @@ if TYPE_CHECKING:
     default=60.0,
     show_default=True,
     metavar="SECONDS",
-    help="What each process may take to replay the commands.",
+    help="Time limit for each process that replays the commands.",
 )
 def check_app(factory: str, file: BinaryIO | None, is_base64: bool, timeout_seconds: float) -> None:
-    """Replay commands with all that differs between nodes, and say where replies or states differ.
+    """Replay commands under all differences that nodes can have, and report where replies or states differ.
 
-    FACTORY is a class or function without arguments that makes the app. The commands are replayed with other hash
-    seeds, another clock, other random numbers, and over snapshots saved and installed after each entry. Exits with 1 if
-    that makes a difference. Without --commands, made-up ones are used: calls that fit the annotations for a
-    ReplicatedObject, good ones for geraft.kv, for others just bytes.
+    FACTORY is a class or function without arguments that creates the app. Each replay has another hash seed, clock and
+    random numbers, and some save and install a snapshot after each entry. Exits with 1 if replies or states differ.
+    Without --commands, the generated ones are calls that fit the annotations of a ReplicatedObject, valid commands of
+    geraft.kv, or random bytes for other apps.
 
-    Commands of a ReplicatedObject are written as calls with literals; queries may stand among them.
+    Commands of a ReplicatedObject are written as calls with literals. Calls of queries are allowed too.
 
     \b
     Example
@@ -53,12 +55,14 @@ def check_app(factory: str, file: BinaryIO | None, is_base64: bool, timeout_seco
     """
     from geraft.testing.determinism import check_determinism
 
-    sys.path.insert(0, os.getcwd())  # where a user's module is, as for python -m
+    sys.path.insert(0, os.getcwd())  # as python -m does
     calls = _calls(factory, file) if not is_base64 else None
     if calls is not None:
         commands, queries = calls
     else:
-        commands, queries = _made_up(factory) if file is None else _read(file, is_base64), []
+        commands, queries = _generate_commands(factory) if file is None else _read(file, is_base64), []
+    if file is not None and not commands and not queries:
+        raise click.UsageError("the file holds no commands")
     try:
         outcome = check_determinism(factory, commands, queries=queries, timeout_seconds=timeout_seconds)
     except TimeoutError as error:
@@ -69,7 +73,7 @@ def check_app(factory: str, file: BinaryIO | None, is_base64: bool, timeout_seco
 
 
 def _calls(factory: str, file: BinaryIO | None) -> Calls | None:
-    """The calls of a replicated object; None if the factory makes no such thing, or none can be found."""
+    """Return the calls for a ReplicatedObject; None if the factory creates another app or fails."""
     from geraft.objects.replicated import ReplicatedObject
 
     try:
@@ -80,22 +84,39 @@ def _calls(factory: str, file: BinaryIO | None) -> Calls | None:
         return None
     from geraft.testing.objects import make_up, read_calls
 
-    return make_up(make) if file is None else read_calls(make, file.read().decode().splitlines())
+    return make_up(make) if file is None else read_calls(make, calls_in(utf8_of(file.read())))
+
+
+def utf8_of(text: bytes) -> bytes:
+    """Return the text of a file in UTF-8 without its byte-order mark. UTF-16 is detected by its mark."""
+    if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        with contextlib.suppress(UnicodeDecodeError):  # binary data that happens to begin like UTF-16
+            return text.decode("utf-16").encode()
+    return text.removeprefix(codecs.BOM_UTF8)
+
+
+def calls_in(text: bytes) -> list[str]:
+    """Return the lines of the text. Raises UsageError unless it is UTF-8."""
+    try:
+        if b"\0" not in text:
+            return text.decode().splitlines()
+        line = 1
+    except UnicodeDecodeError as error:
+        line = text.count(b"\n", 0, error.start) + 1
+    raise click.UsageError(f"line {line} of the commands is not UTF-8: save the file in that encoding")
 
 
 def _read(file: BinaryIO, is_base64: bool) -> list[bytes]:
     commands = []
-    for number, line in enumerate(file.read().splitlines(), start=1):
+    for number, line in enumerate(utf8_of(file.read()).splitlines(), start=1):
         try:
             commands.append(base64.b64decode(line.strip(), validate=True) if is_base64 else line)
         except binascii.Error as error:
-            raise click.UsageError(f"line {number} of the commands is no base64: {error}") from None
-    if not commands:
-        raise click.UsageError("the file holds no commands")
+            raise click.UsageError(f"line {number} of the commands is not base64: {error}") from None
     return commands
 
 
-def _made_up(factory: str) -> list[bytes]:
+def _generate_commands(factory: str) -> list[bytes]:
     if factory.partition(":")[0].startswith("geraft.kv"):
         from geraft.kv import compare_and_set, delete, put
 

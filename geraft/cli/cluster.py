@@ -1,4 +1,4 @@
-"""Nodes of the key-value store in processes of their own, on loopback, for demo and bench."""
+"""LocalCluster: nodes of the key-value store in processes of their own on loopback, for demo and bench."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Self
 
-from geraft.cli.command import Failed, join_members
+from geraft.cli.command import Failed, format_members
+from geraft.common.platform import cpu_seconds_of
 from geraft.doctor.disk import filesystem_of
 from geraft.testing.ports import free_addresses
 
@@ -22,11 +23,11 @@ START_TIMEOUT_SECONDS = 30.0
 STOP_TIMEOUT_SECONDS = 15.0
 CERTIFICATES = "certs"
 ADMIN = "admin"
-"""Who may do everything with an encrypted LocalCluster."""
+"""Client name in the certificates of an encrypted LocalCluster."""
 
 
 class NodeProcess:
-    """One `geraft serve`, which ends with this process at the latest: it watches its stdin."""
+    """A `geraft serve` process. It watches its stdin, so it ends with this process at the latest."""
 
     def __init__(self, node_id: str, arguments: list[str], log_path: Path) -> None:
         self.node_id = node_id
@@ -45,27 +46,27 @@ class NodeProcess:
         return self._process is not None and self._process.poll() is None
 
     def start(self) -> None:
-        """Start it; wait_until_ready tells when it answers."""
+        """Start the process without waiting until the node is ready."""
         self._log = self.log_path.open("a")
         self._process = self.launch(self._log)
 
     def launch(self, log: IO[str]) -> subprocess.Popen[str]:
-        """Start the process itself, with pipes to its stdin and from its stdout."""
+        """Start the process with pipes for stdin and stdout."""
         command = [sys.executable, "-m", "geraft", *self.arguments]
         return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True)
 
     def wait_until_ready(self, meanwhile: Callable[[], None] | None = None) -> None:
-        """Raises Failed if it ends instead. meanwhile: called again and again."""
+        """Block until the node is ready. Raises Failed if the process ends. meanwhile: called repeatedly."""
         assert self._process is not None and self._process.stdout is not None
         while meanwhile is not None and not select.select([self._process.stdout], [], [], 0.05)[0]:
             meanwhile()
-        if not self._process.stdout.readline():  # it says one line when it is ready, and none if it fails
+        if not self._process.stdout.readline():  # the node prints one line when it is ready, and none if it fails
             self._process.wait(START_TIMEOUT_SECONDS)
             lines = self.log_path.read_text(errors="replace").strip().splitlines()
-            raise Failed(f"node {self.node_id} did not start: {lines[-1] if lines else 'it said nothing'}")
+            raise Failed(f"node {self.node_id} did not start: {lines[-1] if lines else 'it printed no error'}")
 
     def kill(self) -> None:
-        """SIGKILL, as if the machine had lost it."""
+        """Send SIGKILL, and wait until the process has ended."""
         assert self._process is not None
         self._process.send_signal(signal.SIGKILL)
         self._process.wait()
@@ -73,7 +74,7 @@ class NodeProcess:
 
     @contextmanager
     def halted(self) -> Iterator[None]:
-        """Stands still meanwhile (SIGSTOP), and goes on afterwards."""
+        """Context in which the process is suspended, by SIGSTOP and SIGCONT."""
         os.kill(self.pid, signal.SIGSTOP)
         try:
             yield
@@ -86,7 +87,7 @@ class NodeProcess:
             self._process.terminate()
 
     def wait_until_stopped(self, deadline: float) -> None:
-        """Until it ended by itself, or, at the deadline (of time.monotonic()), by SIGKILL."""
+        """Wait until the process has ended, and kill it at the deadline (of time.monotonic())."""
         if self._process is None:
             return
         try:
@@ -97,9 +98,8 @@ class NodeProcess:
         self._close()
 
     def cpu_seconds(self) -> float:
-        """What the process has used of the CPU since it started."""
-        fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        """CPU time of the process since its start."""
+        return cpu_seconds_of(self.pid)
 
     def _close(self) -> None:
         if self._process is not None:
@@ -111,24 +111,24 @@ class NodeProcess:
 
 
 def make_certificates(directory: str, members: Iterable[str]) -> None:
-    """An authority in that directory, and below it the credentials of each member and of an admin."""
-    from geraft.security.authority import Authority, identity_for, place_for, write_credentials
-    from geraft.security.identity import Role
+    """Create an authority in the directory, and below it the credentials of each member and of an admin."""
+    from geraft.security.authority import CertificateAuthority, credentials_directory, identity_for, write_credentials
+    from geraft.security.identity import SecurityRole
 
-    authority = Authority.new("local")
+    authority = CertificateAuthority.new("local")
     authority.keep(directory)
     for identity in [
-        *(identity_for(Role.MEMBER, member, authority.cluster) for member in members),
-        identity_for(Role.ADMIN, ADMIN, authority.cluster),
+        *(identity_for(SecurityRole.MEMBER, member, authority.cluster) for member in members),
+        identity_for(SecurityRole.ADMIN, ADMIN, authority.cluster),
     ]:
-        write_credentials(place_for(identity, directory), *authority.issue(identity), authority.pem)
+        write_credentials(credentials_directory(identity, directory), *authority.issue(identity), authority.pem)
 
 
 class LocalCluster:
-    """Nodes n1, n2, ... on loopback, each with its data below `directory`; a context manager that always ends them.
+    """Nodes n1, n2, ... on loopback, each with its data below `directory`. A context manager that always stops them.
 
-    inside: ids of the nodes that run inside this process, and are not started here. options: more of geraft serve.
-    encrypted: with TLS, and certificates made for it. Needs the extra `tls`.
+    inside: ids of nodes that run in this process and are not started here. options: further options of geraft serve.
+    encrypted: use TLS with new certificates. Needs the extra `tls`.
     """
 
     node_kind = NodeProcess
@@ -157,7 +157,7 @@ class LocalCluster:
             self.nodes[node_id] = self.node_kind(
                 node_id,
                 [
-                    *("--id", node_id, "--bootstrap", join_members(list(self.members.items()))),
+                    *("--id", node_id, "--bootstrap", format_members(list(self.members.items()))),
                     *("--data-dir", str(directory / node_id), "--storage", storage, "--sync", sync),
                     *("--log-level", log_level, *options),
                     *(("--tls-dir", str(self.credentials_of(node_id))) if encrypted else ()),
@@ -170,7 +170,7 @@ class LocalCluster:
         return list(self.members.values())
 
     def credentials_of(self, name: str) -> Path | None:
-        """The directory of what that member shows, or ADMIN; None without TLS."""
+        """Directory with the credentials of a member or ADMIN; None without TLS."""
         return self.directory / CERTIFICATES / name if self._encrypted else None
 
     def start(self) -> None:
@@ -201,7 +201,7 @@ class LocalCluster:
 
 
 def directory_on_disk() -> Path:
-    """A directory for data that is to be on a disk: the usual temporary directory, unless that is in memory."""
+    """Return the usual directory for temporary files, or another one if that is in memory."""
     import tempfile
 
     for candidate in (Path(tempfile.gettempdir()), Path("/var/tmp"), Path.cwd()):

@@ -1,4 +1,7 @@
-"""What all verbs share: errors are one line on stderr, with exit code 1 (it failed) or 2 (it was asked wrongly)."""
+"""What all verbs share: groups, parameter types, options, and errors as one line.
+
+Errors go to stderr. The exit code is 2 for wrong arguments and 1 for other errors.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ Verb = TypeVar("Verb", bound=Callable[..., Any])
 Checked = TypeVar("Checked")
 
 
-OTHER_WORDS = {
+VERB_SYNONYMS = {
     "add": "add-server",
     "del": "delete",
     "info": "cluster-info",
@@ -39,20 +42,26 @@ OTHER_WORDS = {
     "set": "put",
     "start": "serve",
 }
-"""What verbs are called elsewhere: who says so is told ours."""
+"""Names of verbs in other tools. The error for one of them names the verb of geraft."""
 
 
 class Failed(Exception):
-    """The verb did not reach its end; the message is for the user."""
+    """The verb failed. The message is printed for the user."""
 
 
 def one_line(text: object) -> str:
-    """Fit for a terminal, whoever wrote it."""
+    """Join the text to one line and escape its control characters for a terminal."""
     return printable(" ".join(str(text).split()))
 
 
+def for_terminal(value: bytes) -> str:
+    """Decode a stored value with its line breaks and tabs, and escape all other control characters for a terminal."""
+    lines = value.decode(errors="backslashreplace").split("\n")
+    return "\n".join("\t".join(map(printable, line.split("\t"))) for line in lines)
+
+
 class VerbGroup(click.Group):
-    """A group of verbs whose errors are one line, without a traceback."""
+    """A group of verbs that prints errors as one line, without a traceback."""
 
     def main(
         self,
@@ -64,7 +73,7 @@ class VerbGroup(click.Group):
     ) -> Any:
         if not standalone_mode:
             return super().main(args, prog_name, complete_var, standalone_mode=False, **extra)
-        atexit.register(gc.freeze)  # or Python looks for garbage at its end: a seventh of what a short verb takes
+        atexit.register(gc.freeze)  # spares the garbage collection at exit: a seventh of the time of a short verb
         try:
             exit_code = super().main(args, prog_name, complete_var, standalone_mode=False, **extra)
             sys.stdout.flush()
@@ -78,31 +87,31 @@ class VerbGroup(click.Group):
         except (click.Abort, KeyboardInterrupt):
             click.echo("geraft: interrupted", err=True)
             exit_code = 1
-        except BrokenPipeError:  # whoever read our output has seen enough
+        except BrokenPipeError:  # the reader of the output has closed the pipe, as `head` does
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             exit_code = 1
         except (Failed, GeraftError, OSError) as error:
-            said = one_line(error) or type(error).__name__
-            if isinstance(error, Unreachable) and said.startswith("no server answers"):
-                said += ". Does a node run there? --seeds names others"
-            click.echo(f"geraft: {said}", err=True)
+            message = one_line(error) or type(error).__name__
+            if isinstance(error, Unreachable) and message.startswith("no server answers"):
+                message += ". Does a node run there? --seeds names others"
+            click.echo(f"geraft: {message}", err=True)
             exit_code = 1
         sys.exit(exit_code if isinstance(exit_code, int) else 0)
 
     def resolve_command(
         self, context: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        ours = OTHER_WORDS.get(args[0], "")
+        ours = VERB_SYNONYMS.get(args[0], "")
         if ours in self.commands and self.get_command(context, args[0]) is None:
             context.fail(f"No such command {args[0]!r}: it is called {ours!r} here.")
         return super().resolve_command(context, args)
 
 
-class Verbs(MutableMapping[str, click.Command]):
-    """Commands by name, each of them loaded when it is asked for."""
+class LazyCommands(MutableMapping[str, click.Command]):
+    """Commands by name, each loaded when it is looked up."""
 
     def __init__(self, modules: Mapping[str, str]) -> None:
-        self._verbs: dict[str, click.Command | str] = dict(modules)  # its module, until it is loaded
+        self._verbs: dict[str, click.Command | str] = dict(modules)  # the name of its module until it is loaded
 
     def __getitem__(self, name: str) -> click.Command:
         verb = self._verbs[name]
@@ -124,27 +133,35 @@ class Verbs(MutableMapping[str, click.Command]):
 
 
 class LazyVerbGroup(VerbGroup):
-    """A VerbGroup that loads the verb that is called, and none to list them. It has those of plugins, too.
+    """A group that loads only the verb that is called, and none to print its help. Includes the verbs of plugins.
 
-    verbs: for each its module, which calls it by the same name, and what the list says of it.
+    sections: by title, the verbs of a section with their module, which has a command of the same name, and their
+    summary.
     """
 
-    def __init__(self, *args: Any, verbs: Mapping[str, tuple[str, str]], **options: Any) -> None:
+    def __init__(self, *args: Any, sections: Mapping[str, Mapping[str, tuple[str, str]]], **options: Any) -> None:
         super().__init__(*args, **options)
-        self.commands = Verbs({name: module for name, (module, _) in verbs.items()})
-        self._listed = click.Group(commands=[click.Command(name, help=told) for name, (_, told) in verbs.items()])
+        self._sections = sections
+        self.commands = LazyCommands(
+            {name: module for verbs in sections.values() for name, (module, _) in verbs.items()}
+        )
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
-        self._listed.format_commands(context, formatter)
         from geraft.plugins import VERBS, names
 
-        added = [(name, f"Of {package}.") for name, package in names(VERBS).items() if name not in self.commands]
+        added = {name: f"Provided by {package}." for name, package in names(VERBS).items() if name not in self.commands}
+        width = max(map(len, [*self.commands, *added]))
+        for title, verbs in self._sections.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in verbs.items()])
         if added:
             with formatter.section("Commands of plugins"):
-                formatter.write_dl([(one_line(name), one_line(package)) for name, package in added])
+                formatter.write_dl([(one_line(name).ljust(width), one_line(text)) for name, text in added.items()])
 
     def get_command(self, context: click.Context, name: str) -> click.Command | None:
-        """None if there is no such verb. Raises ConfigError if a plugin has it, and fails."""
+        """Return the verb, or None if there is none of that name. Raises ConfigError if a plugin fails to load its
+        verb.
+        """
         verb = super().get_command(context, name)
         if verb is not None:
             return verb
@@ -154,47 +171,47 @@ class LazyVerbGroup(VerbGroup):
         return added
 
 
-def checked(
+def convert_or_fail(
     kind: click.ParamType[Any],
     check: Callable[[], Checked],
     parameter: click.Parameter | None,
     context: click.Context | None,
 ) -> Checked:
-    """What the check gives; what it finds wrong becomes the parameter's error."""
+    """Return the result of check(). A ConfigError becomes the error of the parameter."""
     try:
         return check()
     except ConfigError as error:
         kind.fail(str(error), parameter, context)
 
 
-class NodeId(click.ParamType[str]):
+class NodeIdParam(click.ParamType[str]):
     """The id of a node."""
 
     name = "name"
 
     def convert(self, value: Any, parameter: click.Parameter | None, context: click.Context | None) -> str:
-        return checked(self, partial(check_id, value), parameter, context)
+        return convert_or_fail(self, partial(check_id, value), parameter, context)
 
 
-class Text(click.ParamType[str]):
-    """Any text; the system hands on bytes that are none, too."""
+class TextParam(click.ParamType[str]):
+    """Any valid UTF-8. Arguments of a process may contain other bytes."""
 
     name = "text"
 
     def convert(self, value: Any, parameter: click.Parameter | None, context: click.Context | None) -> str:
-        return checked(self, partial(check_text, value, "it"), parameter, context)
+        return convert_or_fail(self, partial(check_text, value, "it"), parameter, context)
 
 
-class Address(click.ParamType[str]):
-    """host:port."""
+class AddressParam(click.ParamType[str]):
+    """host:port"""
 
     name = "host:port"
 
     def convert(self, value: Any, parameter: click.Parameter | None, context: click.Context | None) -> str:
-        return checked(self, partial(checked_address, value), parameter, context)
+        return convert_or_fail(self, partial(checked_address, value), parameter, context)
 
 
-class Addresses(click.ParamType[tuple[str, ...]]):
+class AddressesParam(click.ParamType[tuple[str, ...]]):
     """host:port,host:port,..."""
 
     name = "host:port,..."
@@ -202,43 +219,43 @@ class Addresses(click.ParamType[tuple[str, ...]]):
     def convert(self, value: Any, parameter: click.Parameter | None, context: click.Context | None) -> tuple[str, ...]:
         if not isinstance(value, str):
             return tuple(value)
-        addresses = checked(self, partial(checked_addresses, value, "each address"), parameter, context)
+        addresses = convert_or_fail(self, partial(checked_addresses, value, "each address"), parameter, context)
         if not addresses:
             self.fail("it names no address", parameter, context)
         return addresses
 
 
-class Group(click.ParamType[str]):
-    """Which of the groups that servers share is meant."""
+class GroupParam(click.ParamType[str]):
+    """Name of a group, where processes run nodes of several."""
 
     name = "name"
 
     def convert(self, value: Any, parameter: click.Parameter | None, context: click.Context | None) -> str:
         from geraft.transport.groups import check_group
 
-        checked(self, partial(check_group, value), parameter, context)
+        convert_or_fail(self, partial(check_group, value), parameter, context)
         return str(value)
 
 
-class Credentials(click.ParamType["Tls"]):
-    """A directory of credentials."""
+class CredentialsParam(click.ParamType["Tls"]):
+    """Directory with a certificate or token."""
 
     name = "directory"
 
     def convert(self, value: Any, parameter: click.Parameter | None, context: click.Context | None) -> Tls:
         from geraft.security.tls import Tls
 
-        return value if isinstance(value, Tls) else checked(self, partial(Tls, str(value)), parameter, context)
+        return value if isinstance(value, Tls) else convert_or_fail(self, partial(Tls, str(value)), parameter, context)
 
 
-class Members(click.ParamType[dict[str, str]]):
+class MembersParam(click.ParamType[dict[str, str]]):
     """id=host:port,id=host:port,..."""
 
     name = "id=host:port,..."
 
     def convert(self, value: Any, parameter: click.Parameter | None, context: click.Context | None) -> dict[str, str]:
         if not isinstance(value, str):
-            return checked(self, partial(checked_members, value), parameter, context)
+            return convert_or_fail(self, partial(checked_members, value), parameter, context)
         members: dict[str, str] = {}
         for part in filter(None, map(str.strip, value.split(","))):
             member, equals, address = part.partition("=")
@@ -250,10 +267,10 @@ class Members(click.ParamType[dict[str, str]]):
             members[member] = address.strip()
         if not members:
             self.fail("it names no member", parameter, context)
-        return checked(self, partial(checked_members, members, "the list"), parameter, context)
+        return convert_or_fail(self, partial(checked_members, members, "the list"), parameter, context)
 
 
-class Change(click.ParamType[tuple[str, float]]):
+class SettingParam(click.ParamType[tuple[str, float]]):
     """NAME=VALUE: a setting of Config and a number."""
 
     name = "NAME=VALUE"
@@ -263,17 +280,21 @@ class Change(click.ParamType[tuple[str, float]]):
     ) -> tuple[str, float]:
         if isinstance(value, tuple):
             return value
+        from geraft.config import typed_number
+
         name, equals, number = str(value).partition("=")
         try:
             if not name or not equals:
                 raise ValueError
-            return name, float(number)
-        except ValueError:
+            return name, typed_number(name, number)
+        except ValueError as error:
+            if "write" in str(error):
+                self.fail(str(error), parameter, context)
             self.fail(f"{value!r} is not of the form NAME=VALUE, with a number for VALUE", parameter, context)
 
 
-class Dial(click.ParamType[dict[str, str]]):
-    """host:port=host:port,...: by which address another one is reached."""
+class DialParam(click.ParamType[dict[str, str]]):
+    """host:port=host:port,...: the address of a member, and the one to connect to instead."""
 
     name = "host:port=host:port,..."
 
@@ -285,12 +306,15 @@ class Dial(click.ParamType[dict[str, str]]):
             address, equals, dialled = part.partition("=")
             if not equals:
                 self.fail(f"{part!r} is not of the form host:port=host:port", parameter, context)
-            dial[Address().convert(address, parameter, context)] = Address().convert(dialled, parameter, context)
+            known = AddressParam().convert(address, parameter, context)
+            if known in dial:
+                self.fail(f"{known!r} is named twice", parameter, context)
+            dial[known] = AddressParam().convert(dialled, parameter, context)
         return dial
 
 
-def raised_by_user(error: Exception) -> str:
-    """What code of the user's raised, and in which line of his: in place of the traceback through ours."""
+def describe_user_error(error: Exception) -> str:
+    """Describe an exception of the user's code with the line that caused it, instead of a traceback through geraft."""
     ours = ("importlib", "pkgutil", os.path.dirname(os.path.dirname(__file__)))
     frames = [
         one for one in traceback.extract_tb(error.__traceback__) if not any(part in one.filename for part in ours)
@@ -300,33 +324,33 @@ def raised_by_user(error: Exception) -> str:
 
 
 def make_app(factory: Callable[[], Any]) -> Any:
-    """What the factory makes, as app_of does. Raises Failed with what it raised."""
-    from geraft.objects.factory import app_of
+    """Create the app as app_from_factory does. Raises Failed with the exception of the factory."""
+    from geraft.objects.factory import app_from_factory
 
     try:
-        return app_of(factory)
+        return app_from_factory(factory)
     except GeraftError:
         raise
     except Exception as error:
-        raise Failed(f"the app can't be made: {raised_by_user(error)}") from error
+        raise Failed(f"the app can't be made: {describe_user_error(error)}") from error
 
 
 @contextmanager
-def taking_state(place: object) -> Iterator[None]:
-    """Within it an app is given the state that lies there. Raises Failed with what the app raises."""
+def explain_state_errors(place: object) -> Iterator[None]:
+    """Context for loading the state in place into an app. Raises Failed with advice if the app raises an exception."""
     try:
         yield
     except (GeraftError, OSError, click.ClickException, Failed):
         raise
     except Exception as error:
         raise Failed(
-            f"the app can't take the state in {place}, so it is of another one, which has to be named:"
-            f" {raised_by_user(error)}"
+            f"the app can't load the state in {place}. If it belongs to another app, name that one:"
+            f" {describe_user_error(error)}"
         ) from error
 
 
-class AppFactory(click.ParamType[Callable[[], Any]]):
-    """module:name of a class or function that makes a RaftApp or a SimpleRaftApp; found from the current directory."""
+class AppFactoryParam(click.ParamType[Callable[[], Any]]):
+    """module:name of a class or function that creates the app, imported from the current directory."""
 
     name = "module:name"
 
@@ -342,7 +366,7 @@ class AppFactory(click.ParamType[Callable[[], Any]]):
         if module_name.startswith(".") or "/" in module_name or module_name.endswith(".py"):
             example = module_name.removesuffix(".py").rpartition("/")[2].strip(".") or "bank"
             self.fail(
-                f"{module_name!r} is no name of a module: go to its directory, and say {example}:{name}",
+                f"{module_name!r} is a path, not a module: change to its directory and use {example}:{name}",
                 parameter,
                 context,
             )
@@ -353,10 +377,10 @@ class AppFactory(click.ParamType[Callable[[], Any]]):
                 found = getattr(found, part)
         except (ImportError, AttributeError) as error:
             self.fail(f"{value!r} can't be found: {error}", parameter, context)
-        except Exception as error:  # what the module does when it is imported
-            self.fail(f"{value!r} can't be imported: {raised_by_user(error)}", parameter, context)
+        except Exception as error:  # raised by the module's own code
+            self.fail(f"{value!r} can't be imported: {describe_user_error(error)}", parameter, context)
         if not callable(found):
-            self.fail(f"{value!r} is a {type(found).__name__}, which makes no app", parameter, context)
+            self.fail(f"{value!r} is a {type(found).__name__}, not a class or function", parameter, context)
         factory = found
         return factory
 
@@ -364,32 +388,35 @@ class AppFactory(click.ParamType[Callable[[], Any]]):
 def seeds_option(verb: Verb) -> Verb:
     return click.option(
         "--seeds",
-        type=Addresses(),
+        type=AddressesParam(),
         envvar="GERAFT_SEEDS",
         show_envvar=True,
         default="127.0.0.1:7001",
         show_default=True,
-        help="Nodes to ask first; one that answers is enough, it knows the others.",
+        help="Addresses of some members. One that answers is enough.",
     )(verb)
 
 
 def group_option(verb: Verb) -> Verb:
-    """--group, and --tls-dir: what a verb that asks running nodes needs beside their addresses."""
+    """--group and --tls-dir: what a verb that asks running nodes needs besides their addresses."""
     return click.option(
-        "--group", type=Group(), default="", help="The group that is meant, where the nodes' processes hold several."
+        "--group",
+        type=GroupParam(),
+        default="",
+        help="Name of the group, if the nodes' processes run several.",
     )(tls_option(verb))
 
 
 def tls_option(verb: Verb) -> Verb:
-    """--tls-dir. Not a parameter of the verb: given_tls has it."""
+    """--tls-dir. The verb gets no parameter for it, but calls current_credentials()."""
     return click.option(
         "--tls-dir",
-        type=Credentials(),
+        type=CredentialsParam(),
         envvar="GERAFT_TLS_DIR",
         show_envvar=True,
         expose_value=False,
         callback=_keep_tls,
-        help="Directory with the certificate to show, its key and the authorities, as geraft certs makes it.",
+        help="Directory with the certificate or token, as created by geraft certs.",
     )(verb)
 
 
@@ -400,21 +427,21 @@ def _keep_tls(context: click.Context, parameter: click.Parameter, value: Tls | N
     context.meta[_TLS] = value
 
 
-def given_tls() -> Tls | None:
-    """The credentials that the verb was given which runs just now."""
+def current_credentials() -> Tls | None:
+    """Return the credentials from --tls-dir of the running verb; None without any."""
     context = click.get_current_context(silent=True)
     return context.meta.get(_TLS) if context is not None else None
 
 
 def client_of(seeds: Sequence[str], timeout_seconds: float, group: str) -> Client:
-    """A client for the verb that runs just now."""
+    """Create a client with the credentials of the running verb."""
     from geraft.client import Client
 
-    return Client(seeds, timeout_seconds, group=group, tls=given_tls())
+    return Client(seeds, timeout_seconds, group=group, tls=current_credentials())
 
 
 def cluster_options(verb: Verb) -> Verb:
-    """--seeds and --group: which cluster is meant."""
+    """--seeds, --group and --tls-dir: options to reach a cluster."""
     return seeds_option(group_option(verb))
 
 
@@ -426,10 +453,10 @@ def timeout_option(verb: Verb) -> Verb:
         default=5.0,
         show_default=True,
         metavar="SECONDS",
-        help="What an answer may take.",
+        help="Time limit for each answer.",
     )(verb)
 
 
-def join_members(members: Sequence[tuple[str, str]]) -> str:
-    """The inverse of Members: what --bootstrap takes."""
+def format_members(members: Sequence[tuple[str, str]]) -> str:
+    """Format members for --bootstrap; the inverse of MembersParam."""
     return ",".join(f"{member}={address}" for member, address in members)

@@ -1,4 +1,4 @@
-"""geraft config: settings of running nodes, read and changed on all of them."""
+"""geraft config: shows and changes settings of running nodes."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.command import Change, Failed, client_of, cluster_options, one_line, timeout_option
-from geraft.cli.status import collect
+from geraft.cli.command import Failed, SettingParam, client_of, cluster_options, one_line, timeout_option
+from geraft.cli.status import collect_statuses
 from geraft.errors import GeraftError
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def config() -> None:
-    """Read and change the settings of running nodes; docs/configuration.md tells what each does.
+    """Show and change settings of running nodes. docs/configuration.md describes each setting.
 
     \b
     Example
@@ -30,7 +30,7 @@ def config() -> None:
 
 def _node_option(verb: Any) -> Any:
     return click.option(
-        "--node", "node_address", default=None, metavar="HOST:PORT", help="This node alone, not all members."
+        "--node", "node_address", default=None, metavar="HOST:PORT", help="Only this node, instead of all members."
     )(verb)
 
 
@@ -39,7 +39,7 @@ def _node_option(verb: Any) -> Any:
 @cluster_options
 @_node_option
 @timeout_option
-@click.option("--json", "as_json", is_flag=True, help="Print JSON, by node.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON with the values by node.")
 def get(
     names: tuple[str, ...],
     seeds: tuple[str, ...],
@@ -48,9 +48,9 @@ def get(
     timeout_seconds: float,
     as_json: bool,
 ) -> None:
-    """Show settings, by default all, as each node has them now.
+    """Show the present settings of each node, by default all.
 
-    Marks those that nodes must agree on and do not. Exits with 1 then, and if a member did not answer.
+    Exits with 1 if nodes differ in a setting that must be equal on all of them, or if a member does not answer.
 
     \b
     Example
@@ -71,11 +71,14 @@ def get(
     else:
         for setting in chosen:
             click.echo(_line(setting, {node: values[node].get(setting.name) for node in values}))
-    apart = [s.name for s in chosen if s.cluster and len({values[node].get(s.name) for node in values}) > 1]
-    if apart:
-        raise Failed(f"nodes differ in what must be equal: {', '.join(apart)}; set it on all with geraft config set")
+    unequal = [s.name for s in chosen if s.cluster and len({values[node].get(s.name) for node in values}) > 1]
+    if unequal:
+        raise Failed(
+            f"nodes differ in settings that must be equal: {', '.join(unequal)}. Set them on all nodes with"
+            " geraft config set"
+        )
     if silent:
-        raise Failed(f"without those that did not answer: {'; '.join(silent)}")
+        raise Failed(f"some nodes did not answer: {'; '.join(silent)}")
 
 
 def _line(setting: Setting, values: dict[str, float | None]) -> str:
@@ -93,7 +96,7 @@ def _number(value: float | None) -> str:
 
 
 @config.command(name="set")
-@click.argument("changes", nargs=-1, required=True, type=Change(), metavar="NAME=VALUE...")
+@click.argument("changes", nargs=-1, required=True, type=SettingParam(), metavar="NAME=VALUE...")
 @cluster_options
 @_node_option
 @timeout_option
@@ -104,11 +107,11 @@ def set_(
     node_address: str | None,
     timeout_seconds: float,
 ) -> None:
-    """Change settings on every member while it runs, until it restarts: geraft serve --set is for its start.
+    """Change settings on every member while it runs. They last until the member restarts; see geraft serve --set.
 
-    A member takes all changes or none, and goes by them when its line is printed. One that does not answer is passed
-    over and named in the end, with exit code 1: set it there when it is back, or restart it with the same settings. If
-    one refuses, the verb stops there, exits with 1 and says which have changed.
+    Each member applies all changes or none, and is printed once they are in force. A member that does not answer is
+    skipped and reported at the end: set it there later, or restart it with the same settings. If a member rejects a
+    change, the command stops and reports which members have changed. Exits with 1 in both cases.
 
     \b
     Example
@@ -121,13 +124,13 @@ def set_(
         for node in tune_all(client, nodes, wanted):
             click.echo(f"{node} at {nodes[node]}: " + ", ".join(f"{k}={_number(v)}" for k, v in wanted.items()))
     if silent:
-        raise Failed(f"not changed on those that did not answer: {'; '.join(silent)}")
+        raise Failed(f"not changed on nodes that did not answer: {'; '.join(silent)}")
 
 
 def tune_all(client: Client, nodes: dict[str, str], wanted: dict[str, float]) -> Iterator[str]:
-    """Change the settings on one node after the other, and give the id of each that goes by them now.
+    """Change the settings on one node after the other, and yield the id of each node that has applied them.
 
-    nodes: address by id, the leader first. Raises Failed, which tells how far it came, if one refuses.
+    nodes: addresses by id, the leader first. If a node rejects a change, raises Failed with the nodes changed so far.
     """
     done: list[str] = []
     for node in _order(client, nodes, wanted) if len(nodes) > 1 else list(nodes):
@@ -143,8 +146,10 @@ def tune_all(client: Client, nodes: dict[str, str], wanted: dict[str, float]) ->
 def _nodes(
     seeds: tuple[str, ...], group: str, node_address: str | None, timeout_seconds: float
 ) -> tuple[dict[str, str], list[str]]:
-    """Whom to ask, address by id, the leader first; and who does not answer, and why. Raises Failed if nobody does."""
-    asked = collect((node_address,) if node_address else seeds, timeout_seconds, group)
+    """Return the addresses of reachable nodes by id, the leader first, and descriptions of the others. Raises Failed if
+    no node answers.
+    """
+    asked = collect_statuses((node_address,) if node_address else seeds, timeout_seconds, group)
     if node_address:
         asked = [node for node in asked if node["address"] == node_address]
     silent = [f"{node['id']} at {node['error']}".removeprefix(" at ") for node in asked if "error" in node]
@@ -156,7 +161,7 @@ def _nodes(
 
 
 def _order(client: Client, nodes: dict[str, str], wanted: dict[str, float]) -> list[str]:
-    """Leader first, or last if heartbeats come to be rarer: followers must be ready for that when it begins."""
+    """Return the leader first, or last if heartbeats become rarer: followers must expect that before it begins."""
     leader, *followers = nodes
     now = {setting.name: setting.value for setting in client.get_config(nodes[leader])}
     name = "heartbeat_interval_seconds"

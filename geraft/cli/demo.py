@@ -1,4 +1,4 @@
-"""geraft demo: three nodes, a dead leader, nothing lost."""
+"""geraft demo: kills the leader of three nodes under load, and checks that no acknowledged write is lost."""
 
 from __future__ import annotations
 
@@ -30,27 +30,33 @@ if TYPE_CHECKING:
 VALUE_BYTES = 100
 KEYS_PER_PAGE = 1000
 STALL_SECONDS = 60.0
-"""So long without an acknowledged write, or without a node catching up, is a failure."""
+"""The demo fails after this time without an acknowledged write, or without a node catching up."""
 
 
 @click.command()
-@click.option("--writes", type=click.IntRange(min=1), default=10_000, show_default=True, help="How many.")
-@click.option("--callers", type=click.IntRange(min=1), default=64, show_default=True, help="Threads that write.")
-@click.option("--seed", type=int, default=1, show_default=True, help="Of the values, and of the moment of the kill.")
+@click.option("--writes", type=click.IntRange(min=1), default=10_000, show_default=True, help="Number of writes.")
+@click.option(
+    "--callers",
+    type=click.IntRange(min=1),
+    default=64,
+    show_default=True,
+    help="Number of clients that write at the same time.",
+)
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed for the values and the time of the kill.")
 @click.option(
     "--directory",
     type=click.Path(file_okay=False, path_type=Path),
     default=None,
-    help="Where to keep the data and logs of the nodes. By default a temporary one, gone at the end if all is well.",
+    help="Directory for the data and logs of the nodes.  [default: a temporary one, deleted after success]",
 )
-@click.option("--tls", "encrypted", is_flag=True, help="Encrypt all that is said, with certificates made for this.")
+@click.option("--tls", "encrypted", is_flag=True, help="Encrypt all connections, with new certificates.")
 def demo(writes: int, callers: int, seed: int, directory: Path | None, encrypted: bool) -> None:
-    """Kill the leader of three nodes while they are written to, and lose nothing.
+    """Kill the leader of three nodes under load, and check that no acknowledged write is lost.
 
-    Starts three nodes in processes of their own on loopback, each with its log on disk and synced. Callers write; at
-    about one third the leader gets SIGKILL. Shows who takes over and how long nobody's write was acknowledged, restarts
-    the dead node, and lets it catch up. In the end every acknowledged value is read back from each node, and the three
-    are compared. Exits with 1 if anything is lost or differs.
+    Starts three nodes in processes of their own on loopback, with logs on disk. Clients write; after a third of the
+    writes the leader gets SIGKILL. Prints the new leader and the time without acknowledged writes, restarts the killed
+    node, and waits until it has caught up. In the end all acknowledged values are read from each node and compared.
+    Exits with 1 if a value is missing or differs.
 
     \b
     Example
@@ -68,13 +74,13 @@ def demo(writes: int, callers: int, seed: int, directory: Path | None, encrypted
     try:
         Demo(own, writes, callers, seed, encrypted).run()
     except BaseException:
-        click.echo(f"the nodes' data and logs are in {own}", err=True)
+        click.echo(f"data and logs of the nodes are in {own}", err=True)
         raise
     shutil.rmtree(own)
 
 
 class Demo:
-    """The three nodes, the callers' work, and what they saw."""
+    """The three nodes, the clients, and the recorded acknowledgements."""
 
     def __init__(self, directory: Path, writes: int, callers: int, seed: int, encrypted: bool = False) -> None:
         self.directory = directory
@@ -85,7 +91,7 @@ class Demo:
         self.kill_at = max(1, int(writes * random.Random(seed).uniform(0.30, 0.36)))
         self.numbers = iter(range(writes))
         self.acknowledged: list[tuple[float, int]] = []
-        """When (time.monotonic()) which write was acknowledged."""
+        """Time (time.monotonic()) and number of each acknowledged write."""
         self.retried = 0
         self.failed: list[BaseException] = []
         self.stopping = threading.Event()
@@ -98,12 +104,12 @@ class Demo:
         say(f"Three nodes, their data in {self.directory}" + (f" ({kind})" if kind else ""))
         with self.cluster, Client(self.cluster.addresses, tls=self.cluster.credentials_of(ADMIN)) as client:
             leader = leader_among(client, self.cluster.addresses)
-            say(f"{leader.id} leads term {leader.term}. {self.callers} callers write {self.writes:,} values.")
+            say(f"{leader.id} leads term {leader.term}. {self.callers} clients write {self.writes:,} values.")
             threads = [
                 threading.Thread(target=self._write_on, args=(client,), daemon=True) for _ in range(self.callers)
             ]
             started = time.monotonic()
-            with Progress(self.writes) as progress:
+            with ProgressDisplay(self.writes) as progress:
                 for thread in threads:
                     thread.start()
                 try:
@@ -114,7 +120,7 @@ class Demo:
                         thread.join(timeout=30.0)
                 progress.show(len(self.acknowledged))
             took = time.monotonic() - started
-            retried = f"; {self.retried} calls ended with unknown outcome and were repeated" if self.retried else ""
+            retried = f"; {self.retried} calls had an unknown outcome and were repeated" if self.retried else ""
             say(f"{len(self.acknowledged):,} writes acknowledged in {took:.1f} s{retried}.")
             self._wait_until_all_applied(client)
             lost = self._compare(client)
@@ -122,7 +128,7 @@ class Demo:
         if lost:
             raise Failed(f"{lost} acknowledged writes are not on every node")
 
-    # The callers ---------------------------------------------------------------------------------------------------
+    # Clients -------------------------------------------------------------------------------------------------------
 
     def key(self, number: int) -> str:
         return f"demo-{number // KEYS_PER_PAGE:05}-{number % KEYS_PER_PAGE:03}"
@@ -131,7 +137,7 @@ class Demo:
         return hashlib.shake_128(b"%d %d" % (self.seed, number)).digest(VALUE_BYTES)
 
     def _write_on(self, client: Client) -> None:
-        """Write one value after the other until none is left. Each key has one value only, so a put may be repeated."""
+        """Write values until none is left. Each key has a single value, so a write may be repeated."""
         from geraft.kv import commands
 
         try:
@@ -148,18 +154,18 @@ class Demo:
                         with self._lock:
                             self.retried += 1
                     except GeraftError:
-                        time.sleep(0.05)  # nothing happened, most often for want of a leader
+                        time.sleep(0.05)  # the write had no effect, usually because there was no leader
                     else:
                         if reply.refused:
-                            raise Failed(f"the store refused a write: {reply.refused}")
+                            raise Failed(f"the store rejected a write: {reply.refused}")
                         self.acknowledged.append((time.monotonic(), number))
                         break
         except BaseException as error:
             self.failed.append(error)
 
-    # What happens meanwhile ----------------------------------------------------------------------------------------
+    # The failure ---------------------------------------------------------------------------------------------------
 
-    def _watch(self, client: Client, progress: Progress) -> None:
+    def _watch(self, client: Client, progress: ProgressDisplay) -> None:
         self._wait_until_acknowledged(self.kill_at, progress)
         old = leader_among(client, self.cluster.addresses)
         dead = self.cluster.nodes[old.id]
@@ -196,7 +202,7 @@ class Demo:
         )
         self._wait_until_acknowledged(self.writes, progress)
 
-    def _wait_until_acknowledged(self, count: int, progress: Progress) -> None:
+    def _wait_until_acknowledged(self, count: int, progress: ProgressDisplay) -> None:
         best, since = -1, time.monotonic()
         while (now := len(self.acknowledged)) < count:
             self._check_callers()
@@ -209,12 +215,12 @@ class Demo:
 
     def _check_callers(self) -> None:
         if self.failed:
-            raise Failed(f"a caller failed: {self.failed[0]}") from self.failed[0]
+            raise Failed(f"a client failed: {self.failed[0]}") from self.failed[0]
 
-    # The end -------------------------------------------------------------------------------------------------------
+    # The comparison ------------------------------------------------------------------------------------------------
 
     def _wait_until_all_applied(self, client: Client) -> None:
-        """Until all three have applied the same, and all there is."""
+        """Block until all three nodes have applied the same, complete log."""
         deadline = time.monotonic() + STALL_SECONDS
         while True:
             found = [status_of(client, address) for address in self.cluster.addresses]
@@ -223,11 +229,11 @@ class Demo:
             if len(indexes) == 1 and indexes == last:
                 return
             if time.monotonic() > deadline:
-                raise Failed(f"the nodes did not come to the same end: applied {sorted(indexes)} of {sorted(last)}")
+                raise Failed(f"the nodes did not apply the same log: entries {sorted(indexes)} of {sorted(last)}")
             time.sleep(0.02)
 
     def _compare(self, client: Client) -> int:
-        """Read everything from each node; how many acknowledged values are missing or wrong on at least one."""
+        """Read all values from each node. Return how many acknowledged ones are missing or wrong on some node."""
         lost: set[int] = set()
         contents: dict[str, list[tuple[str, bytes]]] = {}
         numbers = sorted({number for _, number in self.acknowledged})
@@ -240,11 +246,11 @@ class Demo:
         first, *others = contents.values()
         if any(other != first for other in others):
             raise Failed(f"the nodes differ; acknowledged {len(numbers)}, lost {len(lost)}")
-        say("The three nodes hold the same.")
+        say("The three nodes hold the same data.")
         return len(lost)
 
     def _read_all(self, client: Client, address: str) -> Iterator[tuple[str, bytes]]:
-        """Key and value of all that one node has, in its own words: a stale read is answered by the node asked."""
+        """Yield all keys and values of one node. Stale reads are answered by the node that is asked."""
         from geraft.kv import commands
 
         for page in range(-(-self.writes // KEYS_PER_PAGE)):
@@ -260,7 +266,7 @@ def status_of(client: Client, address: str) -> NodeStatus | None:
 
 
 def leader_among(client: Client, addresses: Iterable[str]) -> NodeStatus:
-    """The status of the node that leads, once one of them does."""
+    """Block until one of the nodes is the leader, and return its status."""
     deadline = time.monotonic() + STALL_SECONDS
     while time.monotonic() < deadline:
         for address in addresses:
@@ -268,17 +274,17 @@ def leader_among(client: Client, addresses: Iterable[str]) -> NodeStatus:
             if status is not None and status.role == "leader":
                 return status
         time.sleep(0.01)
-    raise Failed(f"nobody became the leader within {STALL_SECONDS:.0f} s")
+    raise Failed(f"no node became the leader within {STALL_SECONDS:.0f} s")
 
 
 def longest_silence(moments: list[float], since: float) -> float:
-    """The longest time between two acknowledged writes that ended after `since`, in seconds."""
+    """Return the longest time between two acknowledged writes that ended after `since`, in seconds."""
     ordered = sorted(moments)
     return max((later - earlier for earlier, later in pairwise(ordered) if later >= since), default=0.0)
 
 
-class Progress:
-    """How many writes are acknowledged: a bar on a terminal, else a line for each tenth. Other lines stand above it."""
+class ProgressDisplay:
+    """Number of acknowledged writes: a bar on a terminal, else a line for each tenth. Other lines appear above it."""
 
     def __init__(self, total: int) -> None:
         self._total = total

@@ -1,4 +1,4 @@
-"""geraft doctor: what is wrong with this machine and this cluster, and what to do."""
+"""geraft doctor: prints problems of this machine and of a cluster, with advice."""
 
 from __future__ import annotations
 
@@ -11,16 +11,25 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.command import Addresses, Failed, Members, client_of, given_tls, group_option, one_line, timeout_option
+from geraft.cli.command import (
+    AddressesParam,
+    Failed,
+    MembersParam,
+    client_of,
+    current_credentials,
+    group_option,
+    one_line,
+    timeout_option,
+)
 from geraft.doctor.findings import Finding
 from geraft.errors import GeraftError
 
 if TYPE_CHECKING:
     from geraft.client import Client
-    from geraft.doctor.cluster import Member
+    from geraft.doctor.cluster import MemberReport
 
-QUESTIONS = 3
-"""So often each member is asked, as the fastest answer tells what the network takes."""
+REQUESTS = 3
+"""Requests to each member. The fastest answer shows the latency of the network."""
 
 
 @click.command()
@@ -29,13 +38,18 @@ QUESTIONS = 3
     "directory",
     type=click.Path(path_type=Path),
     default=None,
-    help="The directory of a node, or where one will be; else the disk of this directory is looked at.",
+    help="Data directory of a node, also a future one.  [default: the current directory]",
 )
-@click.option("--members", type=Members(), default=None, help="The members of a cluster that is to be.")
+@click.option("--members", type=MembersParam(), default=None, help="Members of a planned cluster.")
 @click.option(
-    "--seeds", type=Addresses(), envvar="GERAFT_SEEDS", show_envvar=True, default=None, help="A cluster that runs."
+    "--seeds",
+    type=AddressesParam(),
+    envvar="GERAFT_SEEDS",
+    show_envvar=True,
+    default=None,
+    help="Members of a running cluster.",
 )
-@click.option("--app", "module", default=None, metavar="MODULE", help="A program that runs a node, as shop.wsgi.")
+@click.option("--app", "module", default=None, metavar="MODULE", help="Program that runs a node, such as shop.wsgi.")
 @group_option
 @timeout_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
@@ -48,10 +62,10 @@ def doctor(
     timeout_seconds: float,
     as_json: bool,
 ) -> None:
-    """Look for what would stop or slow down a node: here, and in a cluster if you name one.
+    """Find what would stop or slow down a node on this machine, in a planned cluster or in a running one.
 
-    Each finding is a sentence, and what to do. Exits with 1 if one is serious. It writes a little into the directory to
-    see how fast its disk is, and changes nothing.
+    Prints each finding with advice. Exits with 1 if one is serious. Measures the disk with a small temporary file, and
+    changes nothing.
 
     \b
     Example
@@ -69,8 +83,8 @@ def doctor(
         click.echo(json.dumps({"findings": [finding._asdict() for finding in findings]}, indent=2))
     elif not findings:
         given = {str(directory): directory, str(module): module, "the members": members, "the cluster": seeds}
-        looked_at = ["this machine", *(name for name, one in given.items() if one)]
-        click.echo(f"nothing is wrong with {', '.join(looked_at)}")
+        examined = ["this machine", *(name for name, one in given.items() if one)]
+        click.echo(f"found no problems of {', '.join(examined)}")
     serious = sum(finding.serious for finding in findings)
     if serious:
         raise Failed(f"{serious} of {len(findings)} findings {'is' if serious == 1 else 'are'} serious")
@@ -86,54 +100,55 @@ def _look(
 ) -> Iterator[Finding]:
     from geraft.doctor import addresses, application, certificate, cluster, disk, machine
 
-    clocks = machine.Clocks()
+    clock = machine.ClockStepDetector()
     try:
-        found_disk = disk.look(directory or Path.cwd())
-        yield from disk.judge(found_disk if directory else found_disk._replace(mode=None))
+        found_disk = disk.probe(directory or Path.cwd())
+        yield from disk.check(found_disk if directory else found_disk._replace(mode=None))
     except OSError as error:
         yield Finding(
             "disk",
-            f"nothing can be written to {directory or Path.cwd()}: {error.strerror or error}",
-            "let the user who runs the node own it, or choose another directory",
+            f"{directory or Path.cwd()} is not writable: {error.strerror or error}",
+            "make the user that runs the node its owner, or choose another directory",
         )
-    tls = given_tls()
+    tls = current_credentials()
     if tls is not None:
-        yield from certificate.judge(tls, time.time())
+        yield from certificate.check(tls, time.time())
     if module:
-        yield from application.judge(application.look(module))
+        yield from application.check(application.probe(module))
     if members:
-        yield from addresses.judge(members, addresses.look(members))
+        yield from addresses.check(members, addresses.probe(members))
     if seeds:
         found = _ask(seeds, group, timeout_seconds)
         known = {member.id: member.status["address"] for member in found}
-        yield from addresses.judge(known, addresses.look(known))
-        yield from cluster.judge(found)
-    yield from machine.judge(machine.look(clocks))
+        yield from addresses.check(known, addresses.probe(known))
+        yield from cluster.check(found)
+    yield from machine.check_sqlite()
+    yield from machine.check(machine.probe(clock))
 
 
-def _ask(seeds: tuple[str, ...], group: str, timeout_seconds: float) -> list[Member]:
-    from geraft.cli.status import collect
+def _ask(seeds: tuple[str, ...], group: str, timeout_seconds: float) -> list[MemberReport]:
+    from geraft.cli.status import collect_statuses
 
-    nodes = collect(seeds, timeout_seconds, group)
+    nodes = collect_statuses(seeds, timeout_seconds, group)
     with client_of(seeds, timeout_seconds, group) as client, ThreadPoolExecutor(max_workers=16) as threads:
         return list(threads.map(lambda node: _ask_one(client, node), nodes))
 
 
-def _ask_one(client: Client, node: dict[str, Any]) -> Member:
-    from geraft.doctor.cluster import Member
+def _ask_one(client: Client, node: dict[str, Any]) -> MemberReport:
+    from geraft.doctor.cluster import MemberReport
 
     if "error" in node:
-        return Member(node)
+        return MemberReport(node)
     seconds = []
     try:
-        for _ in range(QUESTIONS):
+        for _ in range(REQUESTS):
             began = time.perf_counter()
             settings = client.get_config(node["address"])
             seconds.append(time.perf_counter() - began)
     except GeraftError as error:
-        return Member({"id": node["id"], "address": node["address"], "error": one_line(error)})
+        return MemberReport({"id": node["id"], "address": node["address"], "error": one_line(error)})
     try:
         unreached = client.unreached(node["address"])
-    except GeraftError:  # of an earlier release, or busy
+    except GeraftError:  # the node is busy, or of an earlier release
         unreached = {}
-    return Member(node, settings, min(seconds), unreached)
+    return MemberReport(node, settings, min(seconds), unreached)

@@ -1,4 +1,4 @@
-"""geraft feed: what is committed, as it comes, and how far the consumers of feeds are."""
+"""geraft feed: follows applied commands, and lists and drops feeds."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @click.group(cls=VerbGroup)
 def feed() -> None:
-    """See what is committed, as it comes, and who else reads it. docs/feeds.md tells what feeds are.
+    """Follow applied commands, and manage feeds and their consumers. See docs/feeds.md.
 
     \b
     Example
@@ -28,11 +28,12 @@ def feed() -> None:
 @feed.command("list")
 @cluster_options
 @timeout_option
-@click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each.")
+@click.option("--json", "as_json", is_flag=True, help="Print one line of JSON per feed.")
 def list_(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: bool) -> None:
-    """Print each feed, whose it is, up to which entry its consumer has come, and how many it lags behind.
+    """Print each feed with the lag of its consumer.
 
-    The log is kept for those that lag: drop the ones that nobody reads any more.
+    A line has the name, the owner, the position of the consumer, and the entries that it lags behind. The cluster keeps
+    the log for consumers that lag: drop feeds that are not needed.
 
     \b
     Example
@@ -46,7 +47,7 @@ def list_(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: b
         if as_json:
             click.echo(json.dumps(asdict(one)))
         else:
-            owner = one.node_id or (f"a node that left, {one.store_id}" if one.store_id else "the cluster")
+            owner = one.node_id or (f"a removed node, {one.store_id}" if one.store_id else "the cluster")
             click.echo(f"{one.name}\t{owner}\t{one.index}\t{one.lag_entries} behind")
 
 
@@ -55,9 +56,10 @@ def list_(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: b
 @cluster_options
 @timeout_option
 def drop(name: str, seeds: tuple[str, ...], group: str, timeout_seconds: float) -> None:
-    """Forget the feeds of this NAME, of the cluster and of every node. Exits with 1 if there is none.
+    """Delete the feeds of this NAME.
 
-    Whoever reads one all the same is told. A consumer that comes back begins anew.
+    Deletes those of the cluster and of all nodes. Running consumers of them get an error. A consumer that returns later
+    starts from the beginning. Exits with 1 if there is no such feed.
 
     \b
     Example
@@ -68,24 +70,26 @@ def drop(name: str, seeds: tuple[str, ...], group: str, timeout_seconds: float) 
         for one in found:
             client.drop_feed(name, store_id=one.store_id)
     if not found:
-        raise Failed(f"there is no feed {name!r}; geraft feed list shows those that there are")
+        raise Failed(f"there is no feed {name!r}: see geraft feed list")
     click.echo("dropped")
 
 
 @feed.command()
 @cluster_options
 @timeout_option
-@click.option("--name", default="", help="Keep the position under this name, and go on there the next time.")
+@click.option("--name", default="", help="Store the position under this name, and continue there the next time.")
 @click.option(
     "--after", type=click.IntRange(min=0), default=None, help="Begin after this entry.  [default: the newest]"
 )
 @click.option(
-    "--idle", "idle_seconds", type=click.FloatRange(min=0), default=None, help="End after so long without one."
+    "--idle", "idle_seconds", type=click.FloatRange(min=0), default=None, help="End after this time without a command."
 )
 def follow(
     seeds: tuple[str, ...], group: str, timeout_seconds: float, name: str, after: int | None, idle_seconds: float | None
 ) -> None:
-    """Print a line of JSON for each command that is committed and applied, until it is interrupted.
+    """Print applied commands as they come, until interrupted.
+
+    Each command is one line of JSON.
 
     \b
     Example

@@ -1,4 +1,4 @@
-"""geraft kv: write to and read from the key-value store of a cluster."""
+"""geraft kv: reads and writes the key-value store of a cluster."""
 
 from __future__ import annotations
 
@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.command import Failed, Text, VerbGroup, client_of, cluster_options, timeout_option
+from geraft.cli.command import Failed, TextParam, VerbGroup, client_of, cluster_options, for_terminal, timeout_option
 from geraft.names import printable
 
 if TYPE_CHECKING:
-    from geraft.client import Client
     from geraft.kv.commands import CommandReply
 
 CONSISTENCIES = ("linearizable", "lease", "stale")
@@ -23,18 +22,14 @@ consistency_option = click.option(
     type=click.Choice(CONSISTENCIES),
     default="linearizable",
     show_default=True,
-    help="linearizable: as of now. lease: the same if clocks keep their drift. stale: what one node has applied.",
+    help="linearizable: the latest value. lease: the same, if clocks drift less than configured. stale: the value on"
+    " one node, which may be old.",
 )
-
-
-def connect(seeds: tuple[str, ...], group: str, timeout_seconds: float) -> Client:
-
-    return client_of(seeds, timeout_seconds, group)
 
 
 @click.group(cls=VerbGroup)
 def kv() -> None:
-    """Write to and read from the key-value store that `geraft serve` runs.
+    """Read and write the key-value store that `geraft serve` runs.
 
     \b
     Example
@@ -44,12 +39,12 @@ def kv() -> None:
 
 
 @kv.command()
-@click.argument("key", type=Text())
+@click.argument("key", type=TextParam())
 @click.argument("value")
 @cluster_options
 @timeout_option
 def put(key: str, value: str, seeds: tuple[str, ...], group: str, timeout_seconds: float) -> None:
-    """Set KEY to VALUE; - takes the value from stdin, as it is.
+    """Set KEY to VALUE. Use - to read the value from stdin.
 
     \b
     Example
@@ -63,12 +58,14 @@ def put(key: str, value: str, seeds: tuple[str, ...], group: str, timeout_second
 
 
 @kv.command()
-@click.argument("key", type=Text())
+@click.argument("key", type=TextParam())
 @cluster_options
 @timeout_option
 @consistency_option
 def get(key: str, seeds: tuple[str, ...], group: str, timeout_seconds: float, consistency: str) -> None:
-    """Print the value of KEY. Exits with 1 if there is none.
+    """Print the value of KEY. Exits with 1 if the key does not exist.
+
+    A pipe or file gets the exact bytes. On a terminal, control characters are escaped as in Python (\\x1b).
 
     \b
     Example
@@ -76,21 +73,22 @@ def get(key: str, seeds: tuple[str, ...], group: str, timeout_seconds: float, co
     """
     from geraft.kv import commands
 
-    with connect(seeds, group, timeout_seconds) as client:
+    with client_of(seeds, timeout_seconds, group) as client:
         value = commands.decode_value(client.read(commands.get(key), consistency=consistency))
     if value is None:
         raise Failed(f"there is no key {key!r}")
-    sys.stdout.buffer.write(value)
     if sys.stdout.isatty():
-        click.echo()
+        click.echo(for_terminal(value))
+    else:
+        sys.stdout.buffer.write(value)
 
 
 @kv.command()
-@click.argument("key", type=Text())
+@click.argument("key", type=TextParam())
 @cluster_options
 @timeout_option
 def delete(key: str, seeds: tuple[str, ...], group: str, timeout_seconds: float) -> None:
-    """Remove KEY. Exits with 1 if it did not exist.
+    """Delete KEY. Exits with 1 if it does not exist.
 
     \b
     Example
@@ -104,16 +102,18 @@ def delete(key: str, seeds: tuple[str, ...], group: str, timeout_seconds: float)
 
 
 @kv.command()
-@click.argument("key", type=Text())
+@click.argument("key", type=TextParam())
 @click.argument("value")
-@click.option("--expect", default=None, help="The value that the key must have. Without it: the key must not exist.")
+@click.option("--expect", default=None, help="Present value of the key.  [default: the key must not exist]")
 @cluster_options
 @timeout_option
 def cas(key: str, value: str, expect: str | None, seeds: tuple[str, ...], group: str, timeout_seconds: float) -> None:
-    """Compare and set: set KEY to VALUE only if it is as expected. Exits with 1 if it is not.
+    """Compare and set: set KEY to VALUE if it has the expected value.
+
+    Exits with 1 if it has another one.
 
     \b
-    Example: only if there is none, then only if nobody changed it
+    Example: create a key, then change it unless another client has changed it
       geraft kv cas color green
       geraft kv cas color red --expect green
     """
@@ -126,48 +126,58 @@ def cas(key: str, value: str, expect: str | None, seeds: tuple[str, ...], group:
 
 
 @kv.command("list")
-@click.argument("prefix", type=Text(), default="")
-@click.option("--limit", type=click.IntRange(min=0), default=0, help="At most so many; 0 for all.")
+@click.argument("prefix", type=TextParam(), default="")
+@click.option("--limit", type=click.IntRange(min=0), default=0, help="Maximum number of keys; 0 for all.")
+@click.option(
+    "--after", type=TextParam(), default=None, help="Continue after this key, the last one of an earlier list."
+)
 @cluster_options
 @timeout_option
 @consistency_option
-@click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each key.")
+@click.option("--json", "as_json", is_flag=True, help="Print one line of JSON per key.")
 def list_(
     prefix: str,
     limit: int,
+    after: str | None,
     seeds: tuple[str, ...],
     group: str,
     timeout_seconds: float,
     consistency: str,
     as_json: bool,
 ) -> None:
-    """Print the keys that start with PREFIX, in order, each with its value after a tab.
+    """Print the keys that begin with PREFIX, with their values.
 
-    What would break the lines, or change a terminal, is shown as in Python's strings (\\n, \\x1b).
+    Each line has a key and its value, separated by a tab. Line breaks and control characters are escaped as in Python
+    (\\n, \\x1b).
 
     \b
     Example
       geraft kv list user/ --limit 10
+      geraft kv list user/ --limit 10 --after user/ann
       geraft kv list --json | jq -r .value
     """
-    from geraft.kv import commands
+    from geraft.kv import read_pairs
 
-    with connect(seeds, group, timeout_seconds) as client:
-        pairs = commands.decode_pairs(client.read(commands.list_pairs(prefix, limit), consistency=consistency))
-    for key, value in pairs:
-        if as_json:
-            click.echo(json.dumps({"key": key, **_json_value(value)}))
-        else:
-            click.echo(f"{printable(key)}\t{printable(value.decode(errors='backslashreplace'))}")
+    with client_of(seeds, timeout_seconds, group) as client:
+        for key, value in read_pairs(client, prefix, after=after, limit=limit, consistency=consistency):
+            if as_json:
+                click.echo(json.dumps({"key": key, **_json_value(value)}))
+            else:
+                click.echo(f"{printable(key)}\t{printable(value.decode(errors='backslashreplace'))}")
 
 
 @kv.command()
-@click.argument("prefix", type=Text(), default="")
+@click.argument("prefix", type=TextParam(), default="")
 @cluster_options
 @timeout_option
-@click.option("--after", type=click.IntRange(min=0), default=None, help="Go on after the entry that --json told last.")
-@click.option("--idle", "idle_seconds", type=click.FloatRange(min=0), help="End after so long without a change.")
-@click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each key.")
+@click.option(
+    "--after",
+    type=click.IntRange(min=0),
+    default=None,
+    help="Continue after this entry, from the last line of an earlier --json.",
+)
+@click.option("--idle", "idle_seconds", type=click.FloatRange(min=0), help="End after this time without a change.")
+@click.option("--json", "as_json", is_flag=True, help="Print one line of JSON per change.")
 def watch(
     prefix: str,
     seeds: tuple[str, ...],
@@ -177,9 +187,10 @@ def watch(
     idle_seconds: float | None,
     as_json: bool,
 ) -> None:
-    """Print the keys that start with PREFIX as they change, until it is interrupted.
+    """Print changes of the keys that begin with PREFIX.
 
-    Each has its new value after a tab, and none if it was deleted. Exits with 1 if changes are lost.
+    Each line has a key and its new value, separated by a tab, or only the key if it was deleted. Runs until
+    interrupted. Exits with 1 if changes were lost.
 
     \b
     Example
@@ -188,13 +199,13 @@ def watch(
     from geraft.kv import watch as watch_keys
     from geraft.watches.watch import FellBehind
 
-    with connect(seeds, group, timeout_seconds) as client:
+    with client_of(seeds, timeout_seconds, group) as client:
         changes = watch_keys(client, prefix, after=after, timeout_seconds=idle_seconds)
         change: Any
         try:
             for change in changes:
                 if isinstance(change, FellBehind):
-                    raise Failed("too much has changed since that entry: list the keys, and watch without --after")
+                    raise Failed("too much has changed since that entry: list the keys, then watch without --after")
                 key, value, _ = change
                 if as_json:
                     shown = {"deleted": True} if value is None else _json_value(value)
@@ -207,7 +218,7 @@ def watch(
 
 
 def _json_value(value: bytes) -> dict[str, str]:
-    """As text if it is that, else in base64."""
+    """Return the value as text if it is valid UTF-8, else in base64."""
     try:
         return {"value": value.decode()}
     except UnicodeDecodeError:
@@ -221,8 +232,8 @@ def _bytes(value: str) -> bytes:
 def _write(command: bytes, seeds: tuple[str, ...], group: str, timeout_seconds: float) -> CommandReply:
     from geraft.kv import commands
 
-    with connect(seeds, group, timeout_seconds) as client:
+    with client_of(seeds, timeout_seconds, group) as client:
         reply = commands.decode_command_reply(client.apply(command))
     if reply.refused:
-        raise Failed(f"the store refused it: {reply.refused}")
+        raise Failed(f"the store rejected it: {reply.refused}")
     return reply

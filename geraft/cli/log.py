@@ -1,10 +1,10 @@
-"""geraft log: what the log of a stopped node holds."""
+"""geraft log: shows the log store of a stopped node. Also opens and reads stores for replay, restore and recover."""
 
 from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,25 +13,28 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from geraft.cli.command import Failed
-from geraft.core.entries import NO_VOTE
+from geraft.core.entries import VOTING_DISABLED
 from geraft.names import printable
+from geraft.replicated.encoding import decode_level, decode_verdict
 from geraft.storage import LOG_NAMES
 from geraft.words import in_words
 
 if TYPE_CHECKING:
+    from sqlite_utils import Database
+
     from geraft.core.entries import EntryBatch
     from geraft.core.membership import Configuration
     from geraft.storage.base import RaftStorage, StoredState
 
 READ_BYTES = 4 * 1024 * 1024
-"""Read from the store at a time."""
+"""Size of the entries read from the store at a time."""
 SHOWN_CHARACTERS_MAX = 80
-"""As much as the readable listing shows of a command."""
+"""Characters of a command that the readable listing shows."""
 
 
 @click.group()
 def log() -> None:
-    """Look into the log store of a stopped node.
+    """Show the log store of a stopped node.
 
     \b
     Example
@@ -41,21 +44,25 @@ def log() -> None:
 
 @log.command()
 @click.argument("place", type=click.Path(exists=True, path_type=Path), metavar="PATH")
-@click.option("--from", "first", type=click.IntRange(min=1), default=1, help="First index.  [default: the oldest]")
-@click.option("--to", "last", type=click.IntRange(min=1), default=None, help="Last index.  [default: the newest]")
-@click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for the store and for each entry.")
+@click.option(
+    "--from", "first", type=click.IntRange(min=1), default=1, help="First entry to print.  [default: the oldest]"
+)
+@click.option(
+    "--to", "last", type=click.IntRange(min=1), default=None, help="Last entry to print.  [default: the newest]"
+)
+@click.option("--json", "as_json", is_flag=True, help="Print one line of JSON for the store and one per entry.")
 @click.option(
     "--sqlite",
     "tables",
     type=click.Path(dir_okay=False, path_type=Path),
     default=None,
-    help="Write tables into this SQLite file instead, beside those of other nodes.",
+    help="Write to tables of this SQLite file instead. It can hold the logs of several nodes.",
 )
 def dump(place: Path, first: int, last: int | None, as_json: bool, tables: Path | None) -> None:
-    """Print what the store holds: whose it is, its vote, its snapshots, and every entry.
+    """Print the identity, vote, snapshots and all entries of a log store.
 
-    PATH is the data directory of a node, or the store itself. The node must not run: its store is locked then. A store
-    of SQLite can also be read while the node runs, with any SQL tool; docs/admin.md shows how.
+    PATH is the data directory of a node, or the store itself. The node must be stopped, as a running one locks its
+    store. An SQLite store can also be read with any SQL tool while the node runs; see docs/admin.md.
 
     \b
     Example
@@ -63,16 +70,14 @@ def dump(place: Path, first: int, last: int | None, as_json: bool, tables: Path 
       geraft log dump n1/log.db --from 1000 --to 1010 --json | jq -r .text
       geraft log dump n1 --sqlite logs.db && sqlite-utils search logs.db entries deposit
     """
-    with opened(place) as (storage, state):
+    with open_log_store(place) as (storage, state):
         end = state.last_entry.index if last is None else min(last, state.last_entry.index)
         entries = (
             _entry(batch, batch.first_index + offset, command)
-            for batch in batches_of(storage, max(first, state.first_index), end)
+            for batch in read_batches(storage, max(first, state.first_index), end)
             for offset, command in enumerate(batch.commands)
         )
         if tables is not None:
-            from geraft.cli.log_tables import open_tables, write_tables
-
             with open_tables(tables) as database:
                 count = write_tables(database, _store(state), entries)
             click.echo(f"{tables} has {count} entries of {_whose(state)}")
@@ -83,9 +88,9 @@ def dump(place: Path, first: int, last: int | None, as_json: bool, tables: Path 
 
 
 @contextmanager
-def opened(place: Path) -> Iterator[tuple[RaftStorage, StoredState]]:
-    """The store that lies there, open. Raises Failed if nothing there looks like one, and StorageError."""
-    _, storage = store_at(place)
+def open_log_store(place: Path) -> Iterator[tuple[RaftStorage, StoredState]]:
+    """Open the store at a path. Raises Failed if there is none, and StorageError."""
+    _, storage = find_store(place)
     state = storage.open()
     try:
         yield storage, state
@@ -93,10 +98,10 @@ def opened(place: Path) -> Iterator[tuple[RaftStorage, StoredState]]:
         storage.close()
 
 
-def store_at(place: Path) -> tuple[str, RaftStorage]:
-    """The kind of store that lies there, as `geraft serve --storage` calls it, and the store, not open.
+def find_store(place: Path) -> tuple[str, RaftStorage]:
+    """Return the kind of the store at a path, as `geraft serve --storage` calls it, and the store, not yet open.
 
-    Told by what the files look like; nothing is made where there is none. Raises Failed.
+    The files decide the kind; nothing is created. Raises Failed if there is no store.
     """
     from geraft.storage import FileStorage, RocksdbStorage, SqliteStorage
     from geraft.storage.segment import FILE_NAME
@@ -112,8 +117,8 @@ def store_at(place: Path) -> tuple[str, RaftStorage]:
     raise Failed(f"{place} holds no log store: give the data directory of a node, or the store itself")
 
 
-def batches_of(storage: RaftStorage, first_index: int, last_index: int) -> Iterator[EntryBatch]:
-    """The entries [first_index, last_index], cut to just these."""
+def read_batches(storage: RaftStorage, first_index: int, last_index: int) -> Iterator[EntryBatch]:
+    """Yield the entries from first_index to last_index, in batches cut to this range."""
     index = first_index
     while index <= last_index:
         batches = storage.read(index, last_index, READ_BYTES)
@@ -146,16 +151,16 @@ def _store(state: StoredState) -> dict[str, Any]:
 
 def _whose(state: StoredState) -> str:
     identity = state.identity
-    return f"node {identity.node_id} of cluster {identity.cluster_id}" if identity else "nobody's store yet"
+    return f"node {identity.node_id} of cluster {identity.cluster_id}" if identity else "new store without a node"
 
 
 def _print_state(state: StoredState, as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps(_store(state)))
         return
-    voted = f"voted for {state.ballot.voted_for}" if state.ballot.voted_for else "voted for nobody"
-    if state.ballot.voted_for == NO_VOTE:
-        voted = "never votes again, as this store has lost what it had acknowledged"
+    voted = f"voted for {state.ballot.voted_for}" if state.ballot.voted_for else "no vote"
+    if state.ballot.voted_for == VOTING_DISABLED:
+        voted = "excluded from votes, as this store has lost acknowledged entries"
     held = state.last_entry.index - state.first_index + 1
     entries = f"entries {state.first_index} to {state.last_entry.index}" if held else "no entries"
     click.echo(f"{_whose(state)}: {entries}; term {state.ballot.term}, {voted}")
@@ -173,9 +178,14 @@ def _entry(batch: EntryBatch, index: int, command: bytes) -> dict[str, Any]:
         entry["configuration"] = _configuration(batch.configuration)
         return entry
     if batch.check is not None:
-        entry["compares_states"] = "whole" if batch.check.anew else "kept"
+        entry["compares_states"] = "whole" if batch.check.full else "kept"
         if (agreed := batch.check.agreed) is not None:
             entry["agreed"] = {"index": agreed.index, "hash": agreed.hash.hex()}
+    if batch.kind.name == "LEVEL":
+        return entry | {"feature_level": decode_level(command), "base64": base64.b64encode(command).decode()}
+    if batch.kind.name == "VERDICT":
+        verdict = decode_verdict(command)
+        return entry | {"about": verdict.entry_index, "accepted": verdict.accepted}
     if batch.kind.name == "SESSION":
         does, command = _of_session(command, index)
         entry |= does
@@ -192,7 +202,7 @@ def _entry(batch: EntryBatch, index: int, command: bytes) -> dict[str, Any]:
 
 
 def _of_session(encoded: bytes, index: int) -> tuple[dict[str, Any], bytes]:
-    """What the entry does, to which session or feed, and the app's command of a write."""
+    """Describe what an entry does with a session or feed, and return the app's command if it is a write."""
     from geraft.pb import geraft_pb2 as pb
 
     record = pb.SessionCommand.FromString(encoded)
@@ -226,9 +236,11 @@ def _line(entry: dict[str, Any]) -> str:
         if len(content) > SHOWN_CHARACTERS_MAX:
             content = f"{content[:SHOWN_CHARACTERS_MAX]}... ({len(command)} bytes)"
     if "compares_states" in entry:
-        content = "the states are compared"
+        content = "state hashes are compared"
         if "agreed" in entry:
-            content += f"; a majority had {entry['agreed']['hash'][8:]} at {entry['agreed']['index']}"
+            content += f"; a majority had {entry['agreed']['hash'][8:]} at entry {entry['agreed']['index']}"
+    if "feature_level" in entry:
+        content = f"feature level {entry['feature_level']} from here on"
     if "feed" in entry:
         content = f"feed {entry['feed']} {entry['does']} {entry['upto'] or ''}"
     if "who" in entry:
@@ -237,3 +249,91 @@ def _line(entry: dict[str, Any]) -> str:
         name = f"{entry['session']}#{entry['number']}" if "number" in entry else f"{entry['session']} {entry['does']}"
         content = f"{name} {content}"
     return f"{entry['index']:>12} {entry['term']:>6}  {entry['kind']:<13}  {content}".rstrip()
+
+
+# Tables for SQL ------------------------------------------------------------------------------------------------------
+
+STORES: dict[str, type[Any]] = {
+    "node_id": str,
+    "cluster_id": str,
+    "store_id": str,
+    "term": int,
+    "voted_for": str,
+    "first_index": int,
+    "last_index": int,
+    "last_term": int,
+    "configuration": str,
+    "snapshots": str,
+}
+ENTRIES: dict[str, type[Any]] = {
+    "node_id": str,
+    "entry_index": int,
+    "term": int,
+    "kind": str,
+    "at": str,
+    "text": str,
+    "command": bytes,
+    "who": str,
+    "does": str,
+    "session": str,
+    "number": int,
+    "feed": str,
+    "upto": int,
+    "configuration": str,
+}
+"""Columns of the tables. They have the names of the dump's JSON fields, except `command`, which holds the bytes."""
+
+
+@contextmanager
+def open_tables(path: Path) -> Iterator[Database]:
+    """Open the database at path, or create it. Raises Failed for a database with other tables, which may be that of a
+    node.
+    """
+    from sqlite_utils import Database
+
+    is_new = not path.exists() or not path.stat().st_size
+    database = Database(path, execute_plugins=False)
+    try:
+        if is_new:
+            with database.atomic():
+                database.table("stores").create(STORES, pk="node_id")
+                database.table("entries").create(ENTRIES, pk=("node_id", "entry_index"))
+                database.table("entries").enable_fts(["text"], create_triggers=True)
+        elif not _are_ours(database):
+            raise Failed(f"{path} has other tables than those of log dumps: name a new file")
+        yield database
+    finally:
+        database.close()
+
+
+def _are_ours(database: Database) -> bool:
+    try:
+        return all(
+            name in database.table_names() and list(database.table(name).columns_dict) == list(columns)
+            for name, columns in (("stores", STORES), ("entries", ENTRIES))
+        )
+    except Exception:  # the file is no database
+        return False
+
+
+def write_tables(database: Database, store: dict[str, Any], entries: Iterable[dict[str, Any]]) -> int:
+    """Replace the rows of a node by a store and its entries, in the form of the dump's JSON. Return the number of
+    entries.
+    """
+    node_id = store["node_id"]
+    with database.atomic():
+        database.table("entries").delete_where("node_id = ?", [node_id])
+        database.table("stores").insert(_row(store, STORES), replace=True)
+        rows = (_row({**entry, "node_id": node_id}, ENTRIES) for entry in entries)
+        database.table("entries").insert_all(rows)
+    return database.table("entries").count_where("node_id = ?", [node_id])
+
+
+def _row(record: dict[str, Any], columns: Iterable[str]) -> dict[str, Any]:
+    found = {**record, "entry_index": record.get("index")}
+    if "session" in record:
+        found["session"] = str(record["session"])  # unsigned 64 bits, too large for SQLite
+    if "base64" in record:
+        found["command"] = base64.b64decode(record["base64"])
+    values = ((name, found.get(name)) for name in columns)
+    return {name: json.dumps(value) if isinstance(value, dict | list) else value for name, value in values}

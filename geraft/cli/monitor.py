@@ -1,4 +1,4 @@
-"""geraft monitor: members, roles, indexes, lag and rates, live in the terminal."""
+"""geraft monitor: state, lag and write rates of all members, live in the terminal."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from geraft.cli.command import Failed, client_of, cluster_options
-from geraft.cli.monitoring.picture import headline, leader_of
-from geraft.cli.status import collect, silence
+from geraft.cli.monitoring.picture import headline, lag_of, leader_of
+from geraft.cli.status import collect_statuses, explain_silence
+from geraft.common.versions import describe_cluster_level
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
@@ -31,14 +32,14 @@ COLUMNS = (
     "heard",
 )
 LEAST_FIRST = ("applied/s", "commits/s", "heard", "waiting", "applied", "log", "term", "committed", "address")
-"""Columns that a narrow terminal does without, in this order."""
+"""Columns that a narrow terminal leaves out, in this order."""
 PLAIN_WIDTH = 1000
-"""Columns of a frame that is printed to no terminal: whoever reads it line by line wants nothing folded."""
+"""Width of a frame that is not printed to a terminal, so that no line is folded."""
 
 
 @dataclass(frozen=True)
 class Sample:
-    """What all nodes said, and when (of time.monotonic())."""
+    """Status of all nodes, and the time of the answers (time.monotonic())."""
 
     taken_at: float
     nodes: list[dict[str, Any]]
@@ -57,7 +58,7 @@ class Sample:
     default=1.0,
     show_default=True,
     metavar="SECONDS",
-    help="Between two frames.",
+    help="Interval between two frames.",
 )
 @click.option(
     "--timeout",
@@ -66,14 +67,14 @@ class Sample:
     default=1.0,
     show_default=True,
     metavar="SECONDS",
-    help="What each node may take to answer.",
+    help="Time limit for the answer of each node.",
 )
-@click.option("--once", is_flag=True, help="Print one frame and end; exits with 1 if no node answers.")
+@click.option("--once", is_flag=True, help="Print one frame and exit, with 1 if no node answers.")
 def monitor(seeds: tuple[str, ...], group: str, interval_seconds: float, timeout_seconds: float, once: bool) -> None:
-    """Watch a cluster: who leads, how far each member is, how fast it moves, who lags, what waits.
+    """Watch a cluster live: leader, progress, rates and lag of each member, and waiting calls.
 
-    A terminal is filled, and has keys: to sort, to look into a member, to hand leadership over; "?" tells them, "q"
-    quits. A pipe gets one frame below the other until Ctrl-C, with every seed and every member that one of them knows.
+    On a terminal the display is interactive: it can sort, show one member in detail, and transfer leadership. Press "?"
+    for help and "q" to quit. A pipe gets one frame after the other until Ctrl-C.
 
     \b
     Example
@@ -84,10 +85,12 @@ def monitor(seeds: tuple[str, ...], group: str, interval_seconds: float, timeout
 
     console = Console(highlight=False)
     if not once and sys.stdin.isatty() and sys.stdout.isatty() and not console.is_dumb_terminal:
-        from geraft.cli.monitoring.interactive import watch
+        from geraft.cli.monitoring.interactive import run_interactive
 
         client = client_of(seeds, timeout_seconds, group)
-        exit_code = watch(console, client, seeds, interval_seconds=interval_seconds, answer_seconds=timeout_seconds)
+        exit_code = run_interactive(
+            console, client, seeds, interval_seconds=interval_seconds, answer_seconds=timeout_seconds
+        )
         click.get_current_context().exit(exit_code)
     if not console.is_terminal:
         console.width = PLAIN_WIDTH
@@ -97,17 +100,17 @@ def monitor(seeds: tuple[str, ...], group: str, interval_seconds: float, timeout
         now = _sample(seeds, timeout_seconds, group)
         _print(console, frame(now, before, console.width))
         if not now.answering:
-            raise Failed(silence(now.nodes))
+            raise Failed(explain_silence(now.nodes))
         return
     try:
-        while True:  # one below the other, each as soon as it is there, with an empty line between two
+        while True:
             now = _next(before, seeds, group, interval_seconds, timeout_seconds)
             _print(console, frame(now, before, console.width))
             click.echo()
             sys.stdout.flush()
             before = now
     except KeyboardInterrupt:
-        pass  # the way to leave
+        pass  # Ctrl-C is the normal way to quit
 
 
 def _print(console: Console, shown: RenderableType) -> None:
@@ -120,22 +123,21 @@ def _print(console: Console, shown: RenderableType) -> None:
 def _next(
     before: Sample, seeds: tuple[str, ...], group: str, interval_seconds: float, timeout_seconds: float
 ) -> Sample:
-    """The sample that follows, when it is time. Whoever was a member is asked, or the death of the one seed would
-    blind us."""
+    """Wait for the interval and take the next sample. Also asks earlier members, as all seeds may have failed."""
     time.sleep(max(0.0, before.taken_at + interval_seconds - time.monotonic()))
     known = {node["address"] for node in before.nodes}
     return _sample((*seeds, *sorted(known - set(seeds))), timeout_seconds, group)
 
 
 def _sample(seeds: tuple[str, ...], timeout_seconds: float, group: str) -> Sample:
-    nodes = collect(seeds, timeout_seconds, group)
+    nodes = collect_statuses(seeds, timeout_seconds, group)
     return Sample(time.monotonic(), nodes)
 
 
 def frame(now: Sample, before: Sample | None, width: int = PLAIN_WIDTH) -> RenderableType:
-    """One picture. Rates are those between the two samples; without an earlier one there are none.
+    """Render one frame. Rates are those between the two samples; without an earlier one there are none.
 
-    width: of the terminal. Where it is too narrow for all columns, those go first that tell least.
+    width: of the terminal. If it is too narrow for all columns, those in LEAST_FIRST are left out first.
     """
     from rich.console import Group
     from rich.padding import Padding
@@ -148,13 +150,13 @@ def frame(now: Sample, before: Sample | None, width: int = PLAIN_WIDTH) -> Rende
     rows: list[tuple[list[Text], str]] = []
     for node in now.nodes:
         if "error" in node:
-            lag = _lag(node, leader)  # the leader may know
+            lag = lag_of(node, leader)  # the leader may know it
             shown = "" if lag is None else str(lag)
             role = "not there" if "unknown_group" in node else "unreachable"
             row = [node["id"], node["address"], role, *[""] * 6, shown, "", _heard(node, leader)]
             rows.append(([Text(cell) for cell in row], "red"))
             continue
-        lag = _lag(node, leader)
+        lag = lag_of(node, leader)
         waiting = node["writes_waiting"] + node["reads_waiting"] + node["calls_parked"]
         row = [
             node["id"],
@@ -186,6 +188,7 @@ def frame(now: Sample, before: Sample | None, width: int = PLAIN_WIDTH) -> Rende
         for node in now.answering.values()
         if node is leader or not node["leader_id"] or node["apply_error"] or "in vain" in node["explanation"]
     ]
+    notes += [Text(level)] if (level := describe_cluster_level(now.nodes)) else []
     return Group(_headline(now, leader), Padding(table, (1, 0)), *notes)
 
 
@@ -200,18 +203,8 @@ def _headline(now: Sample, leader: dict[str, Any] | None) -> RenderableType:
 
 
 def _peer(node: dict[str, Any], leader: dict[str, Any] | None) -> dict[str, Any] | None:
-    """What the leader says of the node."""
+    """Return what the leader reports of the node."""
     return next((peer for peer in leader["peers"] if peer["id"] == node["id"]), None) if leader else None
-
-
-def _lag(node: dict[str, Any], leader: dict[str, Any] | None) -> int | None:
-    """Entries of the leader's log that the node is not known to hold; None if nobody knows."""
-    if leader is None:
-        return None
-    if node is leader:
-        return 0
-    peer = _peer(node, leader)
-    return max(leader["last_log_index"] - peer["match_index"], 0) if peer else None
 
 
 def _learner_mark(node: dict[str, Any], leader: dict[str, Any] | None) -> str:
@@ -220,7 +213,7 @@ def _learner_mark(node: dict[str, Any], leader: dict[str, Any] | None) -> str:
 
 
 def _heard(node: dict[str, Any], leader: dict[str, Any] | None) -> str:
-    """How long ago the leader heard the node."""
+    """Format the time since the last message from the node to the leader."""
     peer = _peer(node, leader)
     if peer is None or peer["heard_seconds_ago"] is None:
         return ""
@@ -228,7 +221,7 @@ def _heard(node: dict[str, Any], leader: dict[str, Any] | None) -> str:
 
 
 def _rate(node: dict[str, Any], now: Sample, before: Sample | None, name: str) -> str:
-    """Per second, since the sample before."""
+    """Format the growth per second since the earlier sample."""
     earlier = before.answering.get(node["id"]) if before is not None else None
     if earlier is None or before is None or now.taken_at <= before.taken_at:
         return ""

@@ -1,4 +1,4 @@
-"""geraft plugins and new-plugin: what other packages add, and how another one begins."""
+"""geraft plugins and new-plugin: lists installed plugins, and creates a package for a new one."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 @click.command()
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def plugins(as_json: bool) -> None:
-    """Show what other packages add to geraft, and what of it fails.
+    """List what installed packages add to geraft, with errors.
 
-    Loads all of it, and calls the hooks as the first node of a process does. Exits with 1 if anything fails.
+    Loads all plugins, and calls their hooks as the first node of a process does. Exits with 1 if one fails.
 
     \b
     Example
@@ -30,7 +30,7 @@ def plugins(as_json: bool) -> None:
     """
     from geraft.plugins import KINDS, load_plugins
 
-    logging.disable()  # the list has what fails
+    logging.disable()  # the list shows the errors
     try:
         found = [plugin for group in KINDS for plugin in load_plugins(group)]
     finally:
@@ -49,7 +49,7 @@ def plugins(as_json: bool) -> None:
         ]
         click.echo(json.dumps({"plugins": records}, indent=2))
     elif not found:
-        click.echo("no package adds anything; geraft new-plugin NAME begins one")
+        click.echo("no plugins are installed; geraft new-plugin NAME creates one")
     else:
         package = ""
         for plugin in found:
@@ -67,7 +67,7 @@ def plugins(as_json: bool) -> None:
 @click.command()
 @click.argument("name")
 def new_plugin(name: str) -> None:
-    """Begin a plugin: a directory of this name with a package that installs, and tests that pass.
+    """Create a directory with an installable package for a new plugin, with tests.
 
     \b
     Example
@@ -77,18 +77,18 @@ def new_plugin(name: str) -> None:
     from geraft.cli import VERBS
 
     if not NAME.fullmatch(name):
-        raise click.UsageError(f"{name!r} can't be the name of a package here: use small letters, digits and hyphens")
+        raise click.UsageError(f"{name!r} is not a valid name: use lower-case letters, digits and hyphens")
     module = name.replace("-", "_")
     directory = Path(name)
     if directory.exists():
-        raise Failed(f"{name} is there already: choose another name, or move it away")
+        raise Failed(f"{name} exists already: choose another name, or move it away")
     if name in VERBS:
-        raise Failed(f"geraft {name} is a verb already, and the plugin begins with one: choose another name")
+        raise Failed(f"geraft {name} exists already, and the plugin adds a verb of its name: choose another name")
     added = installed.names(installed.PAGES) | installed.names(installed.VERBS)
     if name in added:
         raise Failed(f"{added[name]} adds {name} already: choose another name")
     if iskeyword(module):
-        raise Failed(f"{name} is a word of Python's own, and can't be imported: choose another name")
+        raise Failed(f"{name} is a keyword of Python, which can't be imported: choose another name")
     if importlib.util.find_spec(module) is not None:
         raise Failed(f"there is a Python package {module} already: choose another name")
     directory.mkdir()
@@ -96,7 +96,7 @@ def new_plugin(name: str) -> None:
         (directory / file.replace("MODULE", module)).write_text(
             text.replace("MODULE", module).replace("NAME", name), encoding="utf-8"
         )
-    click.echo(f"{name} is begun: install it with pip install -e './{name}[test]', and read {name}/README.md")
+    click.echo(f"created {name}: install it with `pip install -e './{name}[test]'`, and read {name}/README.md")
 
 
 PROJECT = """\
@@ -121,7 +121,7 @@ NAME = "MODULE:connect"
 [project.entry-points."geraft.verbs"]
 NAME = "MODULE:verb"
 
-[project.entry-points."geraft.node.plugin_pages"]
+[project.entry-points."geraft.pages"]
 NAME = "MODULE:page"
 
 [tool.setuptools]
@@ -129,38 +129,51 @@ py-modules = ["MODULE"]
 """
 
 CODE = '''\
-"""NAME: tells when a cluster has lost its leader."""
+"""NAME: logs an error when a cluster has no leader for some seconds."""
 
 import logging
+import threading
 
 import click
 
 from geraft import Client, signals
+from geraft.errors import NodeStopped, NoLeader
+
+PATIENCE_SECONDS = 10.0  # an election takes about a second, as when the leader is restarted
 
 
 def connect():
-    """Called once in a process, when its first node starts."""
+    """Called once per process, when its first node starts."""
     signals.leader_changed.connect(leader_changed)
 
 
-def leader_changed(node, *, leader_id, term, **_):
+def leader_changed(node, *, leader_id, **_):
     if not leader_id:
-        logging.getLogger(__name__).error("%s: nobody leads term %d: %s", node.id, term, node.status().explanation)
+        threading.Thread(target=watch, args=[node], daemon=True).start()  # a receiver must return at once
+
+
+def watch(node):
+    try:
+        node.wait_for_leader(PATIENCE_SECONDS)
+    except NoLeader as error:
+        logging.getLogger(__name__).error("%s: %s", node.id, error)
+    except NodeStopped:
+        pass
 
 
 @click.command()
 @click.option("--seeds", default="127.0.0.1:7001", envvar="GERAFT_SEEDS", help="Nodes to ask.")
 def verb(seeds):
-    """Say who leads."""
+    """Print the leader."""
     with Client(seeds) as client:
-        click.echo(client.cluster_info().leader_id or "nobody")
+        click.echo(client.cluster_info().leader_id or "no leader")
 
 
 def page(node):
-    """What the port of each node serves below /NAME/: a WSGI application."""
+    """Return the WSGI application that each node serves below /NAME/ on its port."""
 
     def answer(environ, start_response):
-        if not environ["geraft.role"]:  # a stranger
+        if not environ["geraft.role"]:  # the client has no credentials
             start_response("403 Forbidden", [])
             return []
         start_response("200 OK", [("Content-Type", "text/plain; charset=utf-8")])
@@ -170,33 +183,44 @@ def page(node):
 '''
 
 TESTS = """\
+import logging
 from types import SimpleNamespace
 
 import MODULE
 from click.testing import CliRunner
 
-from geraft import plugins, signals
+from geraft import MemoryRepository, MemoryStorage, RaftNode, plugins, to_raft_app
 from geraft.cli import main
+from geraft.kv import KeyValueApp, put
 
 
-def test_it_is_installed():
+def test_plugin_is_installed():
     for group in (plugins.GROUP, plugins.VERBS, plugins.PAGES):
         (found,) = [plugin for plugin in plugins.load_plugins(group) if plugin.name == "NAME"]
         assert found.error is None
 
 
-def test_it_tells_when_nobody_leads(caplog):
+def test_missing_leader_is_logged(caplog, monkeypatch):
+    monkeypatch.setattr(MODULE, "PATIENCE_SECONDS", 0.1)
+    members = {"n1": "127.0.0.1:0", "n2": "127.0.0.1:1"}  # the second one never starts
+    with RaftNode(to_raft_app(KeyValueApp(), MemoryRepository()), MemoryStorage(), id="n1", bootstrap=members) as node:
+        MODULE.watch(node)
+    assert "n1: no leader: 1 of 2 voters answers" in caplog.text
+
+
+def test_stopping_a_node_logs_nothing(caplog):
     MODULE.connect()
-    node = SimpleNamespace(id="n1", status=lambda: SimpleNamespace(explanation="1 of 3 voters answers"))
-    signals.leader_changed.send(node, leader_id="", term=4)
-    assert "n1: nobody leads term 4: 1 of 3 voters answers" in caplog.text
+    members = {"n1": "127.0.0.1:0"}
+    with RaftNode(to_raft_app(KeyValueApp(), MemoryRepository()), MemoryStorage(), id="n1", bootstrap=members) as node:
+        node.apply(put("color", b"green"))
+    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
-def test_its_verb_has_a_help():
-    assert "Say who leads." in CliRunner().invoke(main, ["NAME", "--help"]).output
+def test_verb_has_a_help():
+    assert "Print the leader." in CliRunner().invoke(main, ["NAME", "--help"]).output
 
 
-def test_its_page_tells_strangers_nothing():
+def test_page_rejects_clients_without_credentials():
     answer = MODULE.page(SimpleNamespace(status=lambda: SimpleNamespace(explanation="leads")))
     assert answer({"geraft.role": "read"}, lambda status, headers: None) == [b"leads"]
     assert answer({"geraft.role": ""}, lambda status, headers: None) == []
@@ -205,13 +229,13 @@ def test_its_page_tells_strangers_nothing():
 README = """\
 # NAME
 
-A plugin of geraft. It logs an error when a cluster has lost its leader, and `geraft NAME` says who leads. Each node
-has a page below `/NAME/` on its port.
+A plugin of geraft. It logs an error when a cluster has no leader for ten seconds, and `geraft NAME` prints the leader.
+Each node has a page below `/NAME/` on its port.
 
     pip install -e ".[test]"
     python -m pytest
 
-`geraft plugins` shows that it is there.
+`geraft plugins` shows whether it is installed.
 """
 
 FILES = {"pyproject.toml": PROJECT, "README.md": README, "MODULE.py": CODE, "test_MODULE.py": TESTS}

@@ -1,4 +1,4 @@
-"""geraft recover: a cluster that lost its quorum for good goes on with one store."""
+"""geraft recover: continues with the store of one node after a cluster has lost its quorum for good."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from geraft.cli.command import Failed, Members
-from geraft.cli.log import store_at
+from geraft.cli.command import Failed, MembersParam
+from geraft.cli.log import find_store
 
 if TYPE_CHECKING:
     from geraft.recovery import Holding
@@ -21,54 +21,54 @@ ACCEPT = "--yes-i-accept-that-acknowledged-writes-may-be-lost"
     "--data-dir",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     required=True,
-    help="Of the node that shall go on. It must be stopped.",
+    help="Data directory of the node to continue with. The node must be stopped.",
 )
 @click.option(
     "--voters",
-    type=Members(),
+    type=MembersParam(),
     default=None,
-    help="Voters of the new cluster, this node among them; by default it alone. The others start over empty stores.",
+    help="Voters of the new cluster, including this node. The others start with empty stores.  [default: this node]",
 )
-@click.option(ACCEPT, "accepted", is_flag=True, help="Without it nothing is changed.")
+@click.option(ACCEPT, "accepted", is_flag=True, help="Change the store. Without this flag, only show its state.")
 def recover(data_dir: Path, voters: dict[str, str] | None, accepted: bool) -> None:
-    """Let a cluster that lost most of its voters for good go on with what one of them holds. Last resort.
+    """Continue with the store of one node after a cluster has lost most of its voters for good. Last resort.
 
-    Writes that this node had not got yet are lost, also those that were acknowledged. So run it, without the long flag,
-    on every node that is left, and go on with the one whose last entry is the latest, by term, then by index.
+    Writes that this node does not have are lost, including acknowledged ones. First run the command without the long
+    flag on every node that is left, and choose the one with the latest last entry, compared by term, then by index.
 
-    The store becomes the beginning of a new cluster, with an id of its own: the members of the old one can't come back
-    into it with what they hold. They have to start over empty stores and join.
+    The store becomes the beginning of a new cluster with a new id. Other nodes of the old cluster can't join it with
+    their data: they have to start with empty stores.
 
     \b
-    Example: look first, then do it
+    Example: look first, then recover
       geraft recover --data-dir n1
       geraft recover --data-dir n1 --yes-i-accept-that-acknowledged-writes-may-be-lost
     """
     from geraft.recovery import inspect
     from geraft.recovery import recover as recover_store
 
-    kind, storage = store_at(data_dir)
+    kind, storage = find_store(data_dir)
     before = inspect(storage)
-    click.echo(f"{data_dir} holds, of cluster {before.identity.cluster_id}:")
+    click.echo(f"{data_dir} has this state of cluster {before.identity.cluster_id}:")
     _print(before)
     click.echo(
-        "It does not say up to where that was committed. All of it will count as committed, and whatever the other\n"
-        "members had beyond it is LOST, ALSO IF IT WAS ACKNOWLEDGED."
+        "The store does not record which of its entries were committed. All of them will count as committed. Entries\n"
+        "that only other members had are LOST, INCLUDING ACKNOWLEDGED WRITES."
     )
     if not accepted:
-        raise Failed(f"nothing was changed: stop every other node of this cluster for good, then add {ACCEPT}")
+        raise Failed(f"nothing was changed: stop all other nodes of this cluster for good, then add {ACCEPT}")
     after = recover_store(storage, voters=voters)
-    click.echo(f"Now it is the beginning of cluster {after.identity.cluster_id}:")
+    click.echo(f"It now is the beginning of cluster {after.identity.cluster_id}:")
     _print(after)
     node_id = after.identity.node_id
     address = after.configuration.members[node_id].address
     options = "" if kind == "sqlite" else f" --storage {kind}"
     click.echo(
-        "What to do next:\n"
+        "Next steps:\n"
         f"  1. Start it, without --bootstrap: geraft serve --id {node_id} --listen {address} --data-dir {data_dir}"
         f"{options}\n"
-        "  2. Move the data directories of the other nodes away. They belong to the old cluster and are refused.\n"
-        "  3. Start the others over empty ones:"
+        "  2. Move the data directories of the other nodes away. They belong to the old cluster and are rejected.\n"
+        "  3. Start the other nodes with new directories:"
         f" geraft serve --id NAME --listen HOST:PORT --data-dir DIR --join {address}"
     )
 

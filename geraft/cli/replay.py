@@ -1,17 +1,21 @@
-"""geraft replay: a fresh app, taken to any point of a stopped node's log."""
+"""geraft replay: applies the log of a stopped node to a new app, up to any entry."""
 
 from __future__ import annotations
 
 import base64
 import contextlib
+import os
+import secrets
+import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.command import AppFactory, Failed, make_app, taking_state
-from geraft.cli.log import opened
+from geraft.cli.command import AppFactoryParam, Failed, explain_state_errors, for_terminal, make_app
+from geraft.cli.log import open_log_store
+from geraft.files import new_file
 
 if TYPE_CHECKING:
     from geraft.app import DiskRaftApp, RaftApp
@@ -23,23 +27,27 @@ if TYPE_CHECKING:
 
 @click.command()
 @click.argument("place", type=click.Path(exists=True, path_type=Path), metavar="PATH")
-@click.argument("factory", type=AppFactory(), metavar="MODULE:FACTORY")
+@click.argument("factory", type=AppFactoryParam(), metavar="MODULE:FACTORY")
 @click.option(
-    "--to", "last", type=click.IntRange(min=0), default=None, help="Last index to apply.  [default: the newest]"
+    "--to", "last", type=click.IntRange(min=0), default=None, help="Last entry to apply.  [default: the newest]"
 )
-@click.option("--read", "request", default=None, metavar="TEXT", help="Ask the app this afterwards; print its answer.")
-@click.option("--read-base64", "request_base64", default=None, metavar="BASE64", help="The same, for bytes.")
+@click.option(
+    "--read", "request", default=None, metavar="TEXT", help="Then send this query to the app and print its answer."
+)
+@click.option(
+    "--read-base64", "request_base64", default=None, metavar="BASE64", help="As --read, for a query of bytes."
+)
 @click.option(
     "--snapshot-to",
     type=click.Path(dir_okay=False, path_type=Path),
     default=None,
-    help="Write the state there, as a snapshot has it. For a SimpleRaftApp, a ReplicatedObject or a DiskRaftApp.",
+    help="Write a snapshot of the state to this file. For a SimpleRaftApp, ReplicatedObject or DiskRaftApp.",
 )
 @click.option(
     "--snapshots",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     default=None,
-    help="Where the node kept its snapshots, if its log no longer begins at 1.  [default: PATH/snapshots]",
+    help="Directory with the snapshots of the node, if its log was truncated.  [default: PATH/snapshots]",
 )
 def replay(
     place: Path,
@@ -50,38 +58,40 @@ def replay(
     snapshot_to: Path | None,
     snapshots: Path | None,
 ) -> None:
-    """Apply the log of a stopped node to a fresh app, up to an entry, and show what the app is then.
+    """Apply the log of a stopped node to a new app, up to any entry, and query or save its state.
 
     PATH is the data directory of the node, or its store; neither is changed. FACTORY is a class or function without
-    arguments that makes the app. A log that no longer begins at its beginning is replayed from the newest snapshot that
-    is not after --to. A log may end in entries that were never committed: the last ones of a leader that died.
+    arguments that creates the app. If the log was truncated, the replay begins with the newest snapshot that is not
+    later than --to. The last entries of the log of a failed leader may never have been committed.
 
     \b
-    Example: what was the value of a before entry 1000?
+    Example: the value of a before entry 1000
       geraft replay n1 geraft.kv:KeyValueApp --to 999 --read-base64 $(python -c \\
           'from geraft.kv import get; from base64 import b64encode; print(b64encode(get("a")).decode())')
     \b
-    Example: two nodes at the same entry hold the same
+    Example: compare the states of two nodes after the same entry
       geraft replay n1 bank:Bank --to 5000 --snapshot-to n1.state
       geraft replay n2 bank:Bank --to 5000 --snapshot-to n2.state && cmp n1.state n2.state
     \b
-    Example: the tables of geraft.sql as they were
+    Example: earlier content of a geraft.sql database
       geraft replay n1 geraft.sql:Database --to 5000 --snapshot-to then.db && sqlite3 then.db
     """
     from geraft.app import DiskRaftApp, RaftApp
-    from geraft.objects.factory import open_anew
+    from geraft.objects.factory import open_empty
     from geraft.simple import FileRepository, MemoryRepository, SimpleRaftApp, to_raft_app
 
     made = make_app(factory)
     if not isinstance(made, RaftApp | SimpleRaftApp):
-        raise Failed(f"{factory} made a {type(made).__name__}, which is no ReplicatedObject, SimpleRaftApp or RaftApp")
+        raise Failed(
+            f"the factory created a {type(made).__name__}, which is no ReplicatedObject, SimpleRaftApp or RaftApp"
+        )
     if snapshot_to is not None and not isinstance(made, SimpleRaftApp | DiskRaftApp):
         raise click.UsageError(
-            "--snapshot-to needs a SimpleRaftApp or a DiskRaftApp: another one may make no snapshot just then"
+            "--snapshot-to needs a SimpleRaftApp or a DiskRaftApp: others may be unable to save a snapshot at any entry"
         )
     asked = _request(request, request_base64)
     with contextlib.ExitStack() as stack:
-        storage, state = stack.enter_context(opened(place))
+        storage, state = stack.enter_context(open_log_store(place))
         kept = snapshots or Path(storage.snapshots_path)
         to = state.last_entry.index if last is None else last
         usable = [snapshot for snapshot in state.snapshots if snapshot.index <= to]
@@ -90,38 +100,52 @@ def replay(
         if to > state.last_entry.index:
             raise Failed(f"the log ends at entry {state.last_entry.index}")
         if start < state.base.index:
-            raise Failed(f"entries up to {state.base.index} are gone, and no snapshot of entry {to} or before is left")
+            raise Failed(
+                f"entries up to {state.base.index} were deleted, and there is no snapshot of entry {to} or before"
+            )
         if isinstance(made, SimpleRaftApp):
-            # Copies that the app asks for on the way do not touch the node's own.
+            # Snapshots that the app requests during the replay must not touch those of the node.
             app: RaftApp = to_raft_app(made, MemoryRepository())
         else:
             app = made
-            stack.callback(open_anew(app))
+            stack.callback(open_empty(app))
         if start and isinstance(made, SimpleRaftApp | DiskRaftApp):
             app.save_snapshot(FileRepository(kept).open(start), start)
-        with taking_state(place):
+        with explain_state_errors(place):
             app.install_snapshot(start or None)
-        judge = apply_log(app, storage, snapshot, to).judge
+        judge = apply_log(app, storage, snapshot, to).hash_checker
         origin = f" on the snapshot of entry {start}" if start else ""
         click.echo(f"applied {to - start} entries{origin}, up to {to}", err=True)
         if judge.differing:
             click.echo(
-                f"the state is not what a majority of the cluster had: it differs at entry {min(judge.differing)}"
-                + (f", and was the same at {judge.sound_index}" if judge.sound_index else "")
-                + ". This is another version of the app, or it depends on more than the log: geraft check-app",
+                f"the state differs from that of a majority of the cluster at entry {min(judge.differing)}"
+                + (f", and was the same at entry {judge.sound_index}" if judge.sound_index else "")
+                + ". Either this is another version of the app, or it is not deterministic: see geraft check-app",
                 err=True,
             )
         elif judge.sound_index:
-            click.echo(f"the state is what a majority of the cluster had, up to entry {judge.sound_index}", err=True)
+            click.echo(f"the state is that of a majority of the cluster, up to entry {judge.sound_index}", err=True)
         if snapshot_to is not None:
-            with snapshot_to.open("wb") as file:
-                file.writelines(_state_of(made, to))
+            _write(snapshot_to, _state_of(made, to))
         if asked is not None:
-            click.echo(app.process_read(asked))
+            answer = app.process_read(asked)
+            click.echo(for_terminal(answer) if sys.stdout.isatty() else answer)
+
+
+def _write(target: Path, pieces: Iterable[bytes]) -> None:
+    """Write a file atomically, readable for its owner only; or write to a pipe or device."""
+    path = os.path.realpath(target)
+    if os.path.exists(path) and not os.path.isfile(path):
+        with open(path, "wb") as out:
+            out.writelines(pieces)
+        return
+    temporary = f"{path}.{secrets.token_hex(8)}.temporary"
+    with new_file(path, temporary) as descriptor, os.fdopen(descriptor, "wb", closefd=False) as out:
+        out.writelines(pieces)
 
 
 def _state_of(app: SimpleRaftApp | DiskRaftApp, index: int) -> Iterable[bytes]:
-    """The state as bytes. Raises Failed."""
+    """Return the state as pieces of bytes. Raises Failed."""
     from geraft.simple import SimpleRaftApp
 
     if isinstance(app, SimpleRaftApp):
@@ -129,14 +153,14 @@ def _state_of(app: SimpleRaftApp | DiskRaftApp, index: int) -> Iterable[bytes]:
     app.commit({}, index)
     store = app.copy_snapshot(index)
     if store is None:
-        raise Failed(f"the {type(app).__name__} makes no copy of its state")
+        raise Failed(f"the {type(app).__name__} can't copy its state")
     store()
     return app.open_snapshot(index)
 
 
 def _request(text: str | None, encoded: str | None) -> bytes | None:
     if text is not None and encoded is not None:
-        raise click.UsageError("--read and --read-base64 are two ways to say the same: use one")
+        raise click.UsageError("--read and --read-base64 exclude each other")
     if encoded is None:
         return None if text is None else text.encode()
     try:
@@ -146,13 +170,11 @@ def _request(text: str | None, encoded: str | None) -> bytes | None:
 
 
 def apply_log(app: RaftApp, storage: RaftStorage, snapshot: Snapshot | None, last_index: int) -> Applier:
-    """Apply the entries after the snapshot, which the app holds, up to last_index; gives who did it, and has the
-    sessions after that.
+    """Apply the entries after a snapshot up to last_index, as a node does. Return the Applier, which has the sessions.
 
-    As a node does it, but an exception of process_write is the end: it raises Failed.
+    The app must hold the state of the snapshot. An exception of process_write raises Failed instead of being retried.
     """
-    from geraft.runtime.applier import Applier
-    from geraft.runtime.apply_work import ApplyWork, NoSnapshots
+    from geraft.runtime.applier import Applier, ApplyWork, IgnoredSnapshotEvents
 
     first_index = snapshot.index + 1 if snapshot is not None else 1
 
@@ -166,12 +188,12 @@ def apply_log(app: RaftApp, storage: RaftStorage, snapshot: Snapshot | None, las
         retry_max_seconds=1.0,
         applied=lambda index: None,
         apply_failed=failed,
-        snapshots=NoSnapshots(),
+        snapshots=IgnoredSnapshotEvents(),
         on_crash=lambda error: None,
     )
-    applier.begin_after(snapshot)
+    applier.resume_from_snapshot(snapshot)
     if first_index <= last_index:
         applier.work(ApplyWork(first_index, last_index, (), []))
-        while (item := applier.take_more()) is not None:  # hashes that took longer
+        while (item := applier.take_more()) is not None:  # state hashes that were computed in the background
             applier.work(item)
     return applier

@@ -1,11 +1,10 @@
-"""geraft restore: a new cluster, made of a backup, and of a log that goes on from there."""
+"""geraft restore: creates the nodes of a new cluster from a backup, and optionally from a log that continues it."""
 
 from __future__ import annotations
 
 import contextlib
 import shutil
-import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -14,9 +13,9 @@ from zlib import crc32
 
 import click
 
-from geraft.cli.backup_files import app_bytes, checked_head, fetched, key_option, unsealed
-from geraft.cli.command import AppFactory, Failed, Members, NodeId, Text, taking_state
-from geraft.cli.log import batches_of, opened
+from geraft.cli.backup_files import decrypted_backup, fetched_backup, key_option, read_app_state, read_verified_head
+from geraft.cli.command import AppFactoryParam, Failed, MembersParam, NodeIdParam, TextParam, explain_state_errors
+from geraft.cli.log import open_log_store, read_batches
 from geraft.cli.replay import apply_log
 from geraft.cli.serve import STORAGES, make_app_and_storage
 from geraft.client.backups import written_at
@@ -26,15 +25,16 @@ from geraft.storage import LOG_NAMES
 
 if TYPE_CHECKING:
     from geraft.app import RaftApp
+    from geraft.core.entries import EntryBatch, EntryId
     from geraft.core.snapshots import Snapshot
 
 RESTORING = ".restoring"
-"""In the data directory: what is restored, until it is whole."""
+"""Directory within the data directory for incomplete files."""
 SNAPSHOTS = "snapshots"
 
 
-class Instant(click.ParamType[datetime]):
-    """A point in time, in UTC unless it says otherwise."""
+class TimestampParam(click.ParamType[datetime]):
+    """A point in time, in UTC unless it has a time zone."""
 
     name = "time"
 
@@ -42,50 +42,58 @@ class Instant(click.ParamType[datetime]):
         try:
             given = datetime.fromisoformat(str(value))
         except ValueError:
-            self.fail(f"{value!r} is no time such as 2026-12-24T18:00:00Z", parameter, context)
+            self.fail(f"{value!r} is not a time such as 2026-12-24T18:00:00Z", parameter, context)
         return given if given.tzinfo is not None else given.replace(tzinfo=UTC)
 
 
 @click.command()
 @click.argument("source", metavar="FILE|URL")
 @click.option(
-    "--id", "node_id", type=NodeId(), required=True, metavar="NAME", help="The node's name in the new cluster."
+    "--id", "node_id", type=NodeIdParam(), required=True, metavar="NAME", help="The node's name in the new cluster."
 )
 @click.option(
     "--data-dir",
     type=click.Path(file_okay=False, path_type=Path),
     required=True,
-    help="Directory for the node: made if need be, without state of a node in it.",
+    help="Data directory of the node. Created if missing; must not hold a node.",
 )
 @click.option(
-    "--bootstrap", "voters", type=Members(), required=True, help="The first members of the new cluster, this one too."
+    "--bootstrap",
+    "voters",
+    type=MembersParam(),
+    required=True,
+    help="All members of the new cluster, including this node.",
 )
-@click.option("--cluster-name", type=Text(), default="", help="Of the new cluster; the same for each node.")
+@click.option("--cluster-name", type=TextParam(), default="", help="Name of the new cluster, the same for each node.")
 @click.option(
     "--storage",
     type=click.Choice([name for name in STORAGES if name != "memory"]),
     default="sqlite",
     show_default=True,
-    help="What geraft serve will be told.",
+    help="The log store, as for geraft serve.",
 )
 @click.option(
-    "--app", "factory", type=AppFactory(), default=None, help="As for geraft serve.  [default: the key-value store]"
+    "--app",
+    "factory",
+    type=AppFactoryParam(),
+    default=None,
+    help="The app, as for geraft serve.  [default: the key-value store]",
 )
 @click.option(
     "--at",
-    type=Instant(),
+    type=TimestampParam(),
     default=None,
-    help="Nothing that was written after this time, as 2026-12-24T18:00:00Z. The leader's clock counts.",
+    help="Restore only writes up to this time, by the leader's clock, such as 2026-12-24T18:00:00Z.",
 )
 @click.option(
     "--log",
     "log_place",
     type=click.Path(exists=True, path_type=Path),
     default=None,
-    help="Data directory of a stopped node: what its log has after the backup is applied, up to --at.",
+    help="Data directory of a stopped node. Its log entries after the backup are applied, up to --at.",
 )
 @key_option
-@click.option("--if-empty", is_flag=True, help="Do nothing if the directory holds a node: for use before each start.")
+@click.option("--if-empty", is_flag=True, help="Do nothing if the directory holds a node. For use before each start.")
 def restore(
     source: str,
     node_id: str,
@@ -99,47 +107,48 @@ def restore(
     key_file: Path | None,
     if_empty: bool,
 ) -> None:
-    """Make the data directory of one node of a new cluster from a backup. Run it for each of its nodes.
+    """Create the data directory of one node of a new cluster from a backup. Run it once for each node.
 
-    FILE, or the URL of one; of a URL where `geraft backup` keeps many, the newest is taken that is not after --at.
-    All nodes get the same backup, --bootstrap and --cluster-name. Then start them with geraft serve: the new cluster
-    goes on from that state. It is another cluster than the one that was backed up: what still runs of that can't mix
-    with it. The app is asked to take the state before anything of it appears in the directory.
+    The source is a FILE, its URL, or the URL of a directory of `geraft backup`, of which the newest backup is taken
+    that is not later than --at. Use the same backup, --bootstrap and --cluster-name for all nodes, then start them with
+    geraft serve. The result is a new cluster: running nodes of the old one can't join it. Nothing appears in the
+    directory before the app has loaded the state.
 
     \b
-    Example: the first of three
+    Example: the first of three nodes
       geraft restore monday.geraft --id n1 --data-dir n1 \\
           --bootstrap n1=127.0.0.1:7001,n2=127.0.0.1:7002,n3=127.0.0.1:7003
       geraft serve --id n1 --data-dir n1
     \b
-    Example: as it was before somebody deleted the accounts, from the backups and what is left of a node
+    Example: the state one minute before an accident, from a backup and the log of a stopped node
       geraft restore s3://bucket/backups --log old/n2 --at 2026-12-24T17:59:00Z --id n1 --data-dir n1 \\
           --bootstrap n1=127.0.0.1:7001
     """
     if node_id not in voters:
-        raise click.UsageError(f"--bootstrap must name this node too: {node_id}=HOST:PORT")
+        raise click.UsageError(f"--bootstrap must include this node: {node_id}=HOST:PORT")
     temporary = data_dir / RESTORING
     was_cut_short = temporary.exists()
     for name in (*LOG_NAMES.values(), *([] if was_cut_short else [SNAPSHOTS])):
         if (data_dir / name).exists():
             if if_empty:
-                click.echo(f"{data_dir} holds a node, which stays as it is")
+                click.echo(f"{data_dir} holds a node already: nothing to do")
                 return
-            raise Failed(f"{data_dir / name} is there: a node's state is never written over another's")
-    with fetched(source, at) as kept, unsealed(kept, key_file) as file:
-        head = checked_head(file)
+            raise Failed(f"{data_dir / name} exists: restore does not overwrite the state of a node")
+    with fetched_backup(source, at) as kept, decrypted_backup(kept, key_file) as file:
+        head = read_verified_head(file)
         if at is not None and written_at(head) > at:
-            raise Failed(f"{source} has writes up to {written_at(head)}, after --at: take an earlier backup")
+            raise Failed(f"{source} has writes up to {written_at(head)}, after --at: use an earlier backup")
         is_new = not data_dir.exists()
         make_directory(data_dir)
-        if was_cut_short:  # what it had moved by then is of no use without the log
+        if was_cut_short:  # files that it had moved already are useless without the log
             shutil.rmtree(data_dir / SNAPSHOTS, ignore_errors=True)
             shutil.rmtree(temporary)
         try:
             temporary.mkdir(DIRECTORY_MODE)
-            log = _Log(log_place, at) if log_place is not None else None
+            log = _LaterLog(log_place, at) if log_place is not None else None
             index = _fill(temporary, file, head, node_id, voters, cluster_name, storage, factory, log)
-            # Within the directory, as that may be the root of a volume; the log last, as it makes a node of the rest.
+            # The directory itself can't be renamed, as it may be the root of a volume. The log comes last: only with
+            # it does the directory hold a node.
             for made in sorted(temporary.iterdir(), key=lambda made: made.name == LOG_NAMES[storage]):
                 made.rename(data_dir / made.name)
             sync(data_dir)
@@ -157,45 +166,58 @@ def restore(
     )
 
 
-class _Log:
-    """What a stopped node's log has after a backup, up to some time."""
+def last_until(batches: Iterable[EntryBatch], until_us: float) -> EntryId | None:
+    """Return the last entry written up to a Unix time in microseconds; None if there is none.
+
+    Entries after a period in which the clocks of a majority were ahead count by their own time.
+    """
+    last, wall_us, is_later = None, 0, False
+    for batch in batches:
+        if batch.time.wall_us > until_us:
+            is_later = True
+        elif not is_later or batch.time.wall_us >= wall_us:
+            last, wall_us, is_later = batch.last_entry, batch.time.wall_us, False
+    return last
+
+
+class _LaterLog:
+    """Log entries of a stopped node after a backup, up to a time."""
 
     def __init__(self, place: Path, at: datetime | None) -> None:
         self.place = place
         self._until_us = at.timestamp() * 1_000_000 if at is not None else float("inf")
 
     def apply(self, app: RaftApp, head: pb.BackupHead, begin: Snapshot) -> Snapshot:
-        """Take the app, which holds the backup, on from there; gives the snapshot that it then has. Raises Failed."""
+        """Apply the entries to the app, which holds the backup. Return the snapshot that the app then has. Raises
+        Failed.
+        """
         from geraft.app import DiskRaftApp
-        from geraft.core.entries import EntryId
 
         if not head.sessions:
-            raise Failed("the backup is of an earlier geraft, which did not say what --log needs: do without it")
-        with opened(self.place) as (storage, state):
+            raise Failed("the backup is from an earlier geraft and lacks data that --log needs: leave --log out")
+        with open_log_store(self.place) as (storage, state):
             if state.identity is None or state.identity.cluster_id != head.cluster_id:
-                raise Failed(f"{self.place} is of another cluster than the backup")
+                raise Failed(f"{self.place} belongs to another cluster than the backup")
             if not state.base.index <= begin.index <= state.last_entry.index:
                 raise Failed(
                     f"the log in {self.place} has entries {state.first_index} to {state.last_entry.index}, and the"
-                    f" backup ends at {begin.index}: take another backup, or the log of another node"
+                    f" backup ends at {begin.index}: use another backup, or the log of another node"
                 )
             last = begin.last_entry
             is_base = begin.index == state.base.index
-            term = state.base.term if is_base else next(batches_of(storage, begin.index, begin.index)).term
+            term = state.base.term if is_base else next(read_batches(storage, begin.index, begin.index)).term
             if term != last.term:
-                raise Failed(f"{self.place} and the backup differ in entry {last.index}: take the log of another node")
-            for batch in batches_of(storage, begin.index + 1, state.last_entry.index):
-                if batch.time.wall_us > self._until_us:
-                    break
-                last = EntryId(batch.term, batch.last_index)
+                raise Failed(f"{self.place} and the backup differ in entry {last.index}: use the log of another node")
+            later = read_batches(storage, begin.index + 1, state.last_entry.index)
+            last = last_until(later, self._until_us) or last
             sessions = apply_log(app, storage, replace(begin, sessions=head.sessions), last.index).sessions.encode()
         if isinstance(app, DiskRaftApp):
             app.commit({}, last.index)
         store = app.copy_snapshot(last.index)
         if store is None:
-            raise Failed(f"the {type(app).__name__} makes no copy of its state, so no log can be applied to a backup")
+            raise Failed(f"the {type(app).__name__} can't copy its state, so --log can't be used with it")
         store()
-        app.install_snapshot(last.index)  # an app with a disk forgets that it was anybody's
+        app.install_snapshot(last.index)  # makes an app with a disk drop its records of the old node
         if last.index > begin.index:
             app.delete_snapshot(begin.index)
         size_bytes, checksum = 0, 0
@@ -214,41 +236,41 @@ def _fill(
     cluster_name: str,
     storage: str,
     factory: Callable[[], Any] | None,
-    log: _Log | None,
+    log: _LaterLog | None,
 ) -> int:
-    """The app's snapshot first, then a store that begins with it. Gives the index of its last entry."""
+    """Store the app's snapshot, then create a log store that begins with it. Return the index of its last entry."""
     from geraft.core.entries import EntryId
     from geraft.core.membership import initial_configuration, restored_cluster_id
-    from geraft.objects.factory import open_anew
-    from geraft.replicated.encoding import decode_snapshot, time_in_sessions
-    from geraft.replicated.sessions import made_anew
-    from geraft.storage.base import Identity
+    from geraft.objects.factory import open_empty
+    from geraft.replicated.encoding import decode_snapshot, time_in_session_table
+    from geraft.replicated.sessions import restored_session_table
+    from geraft.storage.base import Identity, new_store_id
 
     kept = decode_snapshot(head.snapshot)
     time, origin, sessions = head.snapshot.time, f"{head.cluster_id} at {kept.index}", head.sessions
     app, store = make_app_and_storage(storage, directory, "full", factory)
     app.keep_beside(store.snapshots_path)
     with contextlib.ExitStack() as stack:
-        stack.callback(open_anew(app))
-        app.save_snapshot(app_bytes(file), kept.index)
-        with taking_state(file):
+        stack.callback(open_empty(app))
+        app.save_snapshot(read_app_state(file), kept.index)
+        with explain_state_errors(file):
             app.install_snapshot(kept.index)
         if log is not None:
             kept = log.apply(app, head, kept)
-            time, sessions = time_in_sessions(kept.sessions), kept.sessions
-            origin = (
-                f"{head.cluster_id} at {kept.last_entry.term}.{kept.index}"  # one log may end otherwise than another
-            )
+            time, sessions = time_in_session_table(kept.sessions), kept.sessions
+            origin = f"{head.cluster_id} at {kept.last_entry.term}.{kept.index}"  # logs may end differently
     store.open()
     try:
-        store.initialise(Identity(restored_cluster_id(voters, cluster_name, origin), node_id, uuid.uuid4().hex), [])
+        store.initialise(
+            Identity(restored_cluster_id(voters, cluster_name, origin), node_id, new_store_id(cluster_name)), []
+        )
         store.reset(
             replace(
                 kept,
-                last_entry=EntryId(1, kept.index),  # terms of the old cluster mean nothing to the new one
+                last_entry=EntryId(1, kept.index),  # the new cluster starts with term 1
                 configuration=initial_configuration(voters),
                 configuration_index=kept.index,
-                sessions=made_anew(time, sessions),  # and no session: those of another cluster have expired
+                sessions=restored_session_table(time, sessions),  # keeps the time, and drops all sessions
             )
         )
     finally:

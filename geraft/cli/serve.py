@@ -1,13 +1,16 @@
-"""geraft serve: one node, of the key-value store or of an app of the user's."""
+"""geraft serve: runs one node of the key-value store, or of the user's app."""
 
 from __future__ import annotations
 
+import json
 import logging
 import os
+import pkgutil
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -18,18 +21,19 @@ import gevent
 from gevent import monkey
 
 from geraft.cli.command import (
-    Address,
-    Addresses,
-    AppFactory,
-    Change,
-    Dial,
+    AddressesParam,
+    AddressParam,
+    AppFactoryParam,
+    DialParam,
     Failed,
-    Members,
-    NodeId,
-    Text,
-    given_tls,
+    MembersParam,
+    NodeIdParam,
+    SettingParam,
+    TextParam,
+    current_credentials,
+    explain_state_errors,
     make_app,
-    taking_state,
+    one_line,
     tls_option,
 )
 from geraft.errors import BootstrapRefused
@@ -43,10 +47,14 @@ if TYPE_CHECKING:
     from geraft.storage.base import RaftStorage
 
 STORAGES = [*LOG_NAMES, "memory"]
+PEER_ANSWER_SECONDS = 0.5
+"""Time in which running members accept or reject a node that starts."""
+NODES_CHECKED_MAX = 10
+"""Nodes checked before a process with many groups reports that it is ready."""
 
 
-class StorageKind(click.Choice[str]):
-    """One of STORAGES, or a store that a plugin adds."""
+class StorageParam(click.Choice[str]):
+    """One of STORAGES, or a store that a plugin provides."""
 
     def __init__(self) -> None:
         super().__init__(STORAGES)
@@ -64,77 +72,87 @@ class StorageKind(click.Choice[str]):
 @click.option(
     "--id",
     "node_id",
-    type=NodeId(),
+    type=NodeIdParam(),
     required=True,
     metavar="NAME",
-    help="The node's name in the cluster; never changes.",
+    help="Id of the node in the cluster. It never changes.",
 )
-@click.option("--listen", type=Address(), default=None, help="Where to listen, if not where the others reach it.")
+@click.option(
+    "--listen",
+    type=AddressParam(),
+    default=None,
+    help="Address to listen on, if it differs from the address for other nodes.",
+)
 @click.option(
     "--advertise",
-    type=Address(),
+    type=AddressParam(),
     default=None,
-    help="Where the others reach it, if not where it listens. If that has changed, the node tells them.",
+    help="Address for other nodes, if it differs from --listen. The node reports a changed address to them.",
 )
 @click.option(
     "--data-dir",
     type=click.Path(file_okay=False, path_type=Path),
     default=None,
-    help="Directory of the node's log, vote and identity; made if need be. Needed unless --storage memory.",
+    help="Directory of the node's data. Created if missing. Required unless --storage is memory.",
 )
 @click.option(
     "--bootstrap",
-    type=Members(),
+    type=MembersParam(),
     default=None,
-    help="All first members: the same list for each. On later starts it may stay or go.",
+    help="Create a cluster of these members. Use the same list for each of them. Ignored on later starts.",
 )
 @click.option(
     "--dial",
-    type=Dial(),
+    type=DialParam(),
     default=None,
-    help="Reach the members at these addresses of theirs by others: through a tunnel, a proxy.",
+    help="Connect to other addresses than those of the members, such as a tunnel or proxy.",
 )
 @click.option(
     "--join",
-    type=Addresses(),
+    type=AddressesParam(),
     default=None,
-    help="Members of a cluster that this node shall join. On later starts it may stay or go.",
+    help="Join the cluster of these members. Ignored on later starts.",
 )
-@click.option("--learner", is_flag=True, help="With --join: stay a learner, a read replica that does not vote.")
+@click.option("--learner", is_flag=True, help="With --join: stay a learner, which is a read replica without a vote.")
 @click.option(
     "--group",
     "groups",
     multiple=True,
     metavar="NAME",
-    help="Hold a node of this group; again for each further group of this process. Each is a cluster of its own.",
+    help="Run a node of this group, which is a cluster of its own. Repeat it for further groups in the same process.",
 )
-@click.option("--cluster-name", type=Text(), default="", help="Of a new cluster, to tell it from others at a glance.")
+@click.option(
+    "--cluster-name",
+    type=TextParam(),
+    default="",
+    help="Name of a new cluster, which distinguishes it from others with the same members.",
+)
 @click.option(
     "--storage",
-    type=StorageKind(),
+    type=StorageParam(),
     default="sqlite",
     show_default=True,
-    help="What keeps the log. memory: for trials; one without its state can't come back under its id.",
+    help="The log store. memory is for trials: after a restart the node can't rejoin with its id.",
 )
 @click.option(
     "--snapshots",
     default="",
     metavar="URL",
-    help="Where to keep snapshots, as in s3://bucket/cluster/n1: a place for each node.  [default: beside the log]",
+    help="Place for the snapshots of this node, such as s3://bucket/cluster/n1.  [default: beside the log]",
 )
 @click.option(
     "--sync",
     type=click.Choice(["full", "normal", "off"]),
     default="full",
     show_default=True,
-    help="When SQLite syncs the disk. Anything but full may lose acknowledged writes when the power fails.",
+    help="When SQLite syncs the disk. Unless full, a power failure may lose acknowledged writes.",
 )
 @click.option(
     "--app",
     "factory",
-    type=AppFactory(),
+    type=AppFactoryParam(),
     default=None,
-    help="Class or function that makes the state machine, as a ReplicatedObject.  [default: the key-value store]",
+    help="Class or function that creates the app, such as a ReplicatedObject.  [default: the key-value store]",
 )
 @click.option(
     "--snapshot-every",
@@ -142,7 +160,7 @@ class StorageKind(click.Choice[str]):
     default=0,
     show_default=True,
     metavar="WRITES",
-    help="The key-value store copies its state after so many writes; 0 for never.",
+    help="Create a snapshot of the key-value store after this number of writes; 0 for never.",
 )
 @click.option(
     "--compaction-interval",
@@ -151,37 +169,37 @@ class StorageKind(click.Choice[str]):
     default=0.0,
     show_default=True,
     metavar="SECONDS",
-    help="Fold a snapshot from the last one and the log so often; 0 for never.",
+    help="Create a snapshot from the last one and the log at this interval; 0 for never.",
 )
 @click.option(
     "--trailing-entries",
     type=click.IntRange(min=0),
     default=10_000,
     show_default=True,
-    help="Entries to keep in the log behind the newest snapshot.",
+    help="Log entries to keep before the newest snapshot, for followers that lag.",
 )
 @click.option(
     "--set",
     "settings",
-    type=Change(),
+    type=SettingParam(),
     multiple=True,
     metavar="NAME=VALUE",
-    help="A setting of Config, such as election_timeout_seconds=2; again for each further one. All that geraft config"
-    " get lists can be set, and goes before what another option says.",
+    help="Change a setting, such as election_timeout_seconds=2. Repeat it for further ones. geraft config get lists all"
+    " settings. Takes precedence over other options.",
 )
 @click.option(
     "--log-level",
     type=click.Choice(["debug", "info", "warning", "error"]),
     default="warning",
     show_default=True,
-    help="What to log on stderr.",
+    help="Lowest level of messages logged on stderr.",
 )
 @click.option(
     "--callers",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     default=None,
     hidden=True,
-    help="Call the node from within, as the file says, and write down what came of it: for geraft chaos.",
+    help="Run the test clients described in this JSON file inside the process, for geraft chaos.",
 )
 @tls_option
 @click.option(
@@ -189,12 +207,14 @@ class StorageKind(click.Choice[str]):
     type=click.Choice(["refuse", "accept", "dial"]),
     default="refuse",
     show_default=True,
-    help="With --tls-dir, while a cluster is moved over: accept connections without TLS, or dial others so as well.",
+    help="With --tls-dir, while a cluster changes to TLS: also accept, or also open connections without TLS.",
 )
 @click.option(
-    "--insecure", is_flag=True, help="Listen without TLS where other machines reach it: each of them may do everything."
+    "--insecure",
+    is_flag=True,
+    help="Allow a public address without TLS. Any machine that can connect then has full access.",
 )
-@click.option("--until-stdin-closes", is_flag=True, hidden=True, help="Stop when the process that started us is gone.")
+@click.option("--until-stdin-closes", is_flag=True, hidden=True, help="Stop when the parent process has ended.")
 def serve(
     node_id: str,
     listen: str | None,
@@ -220,65 +240,69 @@ def serve(
     callers: Path | None,
     until_stdin_closes: bool,
 ) -> None:
-    """Run one node until it gets SIGTERM or SIGINT (Ctrl-C): of the key-value store, or of your own app with --app.
+    """Run one node of the key-value store, or of your own app with --app, until SIGTERM or SIGINT (Ctrl-C).
 
-    Prints one line when it is ready. Each node needs a name, an address and a directory of its own; all get the same
-    --bootstrap list when they start for the first time.
+    Prints one line when the node is ready. Each node needs an id, an address and a data directory of its own. All nodes
+    of a new cluster get the same --bootstrap list.
 
     \b
-    Example: a cluster of one
+    Example: a cluster of one node
       geraft serve --id n1 --listen 127.0.0.1:7001 --data-dir n1 --bootstrap n1=127.0.0.1:7001
     \b
-    Example: the second of three
+    Example: the second of three nodes
       geraft serve --id n2 --listen 127.0.0.1:7002 --data-dir n2 \\
           --bootstrap n1=127.0.0.1:7001,n2=127.0.0.1:7002,n3=127.0.0.1:7003
     \b
-    Example: class Bank of bank.py in this directory
+    Example: class Bank of bank.py in the current directory
       geraft serve --id n1 --listen 127.0.0.1:7001 --data-dir n1 --bootstrap n1=127.0.0.1:7001 --app bank:Bank
     \b
-    Example: a fourth one joins them
+    Example: a fourth node joins the cluster
       geraft serve --id n4 --listen 127.0.0.1:7004 --data-dir n4 --join 127.0.0.1:7001,127.0.0.1:7002
     \b
-    Example: two stores in one process, to be told apart with kv --group
+    Example: two stores in one process, selected by geraft kv --group
       geraft serve --id n1 --listen 127.0.0.1:7001 --data-dir n1 --bootstrap n1=127.0.0.1:7001 --group a --group b
     """
     if storage != "memory" and data_dir is None:
         raise click.UsageError(f"--storage {storage} needs --data-dir")
     if snapshot_every and factory is not None:
-        raise click.UsageError("--snapshot-every is for the key-value store: an app of yours asks by MakeSnapshot.COPY")
-    tls = given_tls()
+        raise click.UsageError(
+            "--snapshot-every is for the key-value store: your app can return MakeSnapshot.COPY instead"
+        )
+    tls = current_credentials()
     if tls is not None:
         tls.plain = plain
     elif plain != "refuse":
-        raise click.UsageError("--plain is for a node with credentials: give --tls-dir too")
+        raise click.UsageError("--plain needs --tls-dir")
     own_address = advertise or listen
     if bootstrap is not None and own_address:
         bootstrap.setdefault(node_id, own_address)
     if bootstrap is not None and node_id not in bootstrap:
-        raise click.UsageError(f"--bootstrap must name this node too: {node_id}=HOST:PORT")
+        raise click.UsageError(f"--bootstrap must include this node: {node_id}=HOST:PORT")
+    if join is not None and own_address is None:
+        raise click.UsageError("--join needs --listen HOST:PORT, the address of this node for the others")
     if learner and join is None:
-        raise click.UsageError("--learner is for a node that joins: give --join too")
+        raise click.UsageError("--learner needs --join")
     if groups and callers is not None:
-        raise click.UsageError("--callers is for a node without a group")
+        raise click.UsageError("--callers can't be used with --group")
     if len(set(groups)) < len(groups):
         raise click.UsageError(f"a group is named twice: {', '.join(groups)}")
     logging.basicConfig(
         level=log_level.upper(), format=f"%(asctime)s {node_id} %(levelname)s %(name)s: %(message)s", stream=sys.stderr
     )
-    stopping = Stopping()
+    stopping = StopRequest()
     starting = True
 
     def end(*_: object) -> None:
         nonlocal starting
         stopping.ask()
-        if starting:  # which may take minutes, as a node that joins waits for its cluster
+        if starting:  # a node that joins may wait for its cluster for minutes
             starting = False
             raise SystemExit(0)
 
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, end)
     if until_stdin_closes:
-        # A native thread also where gevent has patched threading: there it would hold up everything else.
+        # A native thread, as reading would block the hub if gevent has patched threading.
         monkey.get_original("_thread", "start_new_thread")(_wait_until_stdin_closes, ())
 
     from geraft.config import Config
@@ -317,12 +341,15 @@ def serve(
                     join=join,
                     learner=learner,
                 )
-                with in_options(bootstrap, join), taking_state(data_dir):
+                with explain_first_start(bootstrap, join), explain_state_errors(data_dir):
                     node.start()
             starting = False
             held = f"groups {', '.join(groups)}" if len(groups) <= 10 else f"{len(groups)} groups"
-            click.echo(f"{node_id} is ready on {host.address} with {held}, {place}; Ctrl-C stops it")
-            run_until(list(host.nodes.values()), stopping)
+            click.echo(
+                f"{node_id} {describe_readiness(host.nodes.values(), host.address)} with {held}, {place};"
+                " Ctrl-C stops it"
+            )
+            wait_for_stop(list(host.nodes.values()), stopping)
         return
     app, store = make_app_and_storage(storage, data_dir, sync, factory, snapshots)
     node = RaftNode(
@@ -340,31 +367,57 @@ def serve(
         tls=tls,
         insecure=insecure,
     )
-    with in_options(bootstrap, join), taking_state(data_dir):
+    with explain_first_start(bootstrap, join), explain_state_errors(data_dir):
         node.start()
     try:
         starting = False
         if callers is not None:
-            from geraft.testing.chaos.callers import call_from_within
-
-            call_from_within(node, callers)
-        click.echo(f"{node_id} is ready on {node.address}, {place}; Ctrl-C stops it")
-        run_until([node], stopping)
+            _start_callers(node, callers)
+        click.echo(f"{node_id} {describe_readiness([node], node.address)}, {place}; Ctrl-C stops it")
+        wait_for_stop([node], stopping)
     finally:
         node.stop()
 
 
+def _start_callers(node: RaftNode, description: Path) -> None:
+    """Call the function that the JSON file names under "start", with the node and the path of the file."""
+    pkgutil.resolve_name(json.loads(description.read_text())["start"])(node, description)
+
+
+def describe_readiness(nodes: Collection[RaftNode], address: str) -> str:
+    """Describe as part of a sentence whether the nodes are ready, or why the other members reject one of them.
+
+    Blocks until each node has a leader or is rejected, for up to PEER_ANSWER_SECONDS: the other members may not run
+    yet.
+    """
+    deadline = time.monotonic() + PEER_ANSWER_SECONDS
+    unsure = list(nodes)[:NODES_CHECKED_MAX]
+    while unsure:
+        for node in list(unsure):
+            status = node.status()
+            asked = [peer for peer in status.peers if status.leader_id in ("", peer.id)]
+            refusal = next((peer.refusal for peer in asked if peer.refusal), "")
+            if refusal:
+                return f"runs on {address}, but the cluster rejects it ({one_line(refusal)})"
+            if status.leader_id or not status.peers:
+                unsure.remove(node)
+        if time.monotonic() > deadline:
+            break
+        time.sleep(0.02)
+    return f"is ready on {address}"
+
+
 @contextmanager
-def in_options(bootstrap: dict[str, str] | None, join: tuple[str, ...] | None) -> Iterator[None]:
-    """Who starts a node for the first time without saying of which cluster is told the options that say it."""
+def explain_first_start(bootstrap: dict[str, str] | None, join: tuple[str, ...] | None) -> Iterator[None]:
+    """Context for the start of a node. An error about a missing member list names the options that provide one."""
     try:
         yield
     except BootstrapRefused:
         if bootstrap is not None or join is not None:
             raise
         raise click.UsageError(
-            "this node starts for the first time: found a cluster with --bootstrap ID=HOST:PORT,..., the same list for"
-            " each of its nodes, or enter one with --join HOST:PORT"
+            "this node starts for the first time: create a cluster with --bootstrap ID=HOST:PORT,..., the same list for"
+            " each of its nodes, or join one with --join HOST:PORT"
         ) from None
 
 
@@ -375,9 +428,10 @@ def make_app_and_storage(
     factory: Callable[[], Any] | None = None,
     snapshots: str = "",
 ) -> tuple[RaftApp, RaftStorage]:
-    """The factory's app, by default a key-value store, and a log store, both in data_dir or both in memory.
+    """Create the factory's app, by default a key-value store, and a log store, both in data_dir or both in memory.
 
-    snapshots: the URL of another place for them. An app that is no SimpleRaftApp keeps its own where it wants.
+    snapshots: URL of another place for them. Only a SimpleRaftApp can use it, as other apps store snapshots by
+    themselves.
     """
     from geraft.app import RaftApp
     from geraft.kv import KeyValueApp
@@ -386,20 +440,18 @@ def make_app_and_storage(
 
     made = KeyValueApp() if factory is None else make_app(factory)
     if not isinstance(made, RaftApp | SimpleRaftApp):
-        raise Failed(f"--app made a {type(made).__name__}, which is no ReplicatedObject, SimpleRaftApp or RaftApp")
+        raise Failed(f"--app created a {type(made).__name__}, which is no ReplicatedObject, SimpleRaftApp or RaftApp")
     directory = None if storage == "memory" else data_dir
     if isinstance(made, SimpleRaftApp):
         beside = MemoryRepository() if directory is None else FileRepository(directory / "snapshots")
         made = to_raft_app(made, _repository_at(snapshots) if snapshots else beside)
     elif snapshots:
-        raise click.UsageError(
-            "--snapshots is for an app whose snapshots are bytes: this one keeps them where it wants"
-        )
+        raise click.UsageError("--snapshots is for apps whose snapshots are bytes: this app stores them by itself")
     return made, MemoryStorage() if directory is None else _durable_storage(storage, directory, sync)
 
 
 def _repository_at(url: str) -> SnapshotRepository:
-    """The repository of the plugin that has the scheme of the URL, else that of fsspec."""
+    """Open the repository at the URL, by the plugin for its scheme or else by fsspec."""
     from geraft.plugins import REPOSITORIES, find
     from geraft.simple import FsspecRepository
 
@@ -415,7 +467,7 @@ def _durable_storage(storage: str, data_dir: Path, sync: str) -> RaftStorage:
     for other, name in logs.items():
         if other != storage and (data_dir / name).exists():
             raise click.UsageError(
-                f"{data_dir} holds a log of --storage {other}: a new one beside it would forget what this node promised"
+                f"{data_dir} holds a log of --storage {other}: with a new one the node would lose its vote and entries"
             )
     path = data_dir / logs[storage]
     if storage == "sqlite":
@@ -429,32 +481,35 @@ def _durable_storage(storage: str, data_dir: Path, sync: str) -> RaftStorage:
     return RocksdbStorage(path) if storage == "rocksdb" else FileStorage(path)
 
 
-class Stopping:
-    """Whether the process is to end. Asked by a signal, which may come while its own thread holds the event's lock, or
-    sets it for an earlier signal: to wait for that lock would be to wait for ever."""
+class StopRequest:
+    """Request to end the process, made by a signal handler.
+
+    The handler may interrupt a thread that holds the lock of the event, or that sets it for an earlier signal. It never
+    waits for that lock, which would be a deadlock.
+    """
 
     def __init__(self) -> None:
         self._event = threading.Event()
         self._asked = False
 
     def ask(self) -> None:
-        """Never blocks; again is no error."""
+        """Request the end from a signal handler. Never blocks, and may be called again."""
         if self._asked:
             return
         self._asked = True
         if monkey.is_module_patched("threading"):
             gevent.spawn(self._event.set)
         else:
-            with suppress(RuntimeError):  # the interpreter is ending already
+            with suppress(RuntimeError):  # the interpreter already shuts down
                 monkey.get_original("_thread", "start_new_thread")(self._event.set, ())
 
     def wait(self, timeout_seconds: float) -> bool:
-        """Whether it was asked for, for which this blocks so long at most."""
+        """Block for up to the timeout, and return whether the end was requested."""
         return self._event.wait(timeout_seconds)
 
 
-def run_until(nodes: Sequence[RaftNode], stopping: Stopping) -> None:
-    """Wait until it is asked for; raises NodeStopped if a node fails before."""
+def wait_for_stop(nodes: Sequence[RaftNode], stopping: StopRequest) -> None:
+    """Block until the end is requested. Raises NodeStopped if a node fails before."""
     while not stopping.wait(0.5):
         for node in nodes:
             if not node.running:
@@ -462,7 +517,7 @@ def run_until(nodes: Sequence[RaftNode], stopping: Stopping) -> None:
 
 
 def _wait_until_stdin_closes() -> None:
-    # Not through sys.stdin: its lock, held by this thread for good, would crash the interpreter at its end.
+    # Does not use sys.stdin: this thread would hold its lock, and the interpreter would crash at shutdown.
     while os.read(0, 4096):
         pass
     os.kill(os.getpid(), signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""geraft simulate: clusters under random faults, on virtual time."""
+"""geraft simulate: runs simulated clusters under random faults in virtual time."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from typing import Any, BinaryIO
 import click
 
 from geraft.app import DiskRaftApp
-from geraft.cli.command import Failed, make_app, raised_by_user
+from geraft.cli.check_app import calls_in, utf8_of
+from geraft.cli.command import Failed, describe_user_error, make_app
 from geraft.objects.replicated import ReplicatedObject
 from geraft.simple import SimpleRaftApp
 
 
-class Seeds(click.ParamType[range]):
-    """FIRST:LAST, both included; or one seed."""
+class SeedRangeParam(click.ParamType[range]):
+    """FIRST:LAST, both included, or a single seed."""
 
     name = "first:last"
 
@@ -37,22 +38,35 @@ class Seeds(click.ParamType[range]):
 
 
 @click.command()
-@click.option("--seeds", type=Seeds(), default="1:20", show_default=True, help="Simulate each of FIRST:LAST.")
-@click.option("--nodes", type=click.IntRange(min=1), default=3, show_default=True, help="Servers of each cluster.")
+@click.option(
+    "--seeds", type=SeedRangeParam(), default="1:20", show_default=True, help="Range of seeds, one simulation for each."
+)
+@click.option("--nodes", type=click.IntRange(min=1), default=3, show_default=True, help="Number of nodes.")
 @click.option(
     "--seconds",
     type=click.FloatRange(min=0, min_open=True),
     default=20.0,
     show_default=True,
-    help="How long faults befall a cluster, in its own time; then it must recover.",
+    help="Period of faults in virtual time. Afterwards the cluster must recover.",
 )
-@click.option("--trace", "trace_seed", type=int, metavar="SEED", help="Print all that happens under this one seed.")
-@click.option("--app", metavar="MODULE:FACTORY", help="An app or ReplicatedObject of yours to put through it.")
-@click.option("--commands", "file", type=click.File("rb"), help="For the app, one a line; - for stdin.")
-@click.option("--quiescent", is_flag=True, help="Clusters of a process with many, which are quiescent when idle.")
-@click.option("--own-disks", is_flag=True, help="Apps that keep their state on disks of their own, as a DiskRaftApp.")
-@click.option("--state-checks", is_flag=True, help="Servers compare hashes of their states, as nodes do.")
-@click.option("--verbose", is_flag=True, help="Print how often each rare situation was met.")
+@click.option(
+    "--trace", "trace_seed", type=int, metavar="SEED", help="Print all events of the simulation with this seed."
+)
+@click.option("--app", metavar="MODULE:FACTORY", help="Your app or ReplicatedObject to test.")
+@click.option(
+    "--commands", "file", type=click.File("rb"), help="File with one command per line for --app; - for stdin."
+)
+@click.option(
+    "--quiescent",
+    "--resting",
+    "quiescent",
+    is_flag=True,
+    help="Simulate groups that become quiescent when idle, as in a process with many groups.",
+)
+@click.option("--own-disks", is_flag=True, help="Simulate apps that store their state on disk, as a DiskRaftApp does.")
+@click.option("--state-checks", is_flag=True, help="Let nodes compare their states, and exclude those that differ.")
+@click.option("--clock-jumps", is_flag=True, help="Let wall clocks jump by hours or years for some seconds.")
+@click.option("--verbose", is_flag=True, help="Print how often each rare situation occurred.")
 def simulate(
     seeds: range,
     nodes: int,
@@ -63,13 +77,14 @@ def simulate(
     quiescent: bool,
     own_disks: bool,
     state_checks: bool,
+    clock_jumps: bool,
     verbose: bool,
 ) -> None:
-    """Play whole clusters on virtual time: crashes, partitions, lost and late messages, slow and failing disks.
+    """Simulate clusters under crashes, partitions, lost and late messages, slow and failing disks.
 
-    Each seed is a history of its own, and the same one every time. After every step it is checked that nothing
-    acknowledged is lost, no read is stale, and all that Raft promises holds; after the faults, that the cluster
-    recovers. Exits with 1 on a violation, which is printed with the end of its history.
+    Each seed gives another history, and the same one at each run. Every step checks that no acknowledged write is lost,
+    no read is stale, and all invariants of Raft hold; the end checks that the cluster recovers. Exits with 1 after a
+    violation, which is printed with the last events before it.
 
     \b
     Example
@@ -80,9 +95,9 @@ def simulate(
     from geraft.testing.simulation import Simulation, SimulationFailed
 
     if (app is None) != (file is None):
-        raise click.UsageError("--app and --commands go together: an app, and what it is given")
+        raise click.UsageError("--app and --commands need each other")
     app_factory = _find(app) if app is not None else None
-    commands = _read(app_factory, file.read()) if file is not None else None
+    commands = _read(app_factory, utf8_of(file.read())) if file is not None else None
     if commands == []:
         raise click.UsageError("the file holds no commands")
     if trace_seed is not None:
@@ -101,6 +116,7 @@ def simulate(
             quiescent=quiescent,
             own_disks=own_disks,
             state_checks=state_checks,
+            clock_jumps=clock_jumps,
         )
         try:
             simulation.run()
@@ -118,28 +134,30 @@ def simulate(
     cpu_seconds = time.process_time() - started
     click.echo(f"seeds {len(seeds)}, violations {violations}, simulated {simulated:.0f} s, cpu {cpu_seconds:.1f} s")
     if violations:
-        raise Failed(f"{violations} of {len(seeds)} seeds broke a promise")
+        raise Failed(f"{violations} of {len(seeds)} seeds violated an invariant")
 
 
 def _read(factory: Callable[[], Any] | None, text: bytes) -> list[bytes]:
-    """One a line: as bytes, or as calls if that is what the app takes."""
+    """Split the text into commands, one per line: calls for a ReplicatedObject, else bytes."""
     if factory is not None and isinstance(factory(), ReplicatedObject):
         from geraft.testing.objects import read_calls
 
-        return read_calls(factory, text.decode().splitlines()).commands
+        return read_calls(factory, calls_in(text)).commands
     return text.splitlines()
 
 
 def _find(app: str) -> Callable[[], Any]:
-    sys.path.insert(0, os.getcwd())  # where a user's module is, as for python -m
+    sys.path.insert(0, os.getcwd())  # as python -m does
     try:
         factory = pkgutil.resolve_name(app)
     except (ImportError, AttributeError, ValueError) as error:
         raise click.UsageError(f"--app {app}: {error}") from None
     except Exception as error:
-        raise click.UsageError(f"--app {app} can't be imported: {raised_by_user(error)}") from None
+        raise click.UsageError(f"--app {app} can't be imported: {describe_user_error(error)}") from None
     made = make_app(factory)
     if not isinstance(made, SimpleRaftApp | DiskRaftApp):
         kind = type(made).__name__
-        raise click.UsageError(f"--app {app}: it makes a {kind}, no SimpleRaftApp, DiskRaftApp or ReplicatedObject")
+        raise click.UsageError(
+            f"--app {app} created a {kind}, which is no SimpleRaftApp, DiskRaftApp or ReplicatedObject"
+        )
     return factory  # type: ignore[no-any-return]

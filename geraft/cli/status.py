@@ -1,21 +1,28 @@
-"""geraft status: how each node of a cluster is, unreachable ones included."""
+"""geraft status and cluster-info: state of all nodes, including unreachable ones, and the members as the leader knows
+them.
+"""
 
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.command import Failed, client_of, cluster_options, one_line
-from geraft.errors import GeraftError, UnknownGroup
-from geraft.versions import difference
+from geraft.cli.command import Failed, client_of, cluster_options, one_line, timeout_option
+from geraft.common.versions import describe_cluster_level, describe_releases
+from geraft.doctor.clocks import summarize_clocks
+from geraft.errors import AccessDenied, GeraftError, UnknownGroup, Unreachable
 
 if TYPE_CHECKING:
     from geraft.client import Client
 
+PAUSE_SECONDS = 0.1
+"""Pause before the next attempt to reach a node that accepts connections but does not answer."""
 COLUMNS = {
     "id": "id",
     "address": "address",
@@ -25,9 +32,9 @@ COLUMNS = {
     "commit_index": "committed",
     "last_applied": "applied",
     "last_log_index": "last",
-    "explanation": "how it is",
+    "explanation": "state",
 }
-"""What the table shows of a node, and under which heading."""
+"""Fields of NodeStatus in the table, with their headings."""
 
 
 @click.command()
@@ -39,14 +46,14 @@ COLUMNS = {
     default=2.0,
     show_default=True,
     metavar="SECONDS",
-    help="What each node may take to answer.",
+    help="Time limit for the answer of each node.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON with all fields.")
-@click.option("--check", is_flag=True, help="Exit with 1 unless a leader has a quorum: writes are taken.")
+@click.option("--check", is_flag=True, help="Exit with 1 unless a leader with a quorum accepts writes.")
 def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: bool, check: bool) -> None:
-    """Show how each node is: every seed, and every member that one of them knows, also those that do not answer.
+    """Show the state of each node: of all seeds, and of all members that one of them knows, reachable or not.
 
-    Exits with 1 if none answers, and with --check also if none leads with a quorum.
+    Exits with 1 if no node answers.
 
     \b
     Example
@@ -54,31 +61,35 @@ def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: 
       geraft status --json | jq .nodes[].role
       geraft status --check --timeout 1 > /dev/null || echo "no writes"
     """
-    nodes = collect(seeds, timeout_seconds, group)
+    nodes = collect_statuses(seeds, timeout_seconds, group)
     if as_json:
         click.echo(json.dumps({"nodes": nodes}, indent=2))
     else:
         _print_table(nodes)
-        if how := connections(nodes):
+        if how := describe_encryption(nodes):
             click.echo(how)
-        if mixed := difference({node["id"]: node["release"] for node in nodes if "error" not in node}):
-            click.echo(f"they run different releases of geraft: {mixed}")
+        if clocks := summarize_clocks(nodes):
+            click.echo(clocks)
+        if level := describe_cluster_level(nodes):
+            click.echo(level)
+        if mixed := describe_releases({node["id"]: node["release"] for node in nodes if "error" not in node}):
+            click.echo(f"the nodes run different releases of geraft: {mixed}")
     if all("error" in node for node in nodes):
-        raise Failed(silence(nodes))
+        raise Failed(explain_silence(nodes))
     if check and not any(map(_leads_a_quorum, nodes)):
-        raise Failed("no leader has a quorum: writes are not taken")
+        raise Failed("no leader has a quorum: the cluster accepts no writes")
 
 
 def _leads_a_quorum(node: dict[str, Any]) -> bool:
-    """Whether the node leads and is connected to so many voters that they are a majority with it."""
+    """Whether the node is the leader and connected to enough voters for a majority."""
     if node.get("role") != "leader":
         return False
     voters = [peer for peer in node["peers"] if peer["voter"]]
     return bool(2 * (1 + sum(peer["connected"] for peer in voters)) > 1 + len(voters))
 
 
-def connections(nodes: list[dict[str, Any]]) -> str:
-    """Which of the connections between the nodes are encrypted; "" if there are none."""
+def describe_encryption(nodes: list[dict[str, Any]]) -> str:
+    """Describe which connections between the nodes are encrypted; "" without connections."""
     plain, encrypted = [], 0
     for node in nodes:
         for peer in node.get("peers", ()):
@@ -87,28 +98,29 @@ def connections(nodes: list[dict[str, Any]]) -> str:
             elif peer["connected"]:
                 plain.append(f"{node['id']} to {peer['id']}")
     if not plain:
-        return "what they say to each other is encrypted" if encrypted else ""
-    return f"not encrypted: {', '.join(plain) if encrypted else 'what they say to each other'}"
+        return "connections between nodes are encrypted" if encrypted else ""
+    return f"not encrypted: {', '.join(plain) if encrypted else 'connections between nodes'}"
 
 
-def silence(nodes: list[dict[str, Any]]) -> str:
-    """Why none of the nodes tells how it is."""
+def explain_silence(nodes: list[dict[str, Any]]) -> str:
+    """Explain why no node returned its status."""
     if all("unknown_group" in node for node in nodes):
         return one_line("; ".join(node["error"] for node in nodes[:3]))
-    return "no node answers. Does one run there? --seeds names others"
+    if refused := [node["error"] for node in nodes if "refused" in node]:
+        return one_line(f"no node returned its status: {refused[0]}")
+    return "no node answers. Does a node run there? --seeds names others"
 
 
-def collect(seeds: tuple[str, ...], timeout_seconds: float, group: str = "") -> list[dict[str, Any]]:
-    """One dict per node, as survey gives them."""
+def collect_statuses(seeds: tuple[str, ...], timeout_seconds: float, group: str = "") -> list[dict[str, Any]]:
+    """Return the result of survey_members for a cluster."""
     with client_of(seeds, timeout_seconds, group) as client:
-        return survey(lambda address: ask(client, address, timeout_seconds), seeds)
+        return survey_members(lambda address: query_status(client, address, timeout_seconds), seeds)
 
 
-def survey(ask: Callable[[str], dict[str, Any]], seeds: Iterable[str]) -> list[dict[str, Any]]:
-    """Ask each node at the addresses, and each member that one of them knows; in the order of their ids.
+def survey_members(query_status: Callable[[str], dict[str, Any]], seeds: Iterable[str]) -> list[dict[str, Any]]:
+    """Ask the nodes at the seeds, and all members that one of them knows. Return one dict per node, ordered by id.
 
-    ask: gives the fields of NodeStatus of the node at an address, or its address and an error. It is called on several
-    threads at once.
+    ask: returns the NodeStatus fields of the node at an address, or its address and an error. Several threads call it.
     """
     nodes: dict[str, dict[str, Any]] = {}
     ids: dict[str, str] = {}
@@ -116,15 +128,15 @@ def survey(ask: Callable[[str], dict[str, Any]], seeds: Iterable[str]) -> list[d
         unasked = set(seeds)
         while unasked:
             asked = sorted(unasked)
-            found = list(threads.map(ask, asked))
+            found = list(threads.map(query_status, asked))
             nodes.update(zip(asked, found, strict=True))
             for node in found:
                 ids.update({peer["address"]: peer["id"] for peer in node.get("peers", ())})
             unasked = set(ids) - set(nodes)
     for address, node in nodes.items():
-        node["address"] = address  # under which it can be asked; what it listens on may be 0.0.0.0
+        node["address"] = address  # reachable, while the one that the node listens on may be 0.0.0.0
         node.setdefault("id", ids.get(address, ""))
-    # A node may have been asked under several names: one is enough, best the one that the members know it by.
+    # A node may have answered at several addresses. Keep one, if possible the one that the other members use.
     distinct: dict[tuple[str, str], dict[str, Any]] = {}
     for address in sorted(nodes, key=lambda address: (address not in ids, address)):
         node = nodes[address]
@@ -132,17 +144,25 @@ def survey(ask: Callable[[str], dict[str, Any]], seeds: Iterable[str]) -> list[d
     return sorted(distinct.values(), key=lambda node: (node["id"], node["address"]))
 
 
-def ask(client: Client, address: str, timeout_seconds: float) -> dict[str, Any]:
-    """The fields of the NodeStatus, or address and error.
+def query_status(client: Client, address: str, timeout_seconds: float) -> dict[str, Any]:
+    """Return the NodeStatus fields of a node, or its address and an error.
 
-    unknown_group: beside the error, if the server answers and has no such group.
+    Beside the error, unknown_group or refused is true if the server answered but has no such group, or denied access.
     """
-    from dataclasses import asdict
-
+    deadline = time.monotonic() + timeout_seconds
     try:
-        return asdict(client.status(address, timeout_seconds=timeout_seconds))
+        while True:
+            try:
+                return asdict(client.status(address, timeout_seconds=max(deadline - time.monotonic(), PAUSE_SECONDS)))
+            except Unreachable as error:
+                # The node loads gRPC for its first caller, which takes longer than the time limit of a connection.
+                if "does not respond" not in str(error) or time.monotonic() + PAUSE_SECONDS > deadline:
+                    raise
+                time.sleep(PAUSE_SECONDS)
     except UnknownGroup as error:
         return {"address": address, "error": one_line(error), "unknown_group": True}
+    except AccessDenied as error:
+        return {"address": address, "error": one_line(error), "refused": True}
     except GeraftError as error:
         return {"address": address, "error": one_line(error)}
 
@@ -151,27 +171,63 @@ def _print_table(nodes: list[dict[str, Any]]) -> None:
     from rich.console import Console
     from rich.table import Table
 
-    console = Console(highlight=False)
+    console = Console(highlight=False, markup=False, emoji=False)  # errors of apps may contain brackets and colons
     table = Table(box=None, pad_edge=False)
     for name, heading in COLUMNS.items():
         number = name in ("term", "commit_index", "last_applied", "last_log_index")
         table.add_column(heading, justify="right" if number else "left", overflow="fold")
     for node in nodes:
         if "unknown_group" in node:
-            told = node["error"].removeprefix(f"{node['address']}: ")
-            table.add_row(node["id"], node["address"], "not there", *[""] * 5, told, style="red")
+            error = node["error"].removeprefix(f"{node['address']}: ")
+            table.add_row(node["id"], node["address"], "not there", *[""] * 5, error, style="red")
         elif "error" in node:
-            row = [node["id"], node["address"], "unreachable", *[""] * 5, node["error"].rpartition(": ")[2]]
+            why = node["error"].removeprefix(f"{node['address']}: ")
+            row = [node["id"], node["address"], "unreachable", *[""] * 5, why]
             table.add_row(*row, style="red")
         else:
             row = [str(node[name]) for name in COLUMNS]
-            if node["apply_error"]:
+            if node["apply_error"] not in node["explanation"]:
                 fails = "" if node["state_error"] else "the app fails: "
                 row[-1] += f"; {fails}{node['apply_error']}"
             table.add_row(*row, style="bold" if node["role"] == "leader" else None)
     if not console.is_terminal:
-        console.width = 1000  # whoever reads it line by line wants one line for each node
+        console.width = 1000  # one line per node, for programs that read the output
     with console.capture() as printed:
         console.print(table)
     for line in printed.get().splitlines():
         click.echo(line.rstrip())
+
+
+@click.command(name="cluster-info")
+@cluster_options
+@timeout_option
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+def cluster_info(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: bool) -> None:
+    """Show the leader and the members, as the leader knows them.
+
+    Without a leader, the node with the latest term answers. The state of each member is shown by geraft status.
+
+    \b
+    Example
+      geraft cluster-info --seeds 127.0.0.1:7001,127.0.0.1:7002
+      geraft cluster-info --json | jq -r .leader_address
+    """
+    with client_of(seeds, timeout_seconds, group) as client:
+        info = client.cluster_info()
+    if not info.leader_id and info.members:
+        # The node that answered may have missed an election that other members know of.
+        known = [*seeds, *(member.address for member in info.members)]
+        with client_of(known, timeout_seconds, group) as client:
+            info = client.cluster_info()
+    if as_json:
+        members = {name: [member._asdict() for member in getattr(info, name)] for name in ("members", "learners")}
+        click.echo(json.dumps({**asdict(info), **members}, indent=2))
+        return
+    click.echo(f"cluster {info.cluster_id}, term {info.term}")
+    learners = {member.id for member in info.learners}
+    for member in info.members:
+        notes = ["leader"] if member.id == info.leader_id else []
+        notes += ["learner"] if member.id in learners else []
+        click.echo(f"  {member.id} at {member.address}" + (f"  ({', '.join(notes)})" if notes else ""))
+    if not info.leader_id:
+        click.echo("no leader is known: geraft status shows the reason")

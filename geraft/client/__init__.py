@@ -1,14 +1,14 @@
-"""A blocking client of a cluster: no node in the process, no monkey-patching needed.
+"""A blocking client of a cluster. The process needs neither a node nor monkey-patching.
 
-client   Client: apply, commit, read, status, cluster_info; retries what may be retried
-channel  LeaderChannel: gRPC calls of the user's own, to whoever leads
-gateway  Gateway: which servers there are, and which of them leads
-backups  the state of a cluster, as the bytes of a file
-retry    what is tried again, with which pauses, and until when
-write_batches many commands that one caller hands in together
-session  numbers the writes that are to be applied once, and sends them again
-membership  what may be asked of the leader: other members, another leader
-rights   rules for what other clients may do with keys
+client         Client: apply, commit, read, status, cluster_info; retries what is safe to retry
+gateway        Gateway: finds the leader, and keeps the connections to the servers
+retry          retry policy: which errors are retried, with which pauses, and until when
+session        exactly-once writes: numbers them, and repeats each until its outcome is known
+write_batches  splitting and awaiting of many commands that are written together
+membership     changes of the membership, and leadership transfers
+rights         access rules for clients
+backups        backups of a running cluster
+channel        LeaderChannel: a gRPC channel that follows the leader, for services of the user
 """
 
 from geraft.client.client import Client

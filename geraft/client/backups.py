@@ -1,7 +1,7 @@
-"""Backups: the state of a running cluster as the bytes of a file, of which geraft restore makes a new cluster.
+"""Backups: the state of a running cluster as a file, from which geraft restore creates a new cluster.
 
-The file: MAGIC, the length of a BackupHead and its CRC-32, the head, the app's bytes. Their length and CRC-32 stand in
-the head, so the file is checked as a whole before anything is made of it.
+Format: MAGIC, the length of a BackupHead and its CRC-32, the head, the app's bytes. The head contains their length and
+CRC-32, so the whole file is verified before it is used.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from geraft.calls.requests import in_ms
+from geraft.calls.requests import timeout_in_ms
 from geraft.client.gateway import Gateway, Metadata
 from geraft.errors import NodeStopped, NoLeader, NotLeader, SnapshotFailed, Unreachable
 from geraft.pb import geraft_pb2 as pb
@@ -25,17 +25,18 @@ from geraft.transport.lazy_grpc import grpc
 MAGIC = b"geraft backup 1\n"
 HEAD = struct.Struct("<II")  # length of the head, and its CRC-32
 LEADER_SECONDS = 10.0
-"""For which a backup waits for a leader at most."""
+"""How long a backup waits for a leader."""
 LOOK_SECONDS = 0.1
-NO_LEADER_THERE = (NotLeader, NoLeader, NodeStopped, Unreachable)
-"""What a server says that led a moment ago."""
+LEADER_LOST_ERRORS = (NotLeader, NoLeader, NodeStopped, Unreachable)
+"""Errors of a server that no longer leads."""
 
 
 class Backup(NamedTuple):
-    """A backup that is under way. node_id, address: whose state it is. last_index: of the last entry that it has.
+    """A backup in progress.
 
-    written_at: when that was written, by the log.
-    pieces: the bytes of the file, as they come. Raises SnapshotFailed at the end if they are not what was promised.
+    node_id, address: the node that sends its state. last_index: the last entry included. written_at: log time of that
+    entry. pieces: the bytes of the file, as they arrive; raises SnapshotFailed at the end if they fail the
+    verification.
     """
 
     cluster_id: str
@@ -47,8 +48,8 @@ class Backup(NamedTuple):
     pieces: Iterator[bytes]
 
 
-def with_held(backup: Backup, holder: object) -> Backup:
-    """The same, and who holds its connection lives until the last piece has come."""
+def keep_connection(backup: Backup, holder: object) -> Backup:
+    """Return the backup with a reference to the owner of its connection, kept until the last piece has arrived."""
 
     def pieces(_: object) -> Iterator[bytes]:
         yield from backup.pieces
@@ -57,22 +58,24 @@ def with_held(backup: Backup, holder: object) -> Backup:
 
 
 def written_at(head: pb.BackupHead) -> datetime:
-    """The time of the log at the last entry."""
+    """Return the log time of the last entry."""
     return datetime.fromtimestamp(head.snapshot.time.wall_us / 1_000_000, UTC)
 
 
-def backup_of_leader(
+def request_leader_backup(
     gateway: Gateway, info: Callable[[], ClusterInfo], timeout_seconds: float, metadata: Metadata = ()
 ) -> Backup:
-    """That of the leader; an election that is under way is waited for. Raises NoLeader if there is none in the end."""
+    """Request a backup from the leader, and wait for one during an election. Raises NoLeader if there is none in the
+    end.
+    """
     deadline = monotonic() + min(timeout_seconds, LEADER_SECONDS)
     while True:
         leader = info().leader_address
         late = monotonic() > deadline
         if leader:
             try:
-                return backup_of(gateway, leader, timeout_seconds, of_leader=True, metadata=metadata)
-            except NO_LEADER_THERE:
+                return request_backup(gateway, leader, timeout_seconds, of_leader=True, metadata=metadata)
+            except LEADER_LOST_ERRORS:
                 if late:
                     raise
         elif late:
@@ -80,12 +83,12 @@ def backup_of_leader(
         sleep(LOOK_SECONDS)
 
 
-def backup_of(
+def request_backup(
     gateway: Gateway, address: str, timeout_seconds: float, *, of_leader: bool = False, metadata: Metadata = ()
 ) -> Backup:
-    """That of the server at the address. of_leader: only if it leads. Raises as the server does, and Unreachable."""
+    """Request a backup from a server. of_leader: only if it leads. Raises the errors of the server, and Unreachable."""
     mode = gateway.mode
-    asked = pb.BackupReq(timeout_ms=in_ms(timeout_seconds), of_leader=of_leader, with_sessions=True)
+    asked = pb.BackupReq(timeout_ms=timeout_in_ms(timeout_seconds), of_leader=of_leader, with_sessions=True)
     channel = gateway.dialer.bulk_channel(address)
 
     def ask(take: Callable[[], Any]) -> Any:
@@ -109,7 +112,7 @@ def backup_of(
     sessions_bytes = snapshot.sessions_size_bytes if first.with_sessions else 0
 
     def pieces() -> Iterator[bytes]:
-        waiting = b""  # the sessions come before the app's bytes, and a piece may hold of both
+        waiting = b""  # the sessions come before the app's bytes; one piece may contain both
         size_bytes, checksum = 0, 0
         broken = SnapshotFailed(f"{address} sent other bytes than those of its snapshot: try again")
         try:

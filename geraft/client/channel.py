@@ -1,4 +1,4 @@
-"""A gRPC channel that ends at whoever leads, for a service of the user's that runs beside each node."""
+"""LeaderChannel: a gRPC channel that follows the leader, for services of the user that run beside each node."""
 
 from __future__ import annotations
 
@@ -13,24 +13,23 @@ import grpc
 
 from geraft.client.gateway import Gateway
 from geraft.errors import GeraftError, NodeForked, NodeStopped
-from geraft.threads.mailbox import Mailbox
 from geraft.threads.native import monotonic
-from geraft.threads.user_hub import host_mailbox
-from geraft.threads.waiters import Waiter, fail, finish
+from geraft.threads.user_hub import user_hub_callbacks
+from geraft.threads.waiters import HubCallbacks, Waiter, fail, finish
 from geraft.transport import failures
 from geraft.transport.grpc_mode import GeventMode, GrpcMode, sleep
 
 LOOK_AGAIN_SECONDS = 0.05
-"""Pause before a call that may wait looks for a leader again."""
+"""Pause between two searches for a leader by a call with wait_for_ready."""
 
 
 class LeaderChannel(grpc.Channel):
-    """What Client.channel gives. Each call goes to the server that leads when it is made, and stays there."""
+    """The result of Client.channel. Each call goes to the server that leads when the call starts, and stays there."""
 
     def __init__(self, gateway: Callable[[], Gateway]) -> None:
-        """gateway: gives that of the process that calls."""
+        """gateway: returns the gateway of the calling process."""
         self._gateway = gateway
-        self._calls: dict[ref[Any], Gateway] = {}  # a stream that its user lets go of is cancelled by gRPC
+        self._calls: dict[ref[Any], Gateway] = {}  # weak, as gRPC cancels a stream that is garbage-collected
         self._closed = False
 
     def unary_unary(
@@ -40,7 +39,7 @@ class LeaderChannel(grpc.Channel):
         response_deserializer: Any = None,
         _registered_method: bool | None = False,
     ) -> grpc.UnaryUnaryMultiCallable[Any, Any]:
-        return _OneAnswer(self, _Method("unary_unary", method, request_serializer, response_deserializer))
+        return _UnaryAnswerCallable(self, _Method("unary_unary", method, request_serializer, response_deserializer))
 
     def stream_unary(
         self,
@@ -49,7 +48,7 @@ class LeaderChannel(grpc.Channel):
         response_deserializer: Any = None,
         _registered_method: bool | None = False,
     ) -> grpc.StreamUnaryMultiCallable[Any, Any]:
-        return _OneAnswer(self, _Method("stream_unary", method, request_serializer, response_deserializer))
+        return _UnaryAnswerCallable(self, _Method("stream_unary", method, request_serializer, response_deserializer))
 
     def unary_stream(
         self,
@@ -58,7 +57,7 @@ class LeaderChannel(grpc.Channel):
         response_deserializer: Any = None,
         _registered_method: bool | None = False,
     ) -> grpc.UnaryStreamMultiCallable[Any, Any]:
-        return _ManyAnswers(self, _Method("unary_stream", method, request_serializer, response_deserializer))
+        return _StreamAnswerCallable(self, _Method("unary_stream", method, request_serializer, response_deserializer))
 
     def stream_stream(
         self,
@@ -67,7 +66,7 @@ class LeaderChannel(grpc.Channel):
         response_deserializer: Any = None,
         _registered_method: bool | None = False,
     ) -> grpc.StreamStreamMultiCallable[Any, Any]:
-        return _ManyAnswers(self, _Method("stream_stream", method, request_serializer, response_deserializer))
+        return _StreamAnswerCallable(self, _Method("stream_stream", method, request_serializer, response_deserializer))
 
     def subscribe(self, callback: Any, try_to_connect: bool | None = False) -> None:
         raise NotImplementedError(
@@ -75,14 +74,14 @@ class LeaderChannel(grpc.Channel):
         )
 
     def unsubscribe(self, callback: Any) -> None:
-        """Nobody has subscribed."""
+        """Does nothing, as subscribe is not supported."""
 
     def close(self) -> None:
-        """End the calls that were made over it, with CANCELLED. The client and its connections stay."""
+        """End the calls of this channel with CANCELLED. The client and its connections stay open."""
         self._closed = True
         for made, gateway in list(self._calls.items()):
             call = made()
-            if call is not None and not gateway.forked:  # or it is the parent's
+            if call is not None and not gateway.forked:  # else it belongs to the parent process
                 gateway.mode.enter(call.cancel, name="geraft cancel")
 
     def __enter__(self) -> LeaderChannel:
@@ -101,25 +100,25 @@ class LeaderChannel(grpc.Channel):
         wait_for_ready: bool | None = None,
         compression: Any = None,
     ) -> Any:
-        """Begin the call where the leader is, and give gRPC's object for it; a NotCalled if nobody leads."""
+        """Start the call at the leader, and return gRPC's call object; a FailedCall if there is no leader."""
         deadline = None if timeout is None else monotonic() + timeout
         try:
             gateway, address = self._leader(deadline, bool(wait_for_ready))
-        except NotCalled as error:
+        except FailedCall as error:
             return error
         mode = gateway.mode
         elsewhere = isinstance(mode, GeventMode) and not mode.hub.inside
-        host = host_mailbox() if elsewhere else None
+        host = user_hub_callbacks() if elsewhere else None
         if host is not None and method.kind.startswith("stream"):
-            request = _Lent(request, host)
+            request = _RequestsFromUserHub(request, host)
 
         def begin() -> Any:
             try:
                 channel = gateway.connection(address).channel.get()
             except (NodeStopped, ValueError):
-                return NotCalled(grpc.StatusCode.CANCELLED, "the client was closed")
+                return FailedCall(grpc.StatusCode.CANCELLED, "the client was closed")
             remaining = None if deadline is None else max(deadline - monotonic(), 0)
-            # Never wait_for_ready: it would wait for a server that may not come back, whoever leads meanwhile.
+            # Never wait_for_ready: it would wait for this server, even when another one leads.
             call = method.on(channel)(request, remaining, metadata, credentials, False, compression)
             made = ref(call, self._forget)
             self._calls[made] = gateway
@@ -130,13 +129,13 @@ class LeaderChannel(grpc.Channel):
             return call
 
         call = mode.call(begin)
-        return _Elsewhere(call, mode, host) if elsewhere else call
+        return _CallOnGrpcHub(call, mode, host) if elsewhere else call
 
     def _forget(self, made: ref[Any]) -> None:
         self._calls.pop(made, None)
 
     def _ended(self, gateway: Gateway, address: str, made: ref[Any]) -> None:
-        """The next call looks for the leader anew if this one says that the server is none, or is gone."""
+        """Let the next call look for the leader again, if this one failed because the server was unavailable."""
         self._forget(made)
         call = made()
         if call is None or call.code() is not grpc.StatusCode.UNAVAILABLE:
@@ -147,25 +146,25 @@ class LeaderChannel(grpc.Channel):
             gateway.not_leader(address, "")
 
     def _leader(self, deadline: float | None, patient: bool) -> tuple[Gateway, str]:
-        """Blocks while it asks around: a second at most, or if patient until there is one, or until the deadline."""
+        """Return the leader. Blocks for at most a second; with `patient` until there is one, or until the deadline."""
         while True:
             if self._closed:
-                raise NotCalled(grpc.StatusCode.CANCELLED, "the channel was closed")
+                raise FailedCall(grpc.StatusCode.CANCELLED, "the channel was closed")
             try:
                 gateway = self._gateway()
-                return gateway, gateway.leader_itself(deadline, surely=patient)
+                return gateway, gateway.find_leader(deadline, surely=patient)
             except (NodeStopped, NodeForked) as error:
-                raise NotCalled(grpc.StatusCode.CANCELLED, str(error)) from None
+                raise FailedCall(grpc.StatusCode.CANCELLED, str(error)) from None
             except GeraftError as error:
                 if not patient:
-                    raise NotCalled(grpc.StatusCode.UNAVAILABLE, str(error)) from None
+                    raise FailedCall(grpc.StatusCode.UNAVAILABLE, str(error)) from None
                 if deadline is not None and monotonic() + LOOK_AGAIN_SECONDS >= deadline:
-                    raise NotCalled(grpc.StatusCode.DEADLINE_EXCEEDED, str(error)) from None
+                    raise FailedCall(grpc.StatusCode.DEADLINE_EXCEEDED, str(error)) from None
             sleep(LOOK_AGAIN_SECONDS)
 
 
-class NotCalled(grpc.RpcError, grpc.Call, grpc.Future):  # type: ignore[type-arg]
-    """A call that was sent to nobody: it ended as it began. As gRPC's own, it is the error that it raises."""
+class FailedCall(grpc.RpcError, grpc.Call, grpc.Future):  # type: ignore[type-arg]
+    """A call that was never sent. Like gRPC's own call objects, it is also the error that it raises."""
 
     def __init__(self, code: grpc.StatusCode, details: str) -> None:
         super().__init__(f"{code.name}: {details}")
@@ -217,7 +216,7 @@ class NotCalled(grpc.RpcError, grpc.Call, grpc.Future):  # type: ignore[type-arg
     def add_done_callback(self, fn: Callable[[Any], Any]) -> None:
         fn(self)
 
-    def __iter__(self) -> NotCalled:
+    def __iter__(self) -> FailedCall:
         return self
 
     def __next__(self) -> Any:
@@ -225,7 +224,7 @@ class NotCalled(grpc.RpcError, grpc.Call, grpc.Future):  # type: ignore[type-arg
 
 
 class _Method:
-    """A method of the user's service, to be called over whichever channel."""
+    """A method of the user's service, which can be called over any channel."""
 
     def __init__(self, kind: str, name: str, serializer: Any, deserializer: Any) -> None:
         self.kind = kind
@@ -236,7 +235,7 @@ class _Method:
         return callable.future if self.kind.endswith("unary") else callable
 
 
-class _OneAnswer(grpc.UnaryUnaryMultiCallable, grpc.StreamUnaryMultiCallable):  # type: ignore[type-arg]
+class _UnaryAnswerCallable(grpc.UnaryUnaryMultiCallable, grpc.StreamUnaryMultiCallable):  # type: ignore[type-arg]
     def __init__(self, channel: LeaderChannel, method: _Method) -> None:
         self._start = partial(channel.start, method)
 
@@ -249,7 +248,8 @@ class _OneAnswer(grpc.UnaryUnaryMultiCallable, grpc.StreamUnaryMultiCallable):  
     def with_call(self, *args: Any, **options: Any) -> Any:
         call = self.future(*args, **options)
         try:
-            if not isinstance(call, _Elsewhere):  # gRPC would block the whole thread, and the caller may be a greenlet
+            # gRPC would block the whole thread, with all its greenlets
+            if not isinstance(call, _CallOnGrpcHub):
                 waiter = Waiter()
                 call.add_done_callback(lambda _: finish([waiter], [None]))
                 waiter.wait(None)
@@ -257,13 +257,13 @@ class _OneAnswer(grpc.UnaryUnaryMultiCallable, grpc.StreamUnaryMultiCallable):  
         except grpc.RpcError:
             raise
         except grpc.FutureCancelledError:
-            raise NotCalled(grpc.StatusCode.CANCELLED, "the channel was closed") from None
-        except BaseException:  # the caller does not wait for it any more
+            raise FailedCall(grpc.StatusCode.CANCELLED, "the channel was closed") from None
+        except BaseException:  # the caller was interrupted
             call.cancel()
             raise
 
 
-class _ManyAnswers(grpc.UnaryStreamMultiCallable, grpc.StreamStreamMultiCallable):  # type: ignore[type-arg]
+class _StreamAnswerCallable(grpc.UnaryStreamMultiCallable, grpc.StreamStreamMultiCallable):  # type: ignore[type-arg]
     def __init__(self, channel: LeaderChannel, method: _Method) -> None:
         self._start = partial(channel.start, method)
 
@@ -271,20 +271,20 @@ class _ManyAnswers(grpc.UnaryStreamMultiCallable, grpc.StreamStreamMultiCallable
         return self._start(*args, **options)
 
 
-# In a patched process gRPC has a hub of its own, and what is the user's stays in his
+# In a patched process, gRPC has a hub of its own; the user's code stays in the user's hub
 
 
-class _Elsewhere:
-    """gRPC's object for a call, for greenlets of other hubs: all that is asked of it is asked on gRPC's."""
+class _CallOnGrpcHub:
+    """gRPC's call object for greenlets of other hubs: runs all its methods on gRPC's hub."""
 
-    def __init__(self, call: Any, mode: GrpcMode, host: Mailbox | None) -> None:
+    def __init__(self, call: Any, mode: GrpcMode, host: HubCallbacks | None) -> None:
         self._call = call
         self._mode = mode
         self._host = host
         self._next: Waiter | None = None
 
     def __del__(self) -> None:
-        """As gRPC does with a call that nobody holds any more, but on its hub."""
+        """Cancel the call on gRPC's hub, as gRPC does with a call object that is garbage-collected."""
         with suppress(Exception):  # the hub may have ended
             self._mode.enter(self._call.cancel, name="geraft cancel")
 
@@ -304,42 +304,42 @@ class _Elsewhere:
         else:
             self._host.post(gevent.spawn, callback, *args)
 
-    def __iter__(self) -> _Elsewhere:
+    def __iter__(self) -> _CallOnGrpcHub:
         return self
 
     def __next__(self) -> Any:
         waiter = self._next
         if waiter is None:
             waiter = self._next = Waiter()
-            self._mode.spawn(_answer, waiter, self._call, name="geraft answer")
-        waiter.wait(None)  # whoever is interrupted here misses nothing: the next one waits for the same answer
+            self._mode.spawn(_complete_with_next, waiter, self._call, name="geraft answer")
+        waiter.wait(None)  # if this is interrupted, the next call waits for the same answer
         self._next = None
         if waiter.error is not None:
             raise waiter.error
         return waiter.value
 
 
-class _Lent:
-    """The requests of a stream, for gRPC's hub: each is made in the hub of whom they belong to."""
+class _RequestsFromUserHub:
+    """The requests of a stream, for gRPC's hub: each is created in the hub of the user's greenlets."""
 
-    def __init__(self, requests: Iterable[Any], host: Mailbox) -> None:
+    def __init__(self, requests: Iterable[Any], host: HubCallbacks) -> None:
         self._requests = iter(requests)
         self._host = host
 
-    def __iter__(self) -> _Lent:
+    def __iter__(self) -> _RequestsFromUserHub:
         return self
 
     def __next__(self) -> Any:
         waiter = Waiter()
-        self._host.post(gevent.spawn, _answer, waiter, self._requests)
+        self._host.post(gevent.spawn, _complete_with_next, waiter, self._requests)
         waiter.wait(None)
         if waiter.error is not None:
             raise waiter.error
         return waiter.value
 
 
-def _answer(waiter: Waiter, items: Iterator[Any]) -> None:
-    """Give the next one, or what is raised instead, StopIteration included."""
+def _complete_with_next(waiter: Waiter, items: Iterator[Any]) -> None:
+    """Complete the waiter with the next item, or with the error, StopIteration included."""
     try:
         item = next(items)
     except BaseException as error:

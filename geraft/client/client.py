@@ -1,4 +1,4 @@
-"""Client: blocking calls to a cluster from a process that runs no node."""
+"""Client: blocking calls to a cluster from a process without a node."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from weakref import finalize
 from geraft import tracing
 from geraft.calls.fresh_reads import FreshReads
 from geraft.calls.requests import (
-    LOCAL,
+    LOCAL_CONSISTENCIES,
     READ_KINDS,
     Call,
-    Caller,
     CallKind,
     Consistency,
+    RemoteCaller,
     SessionWrite,
     check_index,
     checked_consistency,
-    in_ms,
+    timeout_in_ms,
 )
-from geraft.client.backups import Backup, backup_of, backup_of_leader, with_held
+from geraft.client.backups import Backup, keep_connection, request_backup, request_leader_backup
 from geraft.client.gateway import Connection, Gateway, Metadata, Seeds, parse_seeds
 from geraft.client.membership import MembershipCalls
 from geraft.client.retry import AttemptTime, retry_until
 from geraft.client.rights import RightsCalls
 from geraft.client.session import WriteSession
-from geraft.client.write_batches import answers_of, check_command, portions_of
+from geraft.client.write_batches import check_command, collect_answers, split_into_batches
 from geraft.config import MIB, Setting
 from geraft.core.membership import Member
 from geraft.errors import (
@@ -50,69 +50,73 @@ from geraft.errors import (
     UnknownGroup,
     Unreachable,
 )
-from geraft.feeds.feed import Feed, dropping
-from geraft.feeds.items import Ask, Page, Source
+from geraft.feeds.feed import Feed, drop_request
+from geraft.feeds.items import FeedPage, FeedRequest, FeedSource
 from geraft.names import checked_address
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.measurements import Measurements, decode_measurements
 from geraft.runtime.status import ClusterInfo, NodeStatus, decode_status
 from geraft.security.tls import Tls, checked_tls
 from geraft.threads.native import monotonic, start_native_thread
-from geraft.threads.per_process import OfOneProcess, ProcessLocal
+from geraft.threads.per_process import ProcessBound, ProcessLocal
 from geraft.threads.waiters import check_timeout
-from geraft.transport.audit_log import FOR_KEY
+from geraft.transport.audit_log import ON_BEHALF_OF_KEY
 from geraft.transport.feed_rpcs import ask_by
 from geraft.transport.groups import check_group
-from geraft.transport.grpc_mode import interpreter_ends
+from geraft.transport.grpc_mode import interpreter_is_ending
 from geraft.transport.lazy_grpc import grpc
 
 FEED_GRACE_SECONDS = 2.0
-"""For so long the answer of a node is waited for that waits for the next entry."""
+"""How much longer than its wait time a node may take to answer a feed request."""
 
 
 @dataclass(frozen=True, eq=False)
-class _Own:
-    """What a client has in one process, and what ends with it if nobody closes the client."""
+class _ProcessState:
+    """The resources of a client in one process. They are closed when the client is garbage-collected."""
 
     gateway: Gateway
     session: WriteSession | None
 
 
 def _close_dropped(gateway: Gateway) -> None:
-    """Close the connections of a client that nobody holds any more: each has sockets, and its hub would keep them.
+    """Close the connections of a client that was garbage-collected, as its hub would keep their sockets open.
 
-    On a thread of its own, as Python collects garbage wherever it is, also under a lock that this takes.
+    Runs in its own thread, as garbage collection may start anywhere, also while a lock is held that this needs.
     """
     if not gateway.closed and not gateway.forked:
         with suppress(NodeStopped):  # no thread can be started: the process ends
             start_native_thread(gateway.close, name="geraft close")
 
 
-class Client(MembershipCalls, RightsCalls, OfOneProcess):
-    """Writes to and reads from a cluster, through whichever of its servers leads.
+class Client(MembershipCalls, RightsCalls, ProcessBound):
+    """Reads from and writes to a cluster. Finds the leader by itself, and follows it.
 
         with Client("127.0.0.1:7001,127.0.0.1:7002") as client:
             client.apply(b"deposit 10")
 
-    seeds: addresses "host:port" of some of the servers, as a list or in one string with commas; the others are learnt.
-    Or a function that gives them, which is asked again whenever nobody is known to lead: for addresses that move.
-    Nothing is asked before the first call. For any number of threads and greenlets: their calls share one stream. In a
-    forked child it works by itself, over connections, and a session, of its own.
+    seeds: addresses "host:port" of some servers, as a list or in one string with commas; the client learns the others.
+    Or a function that returns them, which is called again whenever no leader is known: for addresses that change. The
+    constructor sends nothing.
 
-    Every call blocks only its caller, at most for its timeout_seconds (default: the client's). Reads, and what surely
-    did not happen, are tried again within that time; a write that may have happened is not, and raises OutcomeUnknown.
+    A client is safe in any number of threads and greenlets, which share one stream. In a forked child it works too,
+    with its own connections and its own session.
 
-    exactly_once: writes that may have happened are tried again too, and still applied once: the client opens a session
-    in the replicated state at its first write and numbers its writes (Raft dissertation 6.3). Off by default, as a
-    session is a place in a bounded table, and many writes may as well be applied twice: see docs/client.md.
+    Each call blocks only its caller, for at most timeout_seconds (default: that of the client). Within that time, reads
+    are retried, and writes that certainly did not happen. A write that may have happened is not retried, and raises
+    OutcomeUnknown.
 
-    group: which of the servers' groups is meant, where their processes hold several. A server that does not have it
-    is passed over; if none of them has it, calls raise UnknownGroup when their time is up.
+    exactly_once: also retry writes that may have happened, and apply them once nevertheless. The client opens a session
+    in the replicated state at its first write, and numbers its writes (Raft dissertation 6.3). Off by default, as the
+    number of sessions is limited, and many writes are idempotent: see docs/client.md.
 
-    read_from: whom reads ask, "leader" or "any", which takes the members in turn. Whoever is asked answers; one that is
-    not the leader asks it first, but for stale reads.
-    tls: the certificate of the client and the authorities of the cluster, a Tls or the directory of the files. A call
-    that its role does not allow raises AccessDenied.
+    group: the group to use, where the server processes host several. Servers without this group are skipped; if no
+    server has it, calls raise UnknownGroup at their time limit.
+
+    read_from: the server that reads are sent to: "leader", or "any" for all members in turn. A server that does not
+    lead asks the leader first, except for stale reads.
+
+    tls: the client's certificate and the authorities of the cluster, as a Tls or the directory of the files. A call
+    that the client's role does not allow raises AccessDenied.
     """
 
     def __init__(
@@ -140,25 +144,25 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         self._exactly_once = exactly_once
         self._fresh_reads = FreshReads()
         self._closed = False
-        self._caller: Caller | None = None
+        self._caller: RemoteCaller | None = None
         self._for: Metadata = ()
-        self._own: ProcessLocal[_Own] = ProcessLocal()
+        self._own: ProcessLocal[_ProcessState] = ProcessLocal()
         self._here()
 
-    def _make_own(self) -> _Own:
+    def _make_own(self) -> _ProcessState:
         if self._closed:
             raise NodeStopped("the client was closed")
         gateway = self._make_gateway()
         session = WriteSession(self._send_of_session, self._may_retry) if self._exactly_once else None
-        own = _Own(gateway, session)
+        own = _ProcessState(gateway, session)
         finalize(own, _close_dropped, gateway).atexit = False
         return own
 
     def _make_gateway(self) -> Gateway:
         return Gateway(self._seeds, self._message_bytes_max, self._group, self._tls)
 
-    def _here(self) -> _Own:
-        """What belongs to this process: in a forked child it is made at the first call there."""
+    def _here(self) -> _ProcessState:
+        """Return the resources of this process; a forked child creates its own at its first call."""
         return self._own.made() or self._own.get(self._make_own)
 
     @property
@@ -167,7 +171,7 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
 
     @property
     def _session(self) -> WriteSession | None:
-        """That of the writes; None for who acts for others, as it writes in its own name."""
+        """The session for writes; None for a client that acts for others, whose writes are not part of a session."""
         return self._here().session if self._caller is None else None
 
     def __repr__(self) -> str:
@@ -177,12 +181,12 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
 
     @property
     def servers(self) -> tuple[str, ...]:
-        """The addresses that it knows: those of the members as far as it has learnt them, and the seeds."""
+        """All known addresses: the seeds and the members."""
         return self._gateway.servers
 
     @property
     def exactly_once(self) -> bool:
-        """Whether its writes are applied once, whatever happens on the way."""
+        """Whether each write is applied exactly once."""
         return self._exactly_once
 
     def __enter__(self) -> Self:
@@ -194,13 +198,13 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         self.close()
 
     def close(self) -> None:
-        """Close the connections. Calls that wait end: reads with NodeStopped, writes with OutcomeUnknown.
+        """Close the connections. Waiting reads end with NodeStopped, and writes with OutcomeUnknown.
 
-        A session is closed first, for which this blocks a second at most.
+        A session is closed first, which blocks for at most a second.
         """
         if self._closed:
             return
-        own = self._own.made()  # none in a forked child that has not used it: the rest is the parent's
+        own = self._own.made()  # None in a forked child that has not used the client
         if own is not None and own.session is not None:
             own.session.close()
         self._closed = True
@@ -208,39 +212,39 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
             own.gateway.close()
 
     def acting_for(self, who: str, client: str = "") -> Self:
-        """The same client, for what somebody else asks for: who, in words, for the log of what admins do.
+        """Return this client for calls on behalf of another one, for servers that forward requests.
 
-        client: his name as rules have it, so that writes, reads and feeds may do no more with keys than he may.
-        For a server that asks for others. It shares all connections, so it needs no close; and no session: writes that
-        may have happened are not repeated.
+        who: a description for the log of administrative operations. client: the name of the other client in access
+        rules, which then limit writes, reads and feeds. The result shares all connections, so it need not be closed. It
+        has no session: writes that may have happened are not repeated.
         """
         other = copy(self)
-        other._caller = Caller(client)
-        other._for = ((FOR_KEY, who.encode(errors="replace")),)
+        other._caller = RemoteCaller(client)
+        other._for = ((ON_BEHALF_OF_KEY, who.encode(errors="replace")),)
         return other
 
     # Writes and reads
 
     def apply(self, command: bytes, timeout_seconds: float | None = None) -> bytes:
-        """Write; blocks until the command is applied, and gives the app's reply.
+        """Write a command; blocks until it is applied, and returns the app's reply.
 
-        Raises NothingHappened errors (NoLeader, Unreachable, ProposalDropped: retry freely), Rejected errors (Refused
-        with what the app says of the command), AnswerLost if the write happened and its answer can't be given, and
-        OutcomeUnknown if the write may have happened or still happen. With exactly_once that comes only when the time
-        is up, or as SessionExpired; and AnswerForgotten if it did happen, with an answer too large to be kept.
+        Raises NothingHappened errors (NoLeader, Unreachable, ProposalDropped: safe to retry), Rejected errors (Refused
+        has the app's reason), AnswerLost if the command was applied but its reply can't be returned, and OutcomeUnknown
+        if it may have been applied, or may still be. With exactly_once, OutcomeUnknown comes only at the time limit, or
+        as SessionExpired; AnswerForgotten means that the command was applied, with a reply too large to be kept.
         """
         reply: bytes = self._call(CallKind.APPLY, command, timeout_seconds)
         return reply
 
     def apply_many(self, commands: Iterable[bytes], timeout_seconds: float | None = None) -> list[bytes | GeraftError]:
-        """Write all of these commands, each as apply does, and many at a time: a thousand take little more than one.
+        """Write many commands, each like apply, in few round trips: a thousand take little more time than one.
 
-        Gives for each the app's reply, or in its place the error that apply would have raised; they are no transaction.
-        They stand in the log in this order, unless some had to be sent again or one has more than 64 KiB. Blocks until
-        all have an answer, for the timeout at most. Raises CommandTooLarge and ConfigError before anything is written.
+        Returns the app's reply for each, or the error that apply would have raised. The commands are not a transaction.
+        They stand in the log in this order, unless some had to be repeated, or one is larger than 64 KiB. Blocks until
+        all are answered, for at most the time limit. Raises CommandTooLarge and ConfigError before anything is written.
         """
         deadline = self._deadline(timeout_seconds)
-        portions = portions_of(commands, self._message_bytes_max)
+        portions = split_into_batches(commands, self._message_bytes_max)
         session = self._session
         if session is None:
             return [answer for portion in portions for answer in self._write_all(portion, deadline)]
@@ -251,7 +255,7 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         ]
 
     def _write_all(self, commands: list[bytes], deadline: float) -> list[Any]:
-        """Have them written; what certainly did not happen is tried again."""
+        """Write the commands; those that certainly did not happen are retried."""
         answers: list[Any] = [None] * len(commands)
         left = [*range(len(commands))]
 
@@ -267,12 +271,12 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         try:
             retry_until(deadline, attempt, self._may_retry)
         except GeraftError as error:
-            for at in left:  # of which nothing was sent the last time, perhaps
+            for at in left:  # no server may have been available for the last attempt
                 answers[at] = error
         return answers
 
     def _attempt_all(self, calls: list[Call]) -> list[Any]:
-        """One try of all, at one server; the answers, or the errors in their places. Raises if nobody can be asked."""
+        """Make one attempt with all calls, at one server; return answers or errors. Raises if none can be asked."""
         gateway = self._here().gateway
         gateway.use()
         connection, direct = gateway.route(calls[0].deadline)
@@ -282,14 +286,14 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
                 call.wait_for_leader = False  # as in _attempt
                 spans.enter_context(tracing.follow(call))
             connection.submit(calls, forwarded=direct)
-            answers = answers_of(calls, lambda: _timed_out(CallKind.APPLY, asked))
+            answers = collect_answers(calls, lambda: _timed_out(CallKind.APPLY, asked))
         self._learn(gateway, asked, next((one for one in answers if isinstance(one, GeraftError)), None))
         return answers
 
     def commit(self, command: bytes, timeout_seconds: float | None = None) -> int:
-        """Write like apply, but blocks only until the command is committed, and gives its index. Raises as apply.
+        """Write a command; blocks only until it is committed, and returns its log index. Raises the errors of apply.
 
-        With exactly_once it blocks until the command is applied, and gives the index at which it was.
+        With exactly_once it blocks until the command is applied, and returns the index at which it was.
         """
         index: int = self._call(CallKind.COMMIT, command, timeout_seconds)
         return index
@@ -305,15 +309,16 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         min_index: int = 0,
         max_age_seconds: float | None = None,
     ) -> bytes:
-        """Read; blocks until the app has answered.
+        """Query the app; blocks until it has answered.
 
-        consistency: "linearizable", which is the default, sees every write that was answered before; "lease" too, as
-        long as clocks keep their speed, and is faster; "stale" is whatever the asked server has applied. min_index:
-        makes it a stale read that waits until the server has applied that entry: with what commit gave, it sees that
-        write on any server. max_age_seconds: makes it a stale read that sees every write that was answered so long ago;
-        to know them the leader is asked once in such a time. address: which server a stale read asks, by default any.
-        read_from: whom to ask, by default as the client was told. Raises NothingHappened errors (ReadTimeout among
-        them) and ReadFailed.
+        consistency: "linearizable" (default) includes every write that was answered before. "lease" does too, as long
+        as clocks run at the same speed, and is faster. "stale" returns the applied state of the asked server.
+        min_index: a stale read that waits until the server has applied this entry; with the result of commit, it
+        includes that write on any server. max_age_seconds: a stale read that includes all writes answered at least this
+        long ago; the leader is asked at most once in this time. address: the server for a stale read, by default any.
+        read_from: as in Client, for this call.
+
+        Raises NothingHappened errors, ReadTimeout among them, and ReadFailed.
         """
         if max_age_seconds is not None:
             seconds = self._timeout_seconds if timeout_seconds is None else timeout_seconds
@@ -325,7 +330,7 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         if read_from:
             _check_read_from(read_from)
         if address:
-            if level not in LOCAL:
+            if level not in LOCAL_CONSISTENCIES:
                 raise ConfigError('address is for consistency="stale": other reads are the leader\'s to answer')
             address = checked_address(address)
         spread = (read_from or self._read_from) == "any" and not address
@@ -333,9 +338,9 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         return reply
 
     def read_everywhere(self, request: bytes, timeout_seconds: float = 1.0) -> dict[str, bytes | GeraftError]:
-        """Have each member answer a stale read itself, learners too: the answers by id, or what was raised instead.
+        """Send a stale read to each member, learners included; return the answers or errors by id.
 
-        Blocks for timeout_seconds at most for each of them. Raises NothingHappened errors if nobody knows the members.
+        Blocks for at most timeout_seconds for each member. Raises NothingHappened errors if the members are unknown.
         """
         info = self.cluster_info()
         answers: dict[str, bytes | GeraftError] = {}
@@ -347,9 +352,9 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         return answers
 
     def wait_until_applied(self, index: int, timeout_seconds: float | None = None, *, address: str = "") -> int:
-        """Block until a server has applied the entry at index, as commit gives it; gives how far it is then.
+        """Block until a server has applied the entry at index, as returned by commit; return its last applied index.
 
-        address: which server, by default any. Raises NothingHappened errors, as ReadTimeout.
+        address: the server, by default any. Raises NothingHappened errors, such as ReadTimeout.
         """
         check_index(index, "index")
         address = checked_address(address) if address else ""
@@ -357,7 +362,7 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         return applied
 
     def read_index(self, timeout_seconds: float | None = None) -> int:
-        """The index of an entry that is no earlier than any write that was answered before, as RaftNode.read_index."""
+        """Return an index that covers every write that was answered before. Like RaftNode.read_index."""
         index: int = self._call(CallKind.INDEX, b"", timeout_seconds)
         return index
 
@@ -386,7 +391,9 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         time = AttemptTime(deadline)
         return retry_until(
             deadline,
-            lambda: self._attempt(kind, message, consistency, address, time.next(), spread=spread, min_index=min_index),
+            lambda: self._attempt(
+                kind, message, consistency, address, time.next(), spread=spread, min_index=min_index, until=deadline
+            ),
             self._may_retry,
         )
 
@@ -403,8 +410,11 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         session: SessionWrite | None = None,
         spread: bool = False,
         min_index: int = 0,
+        until: float = 0.0,
     ) -> Any:
-        """One try; tells the gateway what it learnt."""
+        """Make one attempt, and report the result to the gateway. until: limit for a read whose large answer is
+        arriving.
+        """
         gateway = self._here().gateway
         gateway.use()
         direct = True
@@ -413,11 +423,11 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
             connection = gateway.connection(address)
         elif spread:
             connection, direct = gateway.spread(deadline), False
-        elif consistency in LOCAL:
-            connection = gateway.anyone(deadline)
+        elif consistency in LOCAL_CONSISTENCIES:
+            connection = gateway.any_server(deadline)
         else:
             connection, direct = gateway.route(deadline)
-        # Without a leader the server says so at once: we look for another server meanwhile.
+        # Without a leader, the server answers at once, so that the client can try another one.
         call = Call(
             kind,
             message,
@@ -432,7 +442,12 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         try:
             with tracing.follow(call):
                 connection.submit([call], forwarded=direct)
-                value = call.result(deadline - monotonic(), lambda: _timed_out(kind, asked))
+                try:
+                    value = call.result(deadline - monotonic(), lambda: _timed_out(kind, asked))
+                except ReadTimeout:
+                    if call.done or not connection.wait_for_large_answer(call, until):
+                        raise
+                    value = call.result(0.0, lambda: _timed_out(kind, asked))
         except GeraftError as error:
             self._learn(gateway, asked, error)
             raise
@@ -441,38 +456,38 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
 
     @staticmethod
     def _learn(gateway: Gateway, asked: str, error: GeraftError | None) -> None:
-        """Tell the gateway what an answer says of who gave it. Raises NodeStopped if the client was closed."""
+        """Report to the gateway what an answer says about its server. Raises NodeStopped if the client was closed."""
         match error:
             case NotLeader():
                 gateway.not_leader(asked, error.leader_address)
             case None | SessionExpired():
                 gateway.reached(asked)
             case NoLeader() | NodeStopped() | OutcomeUnknown() | ReadTimeout() | StateDiverged():
-                gateway.not_leader(asked, "")  # the next call asks around first
+                gateway.not_leader(asked, "")  # the next call probes the servers first
             case NodeFull():
                 gateway.full(asked)
             case Unreachable() | UnknownGroup():
                 gateway.unreachable(asked)
-                gateway.check()  # a client that was closed meanwhile says so
+                gateway.check()  # raises NodeStopped if the client was closed meanwhile
 
     def _may_retry(self, error: BaseException) -> bool:
-        """Nothing happened, and another attempt may fare better."""
-        hopeless = isinstance(error, NodeForked) or self._closed or interpreter_ends()
+        """Return whether nothing happened, and another attempt may succeed."""
+        hopeless = isinstance(error, NodeForked) or self._closed or interpreter_is_ending()
         return isinstance(error, NothingHappened) and not hopeless
 
     def channel(self) -> grpc.Channel:
-        """A gRPC channel for stubs of your own, which ends at whoever leads: for a service that runs beside each node.
+        """Return a gRPC channel that follows the leader, for stubs of your own services that run beside each node.
 
             stub = BankStub(client.channel())
 
-        Each call goes to the server that leads when it is made, and stays there; for the address at which its node is
-        reached, so the service must be on the node's port (make_raft_service). Without a leader a call raises
-        grpc.RpcError with UNAVAILABLE, after a second at most; with wait_for_ready=True it waits for one, as long as
-        its timeout lets it. Calls end with the client, or with the channel, as CANCELLED.
+        Each call goes to the server that leads when it starts, and stays there. The service has to be available on the
+        node's port (make_raft_service). Without a leader, a call raises grpc.RpcError with UNAVAILABLE after at most a
+        second; with wait_for_ready=True it waits for one until its timeout. Closing the client or the channel ends
+        calls with CANCELLED.
 
-        For any thread and any greenlet, in a patched process too. docs/services.md tells more.
+        Safe in any thread and greenlet, also in patched processes. See docs/services.md.
         """
-        from geraft.client.channel import LeaderChannel  # which loads gRPC
+        from geraft.client.channel import LeaderChannel  # imported here, as it loads gRPC
 
         return LeaderChannel(lambda: self._gateway)
 
@@ -486,23 +501,24 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         new_after: int = 0,
         timeout_seconds: float | None = None,
     ) -> Feed:
-        """Every command that was committed and applied, as RaftNode.feed, with one position for the whole cluster.
+        """Return an iterator over all committed and applied commands, like RaftNode.feed, with one position for the
+        cluster.
 
-        Whichever server is asked, the feed goes on where it was: the leader, or with read_from="any" another member as
-        long as that answers, which may be a heartbeat late. Needs the role write.
+        The feed continues when the asked server changes. It asks the leader, or with read_from="any" another member
+        while that answers, whose items may be a heartbeat late. Requires the role write.
         """
-        source = Source(self._ask_feed_of_one(), lambda: self._closed)
+        source = FeedSource(self._ask_feed_of_one(), lambda: self._closed)
         return Feed(source, name, after=after, new_after=new_after, shared=True, timeout_seconds=timeout_seconds)
 
-    def _ask_feed_of_one(self) -> Callable[[Ask], Page]:
-        """ask_feed of one member after the other, as it is told by read_from."""
+    def _ask_feed_of_one(self) -> Callable[[FeedRequest], FeedPage]:
+        """Return a function like ask_feed that stays with one member as long as it answers."""
         address = ""
 
-        def ask(ask: Ask) -> Page:
+        def ask(ask: FeedRequest) -> FeedPage:
             nonlocal address
             if not address and self._read_from == "any":
                 deadline = monotonic() + self._timeout_seconds
-                for _ in range(2):  # two in turn, one of whom does not lead
+                for _ in range(2):  # one of two members in turn does not lead
                     address = self._gateway.spread(deadline).address
                     if address != self._gateway.leader:
                         break
@@ -515,18 +531,18 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         return ask
 
     def drop_feed(self, name: str, *, store_id: str = "", timeout_seconds: float | None = None) -> None:
-        """Forget a feed that nobody reads any more. store_id: of the node whose feed it is, as status tells."""
+        """Delete a feed that is no longer used. store_id: that of the node whose feed it is, as shown by status."""
         seconds = self._timeout_seconds if timeout_seconds is None else timeout_seconds
-        self.ask_feed(dropping(name, store_id=store_id, of_node=False, timeout_seconds=seconds))
+        self.ask_feed(drop_request(name, store_id=store_id, of_node=False, timeout_seconds=seconds))
 
-    def ask_feed(self, ask: Ask, *, address: str = "") -> Page:
-        """What a Feed asks for. address: of the server that is asked, by default the leader or else any."""
+    def ask_feed(self, ask: FeedRequest, *, address: str = "") -> FeedPage:
+        """Send the request of a Feed. address: the server, by default the leader or else any."""
         if self._caller is not None:
             ask = ask._replace(client=self._caller.client)
         gateway = self._gateway
         gateway.use()
         deadline = monotonic() + (ask.wait_seconds or self._timeout_seconds) + FEED_GRACE_SECONDS
-        address = address or gateway.anyone(deadline).address
+        address = address or gateway.any_server(deadline).address
 
         def ask_node(method: str, request: Any, answer_type: Any) -> Any:
             return gateway.ask(address, method, request, answer_type, deadline, changes_something=ask.mark is not None)
@@ -538,18 +554,18 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
             raise
 
     def ask_signals(self, after: int, wait_seconds: float, address: str) -> pb.ReadSignalsRep:
-        """What geraft.node.signal_listener asks for: what the node at the address has told after this number."""
+        """Return the signals of the node at the address after this number; for geraft.node.signal_listener."""
         deadline = monotonic() + wait_seconds + FEED_GRACE_SECONDS
-        request = pb.ReadSignalsReq(after=after, timeout_ms=in_ms(wait_seconds))
+        request = pb.ReadSignalsReq(after=after, timeout_ms=timeout_in_ms(wait_seconds))
         answer: pb.ReadSignalsRep = self._gateway.ask(address, "ReadSignals", request, pb.ReadSignalsRep, deadline)
         return answer
 
-    # Questions
+    # Status and administration
 
     def status(self, address: str = "", timeout_seconds: float | None = None) -> NodeStatus:
-        """How one server sees itself and its peers: the one at the address, by default the leader or else any."""
+        """Return the status of one server and its view of the peers. address: by default the leader, else any."""
         deadline = self._deadline(timeout_seconds)
-        address = checked_address(address) if address else self._gateway.anyone(deadline).address
+        address = checked_address(address) if address else self._gateway.any_server(deadline).address
         try:
             record = self._gateway.ask(address, "Status", pb.StatusReq(), pb.StatusRep, deadline)
         except (Unreachable, UnknownGroup):
@@ -558,28 +574,29 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         return decode_status(record)
 
     def measurements(self, address: str, timeout_seconds: float | None = None) -> Measurements:
-        """How long the server at the address takes for what it does, as RaftNode.measurements. Raises Unreachable."""
+        """Return the latencies measured by the server at the address (RaftNode.measurements). Raises Unreachable."""
         deadline = self._deadline(timeout_seconds)
         record = self._gateway.ask(checked_address(address), "Measure", pb.MeasureReq(), pb.MeasureRep, deadline)
         return decode_measurements(record)
 
     def unreached(self, address: str, timeout_seconds: float | None = None) -> dict[str, str]:
-        """Which members the server at the address can't reach, and why, by their ids. It tries each now.
+        """Return the members that the server at the address can't reach, with the reasons, by id. It tries each of them
+        now.
 
-        Raises Unreachable, and Rejected if it is of a release that can't tell.
+        Raises Unreachable, and Rejected if the server's release does not support this.
         """
         deadline = self._deadline(timeout_seconds)
         record = self._gateway.ask(checked_address(address), "Reach", pb.ReachReq(), pb.ReachRep, deadline)
         return dict(record.silent)
 
     def take_snapshot(self, address: str, timeout_seconds: float = 60.0) -> int:
-        """Have the server at the address make a snapshot now; blocks until it is recorded, and gives its index.
+        """Let the server at the address create a snapshot; blocks until it is recorded, and returns its index.
 
-        Raises SnapshotFailed, Unreachable, and OutcomeUnknown if it may still be made.
+        Raises SnapshotFailed, Unreachable, and OutcomeUnknown if it may still be created.
         """
         address = checked_address(address)
         deadline = self._deadline(timeout_seconds)
-        request = pb.TakeSnapshotReq(timeout_ms=in_ms(timeout_seconds))
+        request = pb.TakeSnapshotReq(timeout_ms=timeout_in_ms(timeout_seconds))
         answer = self._gateway.ask(
             address,
             "TakeSnapshot",
@@ -593,25 +610,25 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         return index
 
     def backup(self, address: str = "", timeout_seconds: float = 600.0, *, only_leader: bool = False) -> Backup:
-        """Have the leader, or the server at the address, make a snapshot now, and send it as the bytes of a file.
+        """Let the leader, or the server at the address, create a snapshot, and return it as the bytes of a backup file.
 
             with open("monday.geraft", "wb") as file:
                 file.writelines(client.backup().pieces)
 
-        Every write that was answered before is in it, if the leader made it. Blocks until the first bytes are here.
-        timeout_seconds: what all of it may take. Raises SnapshotFailed, NoLeader and Unreachable; with an address and
-        only_leader also NotLeader.
+        A backup of the leader includes every write that was answered before. Blocks until the first bytes arrive.
+        timeout_seconds: limit for the whole transfer. Raises SnapshotFailed, NoLeader and Unreachable; with an address
+        and only_leader also NotLeader.
         """
         check_timeout(timeout_seconds)
         if address:
             address = checked_address(address)
-            backup = backup_of(self._gateway, address, timeout_seconds, of_leader=only_leader, metadata=self._for)
+            backup = request_backup(self._gateway, address, timeout_seconds, of_leader=only_leader, metadata=self._for)
         else:
-            backup = backup_of_leader(self._gateway, self.cluster_info, timeout_seconds, self._for)
-        return with_held(backup, self)
+            backup = request_leader_backup(self._gateway, self.cluster_info, timeout_seconds, self._for)
+        return keep_connection(backup, self)
 
     def cluster_info(self, timeout_seconds: float | None = None) -> ClusterInfo:
-        """Who leads and who is a member: as told by the leader, or without one by the server with the latest term."""
+        """Return the leader and the members, as known by the leader, or else by the server with the latest term."""
         deadline = self._deadline(timeout_seconds)
         leader = self._gateway.leader
         if leader:
@@ -622,11 +639,11 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         probe = self._gateway.probe(deadline)
         answers = sorted(probe.answers.values(), key=lambda answer: (answer.term, bool(answer.leader_id)))
         if not answers:
-            raise probe.nobody()
+            raise probe.no_answer_error()
         return _cluster_info(answers[-1])
 
     def get_config(self, address: str, timeout_seconds: float | None = None) -> tuple[Setting, ...]:
-        """The settings in force on the server at the address. Raises Unreachable."""
+        """Return the present settings of the server at the address. Raises Unreachable."""
         address = checked_address(address)
         deadline = self._deadline(timeout_seconds)
         return _settings(self._gateway.ask(address, "GetConfig", pb.GetConfigReq(), pb.GetConfigRep, deadline))
@@ -634,9 +651,9 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
     def tune_config(
         self, changes: Mapping[str, float], address: str, timeout_seconds: float | None = None
     ) -> tuple[Setting, ...]:
-        """Change settings of the server at the address, all or none; gives all settings, which are in force then.
+        """Change settings of the server at the address, all or none; return all its settings after the change.
 
-        Raises ConfigError, Unreachable, and OutcomeUnknown if it may have been done; to repeat it does no harm.
+        Raises ConfigError, Unreachable, and OutcomeUnknown if the change may have been made; repeating it is safe.
         """
         address = checked_address(address)
         deadline = self._deadline(timeout_seconds)
@@ -654,7 +671,7 @@ class Client(MembershipCalls, RightsCalls, OfOneProcess):
         )
 
     def _deadline(self, timeout_seconds: float | None) -> float:
-        """Raises ConfigError for a time that is none."""
+        """Return the deadline. Raises ConfigError for an invalid time limit."""
         if timeout_seconds is None:
             timeout_seconds = self._timeout_seconds
         else:

@@ -1,9 +1,9 @@
-"""Which servers there are, which of them leads, and the connections to them.
+"""Gateway: finds the leader of a cluster, and keeps the connections to its servers.
 
-All calls of the process's threads to a server share one stream, and so does the question who leads. The gateway
-follows the leader by what servers answer ("not me, but n2"), by asking it every second while there are calls, and, when
-nobody is known to lead, by asking every seed and every known member side by side. Seeds are never dropped, and a list
-of members is never replaced by an empty one.
+All calls of the process to a server share one stream, and so do the requests for the leader. The gateway learns the
+leader from the answers of servers ("not me, but n2"), by asking it every second while there are calls, and, if no
+leader is known, by asking all seeds and known members at the same time. Seeds are never dropped, and a list of members
+is never replaced by an empty one.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from itertools import count
 from typing import Any
 
 from geraft.calls.requests import ANSWER_GRACE_SECONDS, Call
-from geraft.common.forks import renew_grpc
+from geraft.common.forks import reload_grpc_after_fork
 from geraft.common.logs import Logger
 from geraft.errors import (
     AccessDenied,
@@ -32,38 +32,44 @@ from geraft.errors import (
 from geraft.names import checked_addresses, is_address
 from geraft.pb import geraft_pb2 as pb
 from geraft.security.tls import Tls
-from geraft.threads.hub import HubThread, acquire_callers_hub, release_hub
+from geraft.threads.hub import HubThread, acquire_client_hub, release_hub
 from geraft.threads.native import fork_generation, monotonic, native_lock
 from geraft.threads.waiters import Waiter, fail, finish
 from geraft.transport import failures, wire
-from geraft.transport.call_client import CallStream
-from geraft.transport.call_client_frames import FramedCalls
-from geraft.transport.cluster_questions import Answered, TakesNoFrames, ask_who_leads
+from geraft.transport.call_client import CallStream, GrpcCallStream
+from geraft.transport.call_client_frames import (
+    RECEIVING_SECONDS,
+    FramedCallStream,
+    FramesUnsupported,
+    OnClusterInfo,
+    ask_who_leads,
+)
 from geraft.transport.dialer import Dialer
-from geraft.transport.groups import metadata_of
-from geraft.transport.grpc_calls import GrpcCalls
-from geraft.transport.grpc_mode import GrpcMode, interpreter_ends, mode_for, sleep
+from geraft.transport.groups import group_metadata
+from geraft.transport.grpc_mode import GrpcMode, interpreter_is_ending, mode_for, sleep
 from geraft.transport.lazy_grpc import grpc
 from geraft.transport.wire import BadMessage
 
 log = Logger(__name__)
 
 PROBE_SECONDS = 1.0
-"""How long one round of questions waits for servers that do not answer."""
+"""How long a probe of all servers waits for answers."""
 DETOUR_SECONDS = 3.0
-"""A leader that can't be reached from here for so long, which outlasts an election, is asked through another member."""
+"""When the leader has been unreachable from here for this time, which exceeds an election, calls go through another
+member.
+"""
 FULL_SECONDS = 3.0
-"""For so long a server that serves as many clients as it may is not asked; the others pass calls on to it."""
+"""How long a server is not asked after it has reached its limit of clients; other members forward calls to it."""
 POLL_SECONDS = 1.0
-"""How often the leader is asked who leads and who is a member, while there are calls."""
+"""How often the leader is asked for the leader and the members, while there are calls."""
 POLL_PATIENCE_SECONDS = 2.0
-"""A server that takes longer to answer counts as one that can't be reached."""
+"""A server that takes longer to answer counts as unreachable."""
 POLL_IDLE_SECONDS = 5.0
-"""Without a call for so long nobody is asked any more."""
+"""Polling stops after this time without a call."""
 GRPC_SECONDS = 60.0
-"""For so long a server that takes no frames is not offered any. It may be of another release then."""
+"""How long gRPC is used for a server that does not support frames. After that, it may run another release."""
 POLL_LOST_MAX = 3
-"""Servers that could not be reached lately, of which so many are asked at each poll whether they are back."""
+"""How many unreachable servers are asked at each poll."""
 
 _SERVICE = "/geraft.Raft/"
 
@@ -74,7 +80,7 @@ Seeds = str | Iterable[str]
 
 
 def parse_seeds(seeds: Seeds) -> tuple[str, ...]:
-    """Addresses out of "host:port,host:port" or a list of them, each once. Raises ConfigError."""
+    """Return the distinct addresses from "host:port,host:port" or a list. Raises ConfigError."""
     found = checked_addresses(seeds, "a seed")
     if not found:
         raise ConfigError("no seeds: give the address of at least one server of the cluster, host:port")
@@ -82,10 +88,11 @@ def parse_seeds(seeds: Seeds) -> tuple[str, ...]:
 
 
 class Connection:
-    """The way to one server, with a stream for calls that it must answer itself and one for calls it may pass on.
+    """The connections to one server: a stream for calls that it must answer itself, and one for calls that it may
+    forward.
 
-    The streams are frames of ours; a server that takes none gets gRPC, which is for what only admins and tools ask.
-    hub: which has the connections. group: which of the server's groups all calls are meant for.
+    The streams use geraft's own frames; for servers that do not support them, and for requests of admins and tools,
+    gRPC is used. hub: runs the connections. group: the server's group that all calls are for.
     """
 
     def __init__(self, mode: GrpcMode, hub: HubThread, address: str, dialer: Dialer, group: str) -> None:
@@ -94,6 +101,7 @@ class Connection:
         self._dialer = dialer
         self._group = group
         self.channel = dialer.channel(address)
+        self._patient_channel = dialer.patient_channel(address)
         self._mode = mode
         self._lock = native_lock()
         self._streams: dict[bool, CallStream] = {}
@@ -103,7 +111,9 @@ class Connection:
         self._closed = False
 
     def submit(self, calls: list[Call], *, forwarded: bool) -> None:
-        """Send the calls. forwarded: the server answers NotLeader instead of passing it on. Never blocks."""
+        """Send the calls. forwarded: a server that does not lead answers NotLeader, and does not forward them. Never
+        blocks.
+        """
         with self._lock:
             if self._closed:
                 raise NodeStopped("the client was closed")
@@ -119,15 +129,15 @@ class Connection:
             "group": self._group,
         }
         if monotonic() < self._grpc_until:
-            return GrpcCalls(self.channel, self._mode, self.address, **options)
+            return GrpcCallStream(self._patient_channel, self._mode, self.address, **options)
         returned = partial(self._returned, forwarded)
-        return FramedCalls(
+        return FramedCallStream(
             self._hub, self._dialer, self.address, self.address, gathers=True, returned=returned, **options
         )
 
     def _returned(self, forwarded: bool, calls: list[Call], error: GeraftError) -> None:
-        """They did not happen: over gRPC they may, if that is what the server speaks."""
-        if not isinstance(error, TakesNoFrames):
+        """Handle calls that were not sent: use gRPC if the server does not support frames, else fail them."""
+        if not isinstance(error, FramesUnsupported):
             fail(calls, error)
             return
         self._grpc_until = monotonic() + GRPC_SECONDS
@@ -137,14 +147,24 @@ class Connection:
             except NodeStopped as closed:
                 fail([call], closed)
 
-    def ask_who_leads(self, timeout_seconds: float, answered: Answered) -> bool:
-        """Ask the server, if it can be asked in frames; `answered` is called once. False, and nothing done, if it
-        can't. Never blocks. Raises as HubThread.post."""
+    def wait_for_large_answer(self, call: Call, until: float) -> bool:
+        """Return whether the call is answered after its deadline; blocks while a large message is being transferred."""
+        while monotonic() < until and any(stream.is_narrow for stream in list(self._streams.values())):
+            call.deadline = min(until, monotonic() + RECEIVING_SECONDS)
+            if call.wait(call.deadline - monotonic()):
+                return True
+        return False
+
+    def ask_who_leads(self, timeout_seconds: float, answered: OnClusterInfo) -> bool:
+        """Ask the server for the leader over frames, and call `answered` once. Never blocks.
+
+        Returns False, and does nothing, if the server does not support frames. Raises the errors of HubThread.post.
+        """
         if monotonic() < max(self._grpc_until, self._asked_over_grpc_until):
             return False
 
         def told(answer: pb.ClusterInfoRep | None, error: GeraftError | None) -> None:
-            if isinstance(error, TakesNoFrames):  # an earlier release may take them for calls alone
+            if isinstance(error, FramesUnsupported):  # earlier releases may support frames for calls only
                 if error.sure or self._ended_without_a_word:
                     self._asked_over_grpc_until = monotonic() + GRPC_SECONDS
                 self._ended_without_a_word = not error.sure
@@ -155,26 +175,38 @@ class Connection:
         with self._lock:
             streams = list(self._streams.values())
         if not any(
-            isinstance(stream, FramedCalls) and stream.ask_who_leads(timeout_seconds, told) for stream in streams
+            isinstance(stream, FramedCallStream) and stream.ask_who_leads(timeout_seconds, told) for stream in streams
         ):
             ask_who_leads(self._hub, self._dialer, self.address, self._group, timeout_seconds, told)
         return True
 
     def close(self) -> None:
-        """Close it. Called where gRPC may be used."""
+        """Close the connections. Call it where gRPC may be used."""
         with self._lock:
             self._closed = True
             streams = list(self._streams.values())
         for stream in streams:
             stream.close()
         self.channel.close()
+        self._patient_channel.close()
+
+    @property
+    def waits_over_grpc(self) -> bool:
+        """Whether calls wait for answers over gRPC, where an unresponsive server is not detected."""
+        return any(isinstance(stream, GrpcCallStream) and stream.unanswered for stream in list(self._streams.values()))
+
+    def is_silent(self) -> None:
+        """End the gRPC streams of a server that did not answer a poll, as they would not detect that. Any thread."""
+        for stream in list(self._streams.values()):
+            if isinstance(stream, GrpcCallStream):
+                stream.give_up()
 
 
-class Probe:
-    """One round of questions to many servers at once, awaited by everyone who wants to know."""
+class LeaderProbe:
+    """One request for the leader to many servers at the same time, shared by all callers that need it."""
 
     def __init__(self, asked: Sequence[str], silent: Iterable[str]) -> None:
-        """silent: servers that did not answer lately, for which the round doesn't wait if any other is asked."""
+        """silent: servers that did not answer lately; the probe waits for them only if it asks no others."""
         self.asked = asked
         self._awaited = (set(asked) - set(silent)) or set(asked)
         self.answers: dict[str, pb.ClusterInfoRep] = {}
@@ -186,27 +218,30 @@ class Probe:
         return all(address in self.answers or address in self.errors for address in self._awaited)
 
     def sentence(self) -> str:
-        """What came of it, for people."""
+        """Return a description of the result, for people."""
         count = len(self.answers)
         answering = f"{count} of {len(self.asked)} servers {'answers' if count == 1 else 'answer'}"
         silent = [address for address in self.asked if address not in self.answers]
         reasons = "; ".join(str(self.errors.get(address, f"{address}: no answer yet")) for address in silent[:3])
         return f"{answering} ({reasons})" if reasons else answering
 
-    def nobody(self) -> GeraftError:
-        """The error if there is no answer: UnknownGroup if each server has other groups only, AccessDenied if none lets
-        us in, else Unreachable."""
+    def no_answer_error(self) -> GeraftError:
+        """Return the error for a probe without answers.
+
+        UnknownGroup if every server has only other groups, AccessDenied if all of them reject the client, else
+        Unreachable.
+        """
         for kind in (UnknownGroup, AccessDenied):
             if all(isinstance(self.errors.get(address), kind) for address in self.asked):
-                return kind("; ".join(str(error) for error in list(self.errors.values())[:3]))
+                return kind("; ".join(list(dict.fromkeys(map(str, self.errors.values())))[:3]))
         return Unreachable(f"no server answers: {self.sentence()}")
 
 
 class Gateway:
-    """Finds the leader and keeps the connections. For any thread and any greenlet.
+    """Finds the leader, and keeps the connections. Safe in any thread and greenlet.
 
-    seeds: or what gives them, asked again at each round of questions. group: which of the servers' groups is meant. A
-    server that does not have it counts as one that can't be reached.
+    seeds: addresses, or a function that returns them and is called for each probe. group: the server group to use; a
+    server that lacks it counts as unreachable.
     """
 
     def __init__(
@@ -219,11 +254,11 @@ class Gateway:
         self._find_seeds = seeds if callable(seeds) else None
         self._seeds = parse_seeds(seeds()) if callable(seeds) else seeds
         self._group = group
-        self.metadata = metadata_of(group)
+        self.metadata = group_metadata(group)
         self.dialer = Dialer(message_bytes_max, keepalive_ms=1000, tls=tls)
         self._generation = fork_generation()
-        renew_grpc()
-        self._hub = acquire_callers_hub()
+        reload_grpc_after_fork()
+        self._hub = acquire_client_hub()
         self._mode = mode_for(self._hub)
         self._lock = native_lock()
         self._connections: dict[str, Connection] = {}
@@ -233,20 +268,20 @@ class Gateway:
         self._leader_term = 0
         self._unreachable_since: dict[str, float] = {}
         self._full_until: dict[str, float] = {}
-        self._probe: Probe | None = None
+        self._probe: LeaderProbe | None = None
         self._used_at = 0.0
-        self._poller: object | None = None  # who does, of those that were ever begun
+        self._poller: object | None = None  # identifies the active poller
         self._turn = count()
         self._closed = False
 
     @property
     def servers(self) -> tuple[str, ...]:
-        """Every address worth asking: seeds first, then members that are no seeds."""
+        """All known addresses: the seeds, then the other members."""
         return tuple(dict.fromkeys((*self._seeds, *self._members)))
 
     @property
     def mode(self) -> GrpcMode:
-        """How gRPC runs here."""
+        """How gRPC runs in this process."""
         return self._mode
 
     @property
@@ -255,11 +290,11 @@ class Gateway:
 
     @property
     def leader(self) -> str:
-        """Address of the server that is taken for the leader; "" if none is."""
+        """The address of the presumed leader; "" if there is none."""
         return self._leader
 
     def connection(self, address: str) -> Connection:
-        """The connection to a server, made at its first use."""
+        """Return the connection to a server, created at first use."""
         self.check()
         connection = self._connections.get(address)
         if connection is None:
@@ -272,7 +307,9 @@ class Gateway:
 
     @property
     def forked(self) -> bool:
-        """Whether this is a child of the process that made it: then its locks may be held by nobody who runs here."""
+        """Whether this process is a forked child of the one that created the gateway. Its locks may be held forever
+        then.
+        """
         return self._generation != fork_generation()
 
     def check(self) -> None:
@@ -280,13 +317,13 @@ class Gateway:
             raise NodeForked("this client was made before a fork and does not work in the child: make one in the child")
         if self._closed:
             raise NodeStopped("the client was closed")
-        if self._hub.patched and interpreter_ends():
-            raise NodeStopped("the interpreter is ending, and gRPC can't go on in a patched process: call before that")
+        if self._hub.patched and interpreter_is_ending():
+            raise NodeStopped("the interpreter is ending, when gRPC does not work in a patched process: call earlier")
 
-    # While there are calls
+    # Polling, while there are calls
 
     def use(self) -> None:
-        """A call is made: keep up with the cluster for a while, beside the calls. Never blocks. Raises as check."""
+        """Start polling the leader in the background, as a call is made. Never blocks. Raises the errors of check."""
         self.check()
         self._used_at = monotonic()
         if self._poller is None:
@@ -296,9 +333,9 @@ class Gateway:
                     if self._poller is not None or self._closed:
                         return
                     self._poller = poller
-                if not interpreter_ends():
+                if not interpreter_is_ending():
                     self._mode.spawn(self._poll, poller, name="geraft gateway")
-            except BaseException:  # raised by a signal handler, perhaps before the poller was begun
+            except BaseException:  # raised by a signal handler, perhaps before the poller started
                 self._poller = None
                 raise
 
@@ -308,27 +345,36 @@ class Gateway:
             with self._lock:
                 if self._poller is not poller:
                     return
-                if self._closed or monotonic() - self._used_at > POLL_IDLE_SECONDS:
+                is_idle = monotonic() - self._used_at > POLL_IDLE_SECONDS and not self._waiting_over_grpc()
+                if self._closed or is_idle:
                     self._poller = None
                     return
             for address in self._to_poll():
                 self._mode.enter(self._poll_one, address, name="geraft poll")
 
     def _to_poll(self) -> list[str]:
-        """The leader, or else a server that answered lately; and a few that did not, to find out when they are back."""
+        """Return the leader, or else a server that answered lately; and some unreachable ones, to notice when they are
+        back.
+        """
         with self._lock:
             lost = list(self._unreachable_since)
             sound = [address for address in self.servers if address not in self._unreachable_since]
             turn = next(self._turn)
         asked = [self._leader] if self._leader else [sound[turn % len(sound)]] if sound else []
         start = turn * POLL_LOST_MAX % len(lost) if lost else 0
-        return asked + (lost[start:] + lost[:start])[:POLL_LOST_MAX]
+        asked += (lost[start:] + lost[:start])[:POLL_LOST_MAX]
+        return list(dict.fromkeys(asked + self._waiting_over_grpc()))
+
+    def _waiting_over_grpc(self) -> list[str]:
+        return [address for address, each in list(self._connections.items()) if each.waits_over_grpc]
 
     def _poll_one(self, address: str) -> None:
         def answered(answer: Any, error: GeraftError | None) -> None:
             if error is not None:
                 if not isinstance(error, NodeFull):
                     self.unreachable(address)
+                    if (connection := self._connections.get(address)) is not None:
+                        connection.is_silent()
                 return
             with self._lock:
                 self._learn(address, answer)
@@ -338,44 +384,45 @@ class Gateway:
     # The leader
 
     def route(self, deadline: float) -> tuple[Connection, bool]:
-        """The server that a call goes to, and whether that is the leader itself (else a member that passes it on).
+        """Return the server for a call, and whether it is the leader itself; else it is a member that forwards the
+        call.
 
-        Asks around if nobody is known to lead; blocks for that, at most until the deadline. Raises NoLeader, or
-        what Probe.nobody says, or NodeFull if every server that could be asked is.
+        Probes the servers if no leader is known, and blocks for that until the deadline at most. Raises NoLeader, the
+        errors of LeaderProbe.no_answer_error, and NodeFull if every reachable server has reached its limit of clients.
         """
         leader = self._leader
         if leader:
             connection = None if self._full_until else self._connections.get(leader)
-            return (connection, True) if connection is not None else self._past_the_full(leader)
+            return (connection, True) if connection is not None else self._route_around_full(leader)
         probe = self.probe(deadline)
         leader = self._leader
         if leader:
-            return self._past_the_full(leader)
+            return self._route_around_full(leader)
         now = monotonic()
         for address, answer in list(probe.answers.items()):
             since = self._unreachable_since.get(answer.leader_address)
             if since is not None and now - since > DETOUR_SECONDS and address != answer.leader_address:
                 return self.connection(address), False
         if not probe.answers:
-            raise probe.nobody()
+            raise probe.no_answer_error()
         raise NoLeader(f"no leader: {probe.sentence()}")
 
-    def leader_itself(self, deadline: float | None, *, surely: bool = False) -> str:
-        """The address of who leads, for what nobody else can do; asks around if that is not known as of now.
+    def find_leader(self, deadline: float | None, *, surely: bool = False) -> str:
+        """Return the address of the leader, for requests that only it can process; probes the servers if necessary.
 
-        surely: ask it first, as it may have died. Blocks a second at most, or two. Raises NoLeader, Unreachable, or
-        what Probe.nobody says.
+        surely: verify that it is alive. Blocks for one or two seconds at most. Raises NoLeader, Unreachable, and the
+        errors of LeaderProbe.no_answer_error.
         """
         until = monotonic() + 2 * PROBE_SECONDS if deadline is None else deadline
         if self._poller is None:
-            self.not_leader(self._leader, "")  # nobody has kept up with the cluster
+            self.not_leader(self._leader, "")  # without a poller, the known leader may be outdated
         self.use()
         leader = self._leader
         if not leader:
             probe = self.probe(until)
             leader = self._leader
             if not leader:
-                raise NoLeader(f"no leader: {probe.sentence()}") if probe.answers else probe.nobody()
+                raise NoLeader(f"no leader: {probe.sentence()}") if probe.answers else probe.no_answer_error()
         if surely:
             try:
                 self.who_leads(leader, min(until, monotonic() + PROBE_SECONDS))
@@ -384,15 +431,15 @@ class Gateway:
                 raise
         return leader
 
-    def _past_the_full(self, leader: str) -> tuple[Connection, bool]:
-        """The leader, or while it serves as many clients as it may, a member that passes the call on to it."""
+    def _route_around_full(self, leader: str) -> tuple[Connection, bool]:
+        """Return the leader; or a member that forwards the call, while the leader has reached its limit of clients."""
         if not self._is_full(leader):
             return self.connection(leader), True
         others = [address for address in self.servers if address != leader and not self._is_full(address)]
         sound = [address for address in others if address not in self._unreachable_since]
         if not sound:
             raise NodeFull(
-                f"{leader}, which leads, serves as many clients as it may, and so does who could pass this on"
+                f"{leader}, the leader, has reached its limit of clients, and no other member can forward the call"
             )
         return self.connection(sound[next(self._turn) % len(sound)]), False
 
@@ -401,31 +448,31 @@ class Gateway:
         return until is not None and monotonic() < until
 
     def full(self, address: str) -> None:
-        """The server said that it serves as many clients as it may."""
+        """Record that the server has reached its limit of clients."""
         self._full_until[address] = monotonic() + FULL_SECONDS
 
-    def anyone(self, deadline: float) -> Connection:
-        """A server that answers: the leader if one is known."""
+    def any_server(self, deadline: float) -> Connection:
+        """Return a server that answers: the leader, if one is known."""
         if self._leader:
             return self.connection(self._leader)
         probe = self.probe(deadline)
         for address in probe.answers:
             return self.connection(self._leader or address)
-        raise probe.nobody()
+        raise probe.no_answer_error()
 
     def spread(self, deadline: float) -> Connection:
-        """The members in turn, without those that could not be reached lately. Raises as Probe.nobody."""
+        """Return the members in turn, without unreachable ones. Raises the errors of LeaderProbe.no_answer_error."""
         if not self._members:
             probe = self.probe(deadline)
             if not probe.answers:
-                raise probe.nobody()
+                raise probe.no_answer_error()
         members = self._members or self.servers
         open = [address for address in members if not self._is_full(address)] or members
         sound = [address for address in open if address not in self._unreachable_since] or open
         return self.connection(sound[next(self._turn) % len(sound)])
 
     def not_leader(self, address: str, hint: str) -> None:
-        """The server said that it doesn't lead; hint: the address of who does, "" if it doesn't know."""
+        """Record that the server does not lead. hint: the address of the leader, "" if the server does not know it."""
         with self._lock:
             if self._leader in ("", address):
                 self._leader = hint if hint != address else ""
@@ -436,40 +483,42 @@ class Gateway:
             self._unreachable_since.pop(address, None)
 
     def unreachable(self, address: str) -> None:
-        """The connection to the server broke, or could not be made."""
+        """Record that the connection to the server failed."""
         with self._lock:
             self._unreachable_since.setdefault(address, monotonic())
             if self._leader == address:
                 self._leader = ""
                 self._leader_term = 0
 
-    def probe(self, deadline: float) -> Probe:
-        """Ask every server who leads, all at once; ends when one names a leader that can be reached, or all have
-        answered, or after a second. Callers that come meanwhile share the round."""
+    def probe(self, deadline: float) -> LeaderProbe:
+        """Ask all servers for the leader at the same time. Callers that come meanwhile share the probe.
+
+        Ends when a server names a reachable leader, or all have answered, or after a second.
+        """
         self.check()
         if self._find_seeds is not None:
             self._seeds = parse_seeds(self._find_seeds())
         waiter = Waiter()
-        mine: Probe | None = None
+        mine: LeaderProbe | None = None
         try:
             with self._lock:
                 probe = self._probe
                 if probe is None or probe.waiters is None:
-                    mine = Probe(self.servers, self._unreachable_since)
+                    mine = LeaderProbe(self.servers, self._unreachable_since)
                     probe = self._probe = mine
                 assert probe.waiters is not None
                 probe.waiters.append(waiter)
             if mine is not None:
                 for address in mine.asked:
                     self._mode.enter(self._ask_for_leader, mine, address, name="geraft probe")
-        except BaseException:  # raised by a signal handler: not all were asked, and the round would never end
+        except BaseException:  # raised by a signal handler: without all requests, the probe would never end
             if mine is not None:
                 self._end_probe(mine)
             raise
         waiter.wait(min(PROBE_SECONDS + 0.5, max(deadline - monotonic(), 0)))
         return probe
 
-    def _end_probe(self, probe: Probe) -> None:
+    def _end_probe(self, probe: LeaderProbe) -> None:
         with self._lock:
             waiters, probe.waiters = probe.waiters, None
             if self._probe is probe:
@@ -477,7 +526,7 @@ class Gateway:
         if waiters:
             finish(waiters, [None] * len(waiters))
 
-    def _ask_for_leader(self, probe: Probe, address: str) -> None:
+    def _ask_for_leader(self, probe: LeaderProbe, address: str) -> None:
         def answered(answer: Any, error: GeraftError | None) -> None:
             with self._lock:
                 if error is None:
@@ -494,7 +543,7 @@ class Gateway:
         self._ask_who_leads(address, PROBE_SECONDS, answered)
 
     def _learn(self, address: str, answer: pb.ClusterInfoRep) -> None:
-        """Take in what a server knows. Under the lock."""
+        """Store the leader and the members from an answer. The caller holds the lock."""
         self._unreachable_since.pop(address, None)
         configuration = answer.configuration
         members = dict.fromkeys(
@@ -503,35 +552,37 @@ class Gateway:
             for member in group
             if is_address(member.address) and not member.address.endswith(":0")
         )
-        if members and answer.term >= self._members_term:  # or a server that was removed would tell of its time
+        if members and answer.term >= self._members_term:  # a removed server may have an outdated list
             self._members, self._members_term = tuple(members), answer.term
         leader = answer.leader_address if is_address(answer.leader_address) else ""
         if not leader and self._leader == address and answer.term >= self._leader_term:
-            self._leader = ""  # it has stepped down, and knows of no other
+            self._leader = ""  # it has stepped down, and knows no other leader
         if leader and leader not in self._unreachable_since and answer.term >= self._leader_term:
             self._leader = leader
             self._leader_term = answer.term
 
     def who_leads(self, address: str, deadline: float) -> pb.ClusterInfoRep:
-        """What one server says of that, and of who is a member; blocks until it answers. Raises as ask."""
+        """Ask one server for the leader and the members; blocks until it answers. Raises the errors of ask."""
         self.check()
         waiter = Waiter()
         remaining = max(deadline - monotonic(), 0.001)
-        self._mode.enter(self._ask_who_leads, address, remaining, _answering(waiter), name="geraft question")
+        self._mode.enter(self._ask_who_leads, address, remaining, _complete_waiter(waiter), name="geraft question")
         answer: pb.ClusterInfoRep = waiter.result(remaining + 0.1, lambda: Unreachable(f"{address}: no answer in time"))
         return answer
 
-    def _ask_who_leads(self, address: str, timeout_seconds: float, answered: Answered) -> None:
-        """In frames, and over gRPC if the server takes none. Called where gRPC may be used. Calls answered(...) once,
-        in any thread."""
+    def _ask_who_leads(self, address: str, timeout_seconds: float, answered: OnClusterInfo) -> None:
+        """Ask over frames, or over gRPC if the server does not support them. Call it where gRPC may be used.
+
+        Calls answered(...) once, in any thread.
+        """
         request, answer_type = pb.ClusterInfoReq(), pb.ClusterInfoRep
         over_grpc = partial(
             self._ask_here, address, "RequestClusterInfo", request, answer_type, timeout_seconds, answered
         )
 
         def told(answer: pb.ClusterInfoRep | None, error: GeraftError | None) -> None:
-            if isinstance(error, TakesNoFrames):
-                self._mode.spawn(over_grpc, name="geraft question")  # we are on the hub, which must not load gRPC
+            if isinstance(error, FramesUnsupported):
+                self._mode.spawn(over_grpc, name="geraft question")  # this runs on the hub, which must not load gRPC
             else:
                 answered(answer, error)
 
@@ -543,7 +594,7 @@ class Gateway:
         if not asked:
             over_grpc()
 
-    # Single questions
+    # Single requests
 
     def ask(
         self,
@@ -556,10 +607,11 @@ class Gateway:
         changes_something: bool = False,
         metadata: Metadata = (),
     ) -> Any:
-        """One unary question to one server; blocks until it answers. Raises Unreachable or what the server says.
+        """Send one unary request to one server; blocks until it answers. Raises Unreachable and the errors of the
+        server.
 
-        changes_something: without an answer it is OutcomeUnknown instead, unless the server was never reached.
-        metadata: beside that of the gateway.
+        changes_something: raise OutcomeUnknown if there is no answer, unless the server was never reached. metadata: in
+        addition to that of the gateway.
         """
         self.check()
         waiter = Waiter()
@@ -571,7 +623,7 @@ class Gateway:
             request,
             answer_type,
             remaining,
-            _answering(waiter),
+            _complete_waiter(waiter),
             changes_something,
             metadata,
             name="geraft question",
@@ -590,7 +642,7 @@ class Gateway:
         changes_something: bool = False,
         metadata: Metadata = (),
     ) -> None:
-        """The same without waiting, where gRPC may be used. Calls answered(...) once, in any thread."""
+        """Send a unary request without blocking, where gRPC may be used. Calls answered(...) once, in any thread."""
 
         def done(future: Any) -> None:
             try:
@@ -616,10 +668,10 @@ class Gateway:
         future.add_done_callback(done)
 
     def close(self) -> None:
-        """Close every connection; calls that wait end. Again is no error."""
+        """Close all connections; waiting calls end. Repeated calls have no effect."""
         if self.forked:
             self._closed = True
-            return  # the connections are the parent's, and so is whoever may hold the lock
+            return  # the connections belong to the parent, and the lock may be held forever
         with self._lock:
             if self._closed:
                 return
@@ -630,14 +682,14 @@ class Gateway:
             for connection in connections:
                 connection.close()
 
-        if self._hub.patched and interpreter_ends():
+        if self._hub.patched and interpreter_is_ending():
             return  # gRPC's gevent mode needs threads for it; the connections end with the process, at once
         self._mode.call(close, timeout_seconds=5.0)
         release_hub(self._hub)
 
 
-def _answering(waiter: Waiter) -> Callable[[Any, GeraftError | None], None]:
-    """Answers it with what it is told."""
+def _complete_waiter(waiter: Waiter) -> Callable[[Any, GeraftError | None], None]:
+    """Return a callback that completes the waiter."""
 
     def answered(answer: Any, error: GeraftError | None) -> None:
         if error is None:

@@ -1,4 +1,4 @@
-"""What is tried again, with which pauses, and until when."""
+"""The retry policy of clients: which errors are retried, with which pauses, and until when."""
 
 from __future__ import annotations
 
@@ -23,21 +23,24 @@ from geraft.transport.grpc_mode import sleep
 
 RETRY_SECONDS = 0.02
 RETRY_SECONDS_MAX = 0.25
-"""Pauses between attempts: from, doubling, to."""
-LATE_MOST = 1 / 8
-"""Who waits for a leader learns of it so much later at most, as a part of the time that there was none."""
+"""Shortest and longest pause between attempts; it doubles each time."""
+LEADER_PAUSE_FRACTION = 1 / 8
+"""While there is no leader, the pause is this part of the time waited so far. So the delay after an election is bounded
+by the same part.
+"""
 ATTEMPT_SECONDS = 2.0
-"""What may be sent twice is sent elsewhere, or again, when no answer came for so long; doubles with each attempt."""
-AT_THE_DOOR = (NothingHappened, AccessDenied, CommandTooLarge)
-"""These say that an attempt did nothing, and nothing of those before it."""
+"""Time limit of the first attempt of a call that is safe to repeat; it doubles with each attempt."""
+NOT_APPLIED_ERRORS = (NothingHappened, AccessDenied, CommandTooLarge)
+"""Errors that say that this attempt changed nothing; earlier attempts may have."""
 
 T = TypeVar("T")
 
 
 def retry_until(deadline: float, attempt: Callable[[], T], may_retry: Callable[[BaseException], bool]) -> T:
-    """attempt(), again while it raises what may be retried. Raises its last error, near the deadline at the latest.
+    """Call attempt() until it succeeds, or raises an error that may_retry rejects; stop near the deadline.
 
-    But once an attempt has ended in OutcomeUnknown, no later one can say that nothing happened.
+    Raises the last error. But if any attempt ended with OutcomeUnknown, a later one can't prove that nothing happened:
+    then it raises OutcomeUnknown.
     """
     try:
         return attempt()
@@ -56,16 +59,16 @@ def retry_until(deadline: float, attempt: Callable[[], T], may_retry: Callable[[
     retrying = tenacity.Retrying(
         retry=tenacity.retry_if_exception(may_go_on),
         wait=_pause,
-        # What would begin just before the deadline is not begun; the caller gets the last error, which says why.
+        # No attempt starts just before the deadline: the caller gets the last error, which has the reason.
         stop=lambda state: monotonic() + state.upcoming_sleep >= deadline - RETRY_SECONDS,
         sleep=sleep,
         reraise=True,
     )
-    if not _knows_whom_to_ask(first):
+    if not _names_next_server(first):
         sleep(min(RETRY_SECONDS, deadline - monotonic()))
     try:
         return retrying(attempt)
-    except AT_THE_DOOR as error:
+    except NOT_APPLIED_ERRORS as error:
         if unknown is None:
             raise
         raise OutcomeUnknown(f"{unknown}; at last: {error}") from error
@@ -73,32 +76,32 @@ def retry_until(deadline: float, attempt: Callable[[], T], may_retry: Callable[[
 
 def _pause(state: tenacity.RetryCallState) -> float:
     error = state.outcome.exception() if state.outcome is not None else None
-    if _knows_whom_to_ask(error) and state.attempt_number < 3:
+    if _names_next_server(error) and state.attempt_number < 3:
         return 0.0
     if isinstance(error, NoLeader | Unreachable):
-        return min(max((state.seconds_since_start or 0.0) * LATE_MOST, RETRY_SECONDS), RETRY_SECONDS_MAX)
-    return doubled(RETRY_SECONDS, state.attempt_number, RETRY_SECONDS_MAX)
+        return min(max((state.seconds_since_start or 0.0) * LEADER_PAUSE_FRACTION, RETRY_SECONDS), RETRY_SECONDS_MAX)
+    return exponential_pause(RETRY_SECONDS, state.attempt_number, RETRY_SECONDS_MAX)
 
 
-def _knows_whom_to_ask(error: BaseException | None) -> bool:
-    """Whether the next attempt will ask another server, so that there is nothing to wait for."""
+def _names_next_server(error: BaseException | None) -> bool:
+    """Return whether the next attempt will go to another server, so that no pause is needed."""
     return (isinstance(error, NotLeader) and bool(error.leader_address)) or isinstance(error, NodeFull)
 
 
-def doubled(seconds: float, times: int, seconds_max: float) -> float:
-    """The pause after so many doublings; any number of them, as a caller may have the patience of days."""
+def exponential_pause(seconds: float, times: int, seconds_max: float) -> float:
+    """Return the pause after this many doublings, also for very many."""
     return min(math.ldexp(seconds, min(times, 64)), seconds_max)
 
 
 class AttemptTime:
-    """How long each attempt of one call may take, within the call's own deadline."""
+    """The time limits of the attempts of one call, within the deadline of the call."""
 
     def __init__(self, deadline: float) -> None:
         self._deadline = deadline
         self._seconds = ATTEMPT_SECONDS
 
     def next(self) -> float:
-        """The deadline of the next attempt. One that would leave the call little more than that gets all of it."""
+        """Return the deadline of the next attempt. If little time would remain after it, it gets the rest."""
         deadline: float = monotonic() + self._seconds
         self._seconds *= 2
         return deadline if self._deadline - deadline > RETRY_SECONDS_MAX else self._deadline

@@ -1,4 +1,4 @@
-"""What a client may ask about rules: who may do what with keys."""
+"""RightsCalls: access rules, which define what each client may do with keys."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from geraft.calls.requests import in_ms
+from geraft.calls.requests import timeout_in_ms
 from geraft.pb import geraft_pb2 as pb
 from geraft.rights import AccessRule, checked_rule, decode_rule, encode_rule
 from geraft.threads.native import monotonic
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
 
 class RightsCalls(ABC):
-    """The part of a Client that makes rules for others."""
+    """The part of Client for access rules."""
 
     _for: Metadata
-    """As of a MembershipCalls."""
+    """As in MembershipCalls."""
 
     @property
     @abstractmethod
@@ -29,9 +29,9 @@ class RightsCalls(ABC):
     def _deadline(self, timeout_seconds: float | None) -> float: ...
 
     def access(self, timeout_seconds: float | None = None) -> tuple[AccessRule, ...]:
-        """The rules for what clients may do with keys, by their names. Needs the role admin, as the next two."""
+        """Return the access rules by client name. Requires the role admin, as set_access and drop_access do."""
         deadline = self._deadline(timeout_seconds)
-        address = self._gateway.anyone(deadline).address
+        address = self._gateway.any_server(deadline).address
         answer = self._gateway.ask(address, "GetAccess", pb.GetAccessReq(), pb.GetAccessRep, deadline)
         return tuple(map(decode_rule, answer.rules))
 
@@ -43,23 +43,25 @@ class RightsCalls(ABC):
         write: Iterable[str] = (),
         timeout_seconds: float | None = None,
     ) -> None:
-        """Let a client, by the name in his certificate or of his token, do this with keys and nothing else.
+        """Restrict a client to these keys. client: the name in its certificate or of its token.
 
-        read: he may read the keys that begin with one of these; write: read and write them. "" stands for all keys, and
-        "*" in place of the name for all clients who have no rule. In force when this returns, in the place of the rule
-        that he had. Raises ConfigError, NothingHappened errors, OutcomeUnknown, and Rejected where nobody proves who he
-        is.
+        read: prefixes of the keys that it may read; write: of those that it may read and write. "" means all keys. The
+        client "*" stands for all clients without a rule of their own. Replaces an earlier rule, and is in force when
+        this returns.
+
+        Raises ConfigError, NothingHappened errors, OutcomeUnknown, and Rejected if the servers do not authenticate
+        clients.
         """
         self._set_access(encode_rule(checked_rule(client, read, write)), timeout_seconds)
 
     def drop_access(self, client: str, timeout_seconds: float | None = None) -> None:
-        """Take a client's rule back, so that he may do what "*" or his role allows; none there is no error."""
+        """Delete the rule of a client, so that the rule "*" or its role applies. A missing rule is not an error."""
         self._set_access(pb.AccessRule(client=checked_rule(client).client, dropped=True), timeout_seconds)
 
     def _set_access(self, rule: pb.AccessRule, timeout_seconds: float | None) -> None:
         deadline = self._deadline(timeout_seconds)
-        request = pb.SetAccessReq(rule=rule, timeout_ms=in_ms(deadline - monotonic()))
-        address = self._gateway.anyone(deadline).address
+        request = pb.SetAccessReq(rule=rule, timeout_ms=timeout_in_ms(deadline - monotonic()))
+        address = self._gateway.any_server(deadline).address
         self._gateway.ask(
             address, "SetAccess", request, pb.SetAccessRep, deadline, changes_something=True, metadata=self._for
         )

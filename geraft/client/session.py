@@ -1,4 +1,4 @@
-"""The caller's side of exactly-once writes: numbers them, and sends each again until its outcome is known."""
+"""Exactly-once writes, client side: numbers the writes of a session, and repeats each until its outcome is known."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from geraft.threads.native import monotonic, native_lock
 from geraft.threads.waiters import Waiter, fail, finish
 
 Attempt = Callable[[CallKind, bytes, SessionWrite, float], Any]
-"""attempt(kind, command, session, deadline): send it once; its answer. Raises what geraft.errors has for a call."""
+"""attempt(kind, command, session, deadline): send the write once; return its answer, or raise the errors of a call."""
 
 AttemptAll = Callable[[list[Call]], list[Any]]
 
-AT_ONCE = 200
-"""So many writes of one caller are sent at once: a session has a limit, and others share it."""
+BATCH_WRITES_MAX = 200
+"""Maximum number of writes that one caller sends at a time, as the limit of the session is shared."""
 CLOSE_SECONDS = 1.0
 GONE_SECONDS = 5.0
-"""So long after its deadline a call is over, also if the frames of its caller are kept with an exception."""
+"""A call counts as ended this long after its deadline, even if an exception keeps its stack frame alive."""
 LOOK_SECONDS = 0.25
-"""How often those who wait for a session to be opened look whether somebody still opens it."""
+"""How often callers that wait for the session check whether its opening is still in progress."""
 
 
-class _Held:
-    """What a caller holds while its call lasts, and others know by a weak reference.
+class _RunningCall:
+    """An object that exists while a call runs; other callers have weak references to it.
 
-    A signal handler may raise into the caller anywhere, into the lines that clean up as well. What is held is let go of
-    even then, with the caller's frame.
+    A signal handler may raise anywhere, also in the lines that clean up. This object is released even then, with the
+    stack frame of the call.
     """
 
     __slots__ = ("__weakref__", "until")
@@ -40,35 +40,37 @@ class _Held:
         self.until = deadline + GONE_SECONDS
 
 
-Holder = weakref.ref[_Held]
+RunningCallRef = weakref.ref[_RunningCall]
 
 
-def _is_held(holder: Holder) -> bool:
+def _is_running(holder: RunningCallRef) -> bool:
     held = holder()
     return held is not None and held.until > monotonic()
 
 
 class _Opening(NamedTuple):
-    """A session is being opened. waiting: who needs it, too."""
+    """The opening of a session. waiting: other callers that need it."""
 
-    holder: Holder
+    holder: RunningCallRef
     waiting: list[Waiter]
 
 
-class _Name(NamedTuple):
-    """A write as its session knows it. outstanding: the session's, so that a later session is left alone."""
+class _NumberedWrite(NamedTuple):
+    """The identity of a write in its session. outstanding: that of its session, so that a later session is not
+    affected.
+    """
 
     session: int
     number: int
-    outstanding: dict[int, Holder]
+    outstanding: dict[int, RunningCallRef]
 
 
 class WriteSession:
-    """A session of the replicated state, opened at the first write and anew when it has expired.
+    """A session of the replicated state, opened with the first write, and again after it has expired.
 
-    attempt: sends a call once. may_retry: whether a call of which nothing happened may fare better the next time.
-    For any number of threads and greenlets, each of which waits only for its own write. An exception that a signal
-    handler raises into one of them leaves the others alone.
+    attempt: sends a call once. may_retry: whether a call that changed nothing may succeed when it is repeated. Safe in
+    any thread and greenlet; each waits only for its own write. An exception of a signal handler in one caller does not
+    affect the others.
     """
 
     def __init__(self, attempt: Attempt, may_retry: Callable[[BaseException], bool]) -> None:
@@ -78,8 +80,8 @@ class WriteSession:
         self._name = 0  # in the replicated state; 0 if none is open
         self._index = 0
         self._next_number = 1
-        self._answered_below = 1  # every write of a lower number is over
-        self._outstanding: dict[int, Holder] = {}  # by number: who waits for the write
+        self._answered_below = 1  # all writes with lower numbers have ended
+        self._outstanding: dict[int, RunningCallRef] = {}  # the running calls by the numbers of their writes
         self._opening: _Opening | None = None
         self._closed = False
 
@@ -90,25 +92,25 @@ class WriteSession:
 
     @property
     def name(self) -> int:
-        """What the session's writes carry, and no other session ever had; 0 if none is open."""
+        """The unique id that the session's writes carry; 0 if none is open."""
         return self._name
 
     def write(self, kind: CallKind, command: bytes, deadline: float) -> Any:
-        """Have the command applied once, whatever happens on the way; blocks until its outcome is known.
+        """Apply a command exactly once; blocks until its outcome is known.
 
-        What certainly did not happen and what may have happened is sent again, under the same number, until the
-        deadline. Raises NothingHappened if no attempt can have been applied, else OutcomeUnknown; SessionExpired at
-        once if the session expired after an attempt that may have been applied.
+        Attempts that failed or whose outcome is unknown are repeated with the same number until the deadline. Raises
+        NothingHappened errors if no attempt can have been applied, else OutcomeUnknown; SessionExpired at once if the
+        session expired after an attempt that may have been applied.
         """
         now = monotonic()
         until = now + ATTEMPT_SECONDS if deadline - now > ATTEMPT_SECONDS + RETRY_SECONDS_MAX else deadline
-        held = _Held(deadline)
+        held = _RunningCall(deadline)
         name = None
         with self._lock:
             if self._name:
                 name, answered_below = self._take_number(held), self._answered_below
         failed: GeraftError | None = None
-        if name is not None:  # most often all goes well, and nothing more has to be made
+        if name is not None:  # fast path: most writes succeed at the first attempt
             try:
                 return self._attempt(kind, command, SessionWrite(name.session, name.number, answered_below), until)
             except GeraftError as error:
@@ -119,19 +121,19 @@ class WriteSession:
         return _Write(self, kind, command, deadline, held, name, failed).go_on()
 
     def write_all(self, kind: CallKind, commands: list[bytes], deadline: float, attempt: AttemptAll) -> list[Any]:
-        """As write for each of them, but the first attempts all at once, and errors in the places of answers.
+        """Write all commands like write, with the first attempts in one batch. Returns errors in the places of answers.
 
-        attempt: sends these calls once, and gives what came of each. For fewer than a session may have under way.
+        attempt: sends calls once, and returns their answers.
         """
         answers: list[Any] = []
         while len(answers) < len(commands):
-            left = commands[len(answers) :][:AT_ONCE]
-            held = _Held(deadline)
+            left = commands[len(answers) :][:BATCH_WRITES_MAX]
+            held = _RunningCall(deadline)
             with self._lock:
                 names = [self._take_number(held) for _ in left] if self._name else []
                 answered_below = self._answered_below
             if not names:  # the first one opens the session
-                answers.append(_caught(self.write, kind, left[0], deadline))
+                answers.append(_result_or_error(self.write, kind, left[0], deadline))
                 continue
             now = monotonic()
             until = now + ATTEMPT_SECONDS if deadline - now > ATTEMPT_SECONDS + RETRY_SECONDS_MAX else deadline
@@ -145,14 +147,14 @@ class WriteSession:
                 found = [error] * len(calls)
             for command, name, answer in zip(left, names, found, strict=True):
                 if isinstance(answer, GeraftError):
-                    answer = _caught(_Write(self, kind, command, deadline, held, name, answer).go_on)
+                    answer = _result_or_error(_Write(self, kind, command, deadline, held, name, answer).go_on)
                 else:
                     name.outstanding.pop(name.number, None)
                 answers.append(answer)
         return answers
 
     def close(self) -> None:
-        """Drop what the cluster keeps for the session. Blocks for a second at most; writes after it are refused."""
+        """Close the session in the cluster. Blocks for at most a second; later writes are refused."""
         with self._lock:
             self._closed = True
             name, self._name = self._name, 0
@@ -160,32 +162,32 @@ class WriteSession:
             try:
                 self._attempt(CallKind.CLOSE_SESSION, b"", SessionWrite(name, 0, 0), monotonic() + CLOSE_SECONDS)
             except GeraftError:
-                pass  # it expires one day
+                pass  # the session will expire
 
-    # Of the writes
+    # For the writes
 
-    def _take_number(self, held: _Held) -> _Name:
-        """The next number of the open session. With the lock held."""
+    def _take_number(self, held: _RunningCall) -> _NumberedWrite:
+        """Return the next number of the open session. The caller holds the lock."""
         number, outstanding = self._next_number, self._outstanding
         self._next_number = number + 1
         outstanding[number] = weakref.ref(held)
         self._move_on()
-        return _Name(self._name, number, outstanding)
+        return _NumberedWrite(self._name, number, outstanding)
 
     def _move_on(self) -> None:
-        """Pass the numbers of writes that are over. With the lock held."""
+        """Advance _answered_below past writes that have ended. The caller holds the lock."""
         lowest, outstanding = self._answered_below, self._outstanding
         while lowest < self._next_number:
             holder = outstanding.get(lowest)
             if holder is not None:
-                if _is_held(holder):
+                if _is_running(holder):
                     break
-                outstanding.pop(lowest, None)  # its caller was interrupted where it could tell nobody
+                outstanding.pop(lowest, None)  # a signal handler interrupted its caller before it could clean up
             lowest += 1
         self._answered_below = lowest
 
-    def begin(self, deadline: float, held: _Held) -> _Name:
-        """Name a new write. Opens the session if none is open, once for all who wait."""
+    def begin(self, deadline: float, held: _RunningCall) -> _NumberedWrite:
+        """Return the number of a new write. Opens the session if necessary, once for all waiting callers."""
         while True:
             waiter: Waiter | None = None
             with self._lock:
@@ -194,7 +196,7 @@ class WriteSession:
                 if self._name:
                     return self._take_number(held)
                 opening = self._opening
-                if opening is None or not _is_held(opening.holder):
+                if opening is None or not _is_running(opening.holder):
                     opening = self._opening = _Opening(weakref.ref(held), opening.waiting if opening else [])
                 else:
                     waiter = Waiter()
@@ -215,11 +217,11 @@ class WriteSession:
         try:
             answer = self._attempt(CallKind.OPEN_SESSION, b"", SessionWrite(0, 0, 0), deadline)
             opened = pb.OpenSessionRep.FromString(answer)
-        except OutcomeUnknown as error:  # of the opening: of the write nothing happened
+        except OutcomeUnknown as error:  # of the opening; the write was not sent
             failure = ProposalDropped(f"the session for the write could not be opened: {error}")
             raise failure from error
         except BaseException as error:
-            interrupted = ProposalDropped("the caller who opened the session was interrupted")
+            interrupted = ProposalDropped("the caller that opened the session was interrupted")
             failure = error if isinstance(error, GeraftError) else interrupted
             raise
         finally:
@@ -235,14 +237,14 @@ class WriteSession:
             else:
                 fail(opening.waiting, failure)
 
-    def named(self, name: _Name) -> SessionWrite:
-        """The write as it is sent now: it tells of all answers that have come since."""
+    def named(self, name: _NumberedWrite) -> SessionWrite:
+        """Return the session data to send with the write, including the answers received since."""
         with self._lock:
             self._move_on()
             answered_below = self._answered_below if name.outstanding is self._outstanding else 0
         return SessionWrite(name.session, name.number, answered_below)
 
-    def expired(self, name: _Name) -> None:
+    def expired(self, name: _NumberedWrite) -> None:
         with self._lock:
             if name.session == self._name:
                 self._name = 0
@@ -255,9 +257,9 @@ class WriteSession:
 
 
 class _Write:
-    """One write and its attempts. unknown: what became of an attempt that may have been applied.
+    """A write and its attempts. unknown: the error of an attempt that may have been applied.
 
-    name, failed: of a first attempt that was made already.
+    name, failed: those of a first attempt that was already made.
     """
 
     def __init__(
@@ -266,8 +268,8 @@ class _Write:
         kind: CallKind,
         command: bytes,
         deadline: float,
-        held: _Held,
-        name: _Name | None,
+        held: _RunningCall,
+        name: _NumberedWrite | None,
         failed: GeraftError | None,
     ) -> None:
         self._session = session
@@ -298,7 +300,7 @@ class _Write:
                 raise SessionExpired(
                     f"{error}; an earlier attempt may have been, before it expired ({self.unknown})"
                 ) from error
-            # This was the first time that it was sent, and it was refused: a new session is as good.
+            # The only attempt was refused, so the write can be repeated in a new session.
             raise ProposalDropped(f"{error}; none was before") from error
         except OutcomeUnknown as error:
             self.unknown = error
@@ -310,21 +312,21 @@ class _Write:
         return self._session.may_retry_nothing(error)
 
     def go_on(self) -> Any:
-        """Attempt it until its outcome is known, or the time is up."""
+        """Repeat the write until its outcome is known, or the deadline has passed."""
         try:
             return retry_until(self._deadline, self.attempt, self.may_retry)
         finally:
             self.end()
 
     def end(self) -> None:
-        """The write is not sent again."""
+        """End the write: it is not sent again."""
         if self._name is not None:
             self._name.outstanding.pop(self._name.number, None)
             self._name = None
 
 
-def _caught(write: Callable[..., Any], *arguments: Any) -> Any:
-    """What it gives, or the error that it raises."""
+def _result_or_error(write: Callable[..., Any], *arguments: Any) -> Any:
+    """Return the result, or the error that was raised."""
     try:
         return write(*arguments)
     except GeraftError as error:

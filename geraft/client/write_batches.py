@@ -1,45 +1,45 @@
-"""Many commands that one caller hands in together."""
+"""Splitting and awaiting of many commands that one caller writes together."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from geraft.app import Question
-from geraft.calls.requests import Call, check_size
+from geraft.app import ReadOnlyRequest
+from geraft.calls.requests import Call, check_message_size
 from geraft.errors import ConfigError, GeraftError
 from geraft.threads.native import monotonic
 
-PORTION_COMMANDS = 1000
-PORTION_BYTES = 4 * 1024 * 1024
-"""So much is under way at a time of what one caller hands in together."""
+BATCH_COMMANDS_MAX = 1000
+BATCH_BYTES_MAX = 4 * 1024 * 1024
+"""Limits for the commands of one caller that are sent at a time."""
 
 
 def check_command(command: bytes) -> None:
-    """Raises ConfigError for what can't be meant to be written."""
+    """Raises ConfigError for anything that is not a command."""
     if not isinstance(command, bytes):
         raise ConfigError(f"a command must be bytes, not {type(command).__name__}")
-    if isinstance(command, Question):
+    if isinstance(command, ReadOnlyRequest):
         raise ConfigError("this is a query, and would be taken for a command with the same bytes: ask it with read")
 
 
-def portions_of(commands: Iterable[bytes], bytes_max: int) -> list[list[bytes]]:
-    """The commands, in portions that are written at a time. Raises ConfigError and CommandTooLarge for any of them."""
+def split_into_batches(commands: Iterable[bytes], bytes_max: int) -> list[list[bytes]]:
+    """Split the commands into batches. Raises ConfigError and CommandTooLarge for any of them."""
     portions: list[list[bytes]] = []
-    size_bytes = PORTION_BYTES
+    size_bytes = BATCH_BYTES_MAX
     for command in commands:
         check_command(command)
-        check_size(command, bytes_max)
+        check_message_size(command, bytes_max)
         size_bytes += len(command)
-        if size_bytes > PORTION_BYTES or len(portions[-1]) >= PORTION_COMMANDS:
+        if size_bytes > BATCH_BYTES_MAX or len(portions[-1]) >= BATCH_COMMANDS_MAX:
             portions.append([])
             size_bytes = len(command)
         portions[-1].append(command)
     return portions
 
 
-def answers_of(calls: Iterable[Call], on_timeout: Callable[[], BaseException]) -> list[Any]:
-    """What each was answered, or the error in its place; blocks until all are, or their deadlines have passed."""
+def collect_answers(calls: Iterable[Call], on_timeout: Callable[[], BaseException]) -> list[Any]:
+    """Return the answer or the error of each call; blocks until all are answered, or their deadlines have passed."""
     answers: list[Any] = []
     for call in calls:
         try:

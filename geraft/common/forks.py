@@ -1,9 +1,13 @@
-"""gRPC in a forked child of a process that has used it.
+"""What a forked child keeps of its parent: sockets, and the use of gRPC.
 
-A fork copies one thread. What gRPC's others were doing stays half done in the child: their locks are held for ever, and
-calls abort or hang. gRPC's own handlers (GRPC_ENABLE_FORK_SUPPORT=1) give up when the process is busy, hold up its
-heartbeats for seconds, and let children hang that have no use for gRPC at all. So a child that uses it gets the library
-a second time, from a copy of its file: that one has state of its own, and what the parent left is never touched again.
+A fork copies one thread. Locks that gRPC's other threads held stay locked in the child, and calls abort or hang. gRPC's
+own fork handlers (GRPC_ENABLE_FORK_SUPPORT=1) give up when the process is busy, delay its heartbeats for seconds, and
+hang children that do not use gRPC at all. So a child that needs gRPC loads the library a second time, from a copy of
+its file. The copy has its own state, and the parent's is never used again.
+
+Frames, which carry reads and writes, need no gRPC. A forked child needs it for the admin calls and backups of a Client,
+for Client.channel, for gRPC services of the user, for members of older releases, and for each hub of a
+monkey-patched process. docs/gevent.md documents this.
 """
 
 from __future__ import annotations
@@ -12,7 +16,6 @@ import ctypes
 import os
 import sys
 import weakref
-from _socket import socket  # gevent has one of its own in the place of socket.socket
 from collections.abc import Iterable
 from importlib.machinery import ExtensionFileLoader
 from importlib.util import module_from_spec, spec_from_file_location
@@ -22,84 +25,98 @@ from typing import Any, TypeVar
 
 from gevent import monkey
 
+from geraft.common.platform import copy_file, unshared_file
 from geraft.errors import NodeForked
 
 Made = TypeVar("Made")
 
 LIBRARY = "grpc._cython.cygrpc"
 
-ENVIRONMENT = {
-    # Its fork handlers abort one in ten children of a patched process, and nothing here uses gRPC across a fork.
+GRPC_ENVIRONMENT = {
+    # gRPC's fork handlers abort one in ten children of a monkey-patched process, and geraft does not need them.
     "GRPC_ENABLE_FORK_SUPPORT": "0",
-    # A peer that goes away is no news for the host's stderr: geraft logs it through logging. INFO shows more.
+    # geraft logs lost connections itself. At INFO gRPC also writes them to stderr.
     "GRPC_VERBOSITY": "ERROR",
 }
-"""What gRPC shall find where the host has not set it. It reads that once, for its first channel or server."""
+"""Environment variables for gRPC, where the user has not set them. gRPC reads them at its first channel or server."""
 
 _new_lock = monkey.get_original("_thread", "allocate_lock")
+_native_socket = monkey.get_original("socket", "socket")
 _lock = _new_lock()
-_loading: Any = monkey.get_original("_thread", "RLock")()
-"""Held while gRPC is loaded, and during a fork."""
+_import_lock: Any = monkey.get_original("_thread", "RLock")()
+"""Held while gRPC is imported, and during a fork."""
 _used_by = 0
-"""The process that uses gRPC here, by its id; after a fork the parent's."""
+"""Id of the process that has used gRPC; in a forked child that of the parent, until the child loads gRPC anew."""
 _inherited: list[ModuleType] = []
-"""Libraries of parents, never to be let go: their ends would wait for threads that are not here."""
+"""Libraries of parent processes. Never freed: their destructors would wait for threads that do not run here."""
 
 
-_made: weakref.WeakSet[Any] = weakref.WeakSet()
-"""Channels and servers of ours."""
+_grpc_objects: weakref.WeakSet[Any] = weakref.WeakSet()
+"""Channels and servers made by geraft."""
 
 
-def made_by_grpc(made: Made) -> Made:
-    """The channel or server as it is; a forked child will never let go of it."""
-    _made.add(made)
+def keep_after_fork(made: Made) -> Made:
+    """Return the channel or server. A forked child never frees it."""
+    _grpc_objects.add(made)
     return made
 
 
-def never_let_go(made: object) -> None:
-    """Keep what gRPC made to the end of the process: its own end would wait for a thread that is not there."""
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(made))  # a reference that nobody takes back
+def never_free(made: object) -> None:
+    """Keep the channel or server until the process ends, as gRPC could not free it."""
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(made))
 
 
-_listening: weakref.WeakKeyDictionary[Any, tuple[frozenset[str], int]] = weakref.WeakKeyDictionary()
-"""Servers of this process, with the IP addresses and the port on which each listens, or the names of sockets and 0."""
+def _keep_grpc_objects() -> None:
+    """In a forked child: keep all gRPC objects of the parent until the process ends.
 
-
-def listens_on(server: object, addresses: Iterable[str], port: int) -> None:
-    """A forked child will let go of the server's listener, and of all connections that came in by it."""
-    _listening[server] = frozenset(addresses), port
-
-
-_kept: set[int] = set()
-"""Descriptors of sockets that no child shall have."""
-
-
-def keep_from_children(descriptor: int) -> None:
-    """A forked child will have nothing that is open under this number."""
-    _kept.add(descriptor)
-
-
-def let_children_have(descriptor: int) -> None:
-    """Before it is closed: what is opened under this number next may be meant for children."""
-    _kept.discard(descriptor)
-
-
-def _let_go_of_connections() -> None:
-    """In a forked child: leave the parent's listeners and what they have accepted to the parent alone.
-
-    Else a port would stay taken when the parent dies, nobody behind it would answer, and whoever is connected there
-    would not be told. The numbers stay taken, by a pipe that is never ready, as the parent's gRPC knows them here too.
+    When Python frees a channel or server, gRPC waits for its own threads to finish their work. They do not run in a
+    forked child, which would hang.
     """
-    silent, _ = os.pipe()  # its other end stays open
-    for descriptor in _kept:
+    for made in list(_grpc_objects):
+        never_free(made)
+    _grpc_objects.clear()
+
+
+_listeners: weakref.WeakKeyDictionary[Any, tuple[frozenset[str], int]] = weakref.WeakKeyDictionary()
+"""gRPC servers of this process -> IP addresses and port, or the path of a Unix socket and 0."""
+
+
+def register_listener(server: object, addresses: Iterable[str], port: int) -> None:
+    """Have forked children close the server's listeners and the connections that it has accepted."""
+    _listeners[server] = frozenset(addresses), port
+
+
+_private_descriptors: set[int] = set()
+"""Descriptors of sockets that forked children must not keep."""
+
+
+def register_private_descriptor(descriptor: int) -> None:
+    """Have forked children close this descriptor."""
+    _private_descriptors.add(descriptor)
+
+
+def unregister_private_descriptor(descriptor: int) -> None:
+    """Undo register_private_descriptor. Called before the descriptor is closed, because its number is reused."""
+    _private_descriptors.discard(descriptor)
+
+
+def _close_connections_of_parent() -> None:
+    """In a forked child: close the parent's listeners and accepted connections.
+
+    A child that kept them would occupy the port after the death of its parent, and peers would not notice that death.
+    Each descriptor is replaced by a pipe that is never ready, because the parent's gRPC state still refers to the
+    number.
+    """
+    silent, _ = os.pipe()  # the write end stays open
+    for descriptor in _private_descriptors:
         os.dup2(silent, descriptor, inheritable=False)
-    _kept.clear()
-    for name in os.listdir("/dev/fd") if _listening else ():
+    _private_descriptors.clear()
+    for name in os.listdir("/dev/fd") if _listeners else ():
         try:
             descriptor = int(name)
             if not S_ISSOCK(os.fstat(descriptor).st_mode):
                 continue
-            found = socket(fileno=descriptor)
+            found = _native_socket(fileno=descriptor)
         except OSError:
             continue
         try:
@@ -109,77 +126,80 @@ def _let_go_of_connections() -> None:
         finally:
             found.detach()
         if isinstance(address, str):
-            address = address, 0  # the name of a socket of this machine's
-        if isinstance(address, tuple) and _is_ours(*address[:2]):
+            address = address, 0  # the path of a Unix socket
+        if isinstance(address, tuple) and _is_own_listener(*address[:2]):
             os.dup2(silent, descriptor, inheritable=False)
-    _listening.clear()
+    _listeners.clear()
 
 
-def _is_ours(address: str, port: int) -> bool:
-    """Whether a server of ours has this end of a connection; the host may use the same port on another address."""
-    address = address.removeprefix("::ffff:")  # gRPC takes IPv4 by sockets of IPv6
+def _is_own_listener(address: str, port: int) -> bool:
+    """Whether a server of geraft listens there; the user's program may use the same port on another address."""
+    address = address.removeprefix("::ffff:")  # gRPC accepts IPv4 connections on IPv6 sockets
     return any(
         port == own and (address in addresses or not addresses.isdisjoint(("0.0.0.0", "::")))
-        for addresses, own in _listening.values()
+        for addresses, own in _listeners.values()
     )
 
 
 def _after_fork() -> None:
     global _lock
-    _lock = _new_lock()  # whoever held it does not run here
-    if _listening or _kept:
-        _let_go_of_connections()
-    for inherited in list(_made):
-        never_let_go(inherited)
-    _made.clear()
+    _lock = _new_lock()  # the thread that held it does not exist here
+    if _listeners or _private_descriptors:
+        _close_connections_of_parent()
+    _keep_grpc_objects()
     if _used_by:
-        _end_without_grpc()
+        _skip_exit_handlers_of_grpc()
 
 
-def _end_without_grpc() -> None:
-    """Have this process end before the parent's gRPC is told to: that would wait for threads that are not here.
+def _skip_exit_handlers_of_grpc() -> None:
+    """End this process before gRPC's exit handlers of the parent run, which wait for threads that do not exist.
 
-    What C registered for the end since the fork runs as always, and its files are written out.
+    Exit handlers that C code registered after the fork run as usual, and C's files are flushed.
     """
     libc: Any = ctypes.CDLL(None)
     try:
         end, write_out = libc._exit, libc.fcloseall
         libc.on_exit(end, None)
-        libc.on_exit(write_out, None)  # the last one registered runs first
+        libc.on_exit(write_out, None)  # runs first: handlers run in reverse order
     except AttributeError:
-        pass  # not glibc: such a child ends by os._exit, as those of multiprocessing do
+        pass  # not glibc: such a child must end by os._exit, as children of multiprocessing do
 
 
 os.register_at_fork(after_in_child=_after_fork)
-os.register_at_fork(before=_loading.acquire, after_in_parent=_loading.release, after_in_child=_loading.release)
+os.register_at_fork(
+    before=_import_lock.acquire, after_in_parent=_import_lock.release, after_in_child=_import_lock.release
+)
 
 
-def load_grpc() -> ModuleType:
-    """The module grpc. A fork waits until it is loaded: a child would wait for ever for the thread that loads it."""
-    with _loading:
+def import_grpc() -> ModuleType:
+    """Import grpc. A fork waits until that is done: a child would wait for ever for the importing thread."""
+    with _import_lock:
         import grpc
     return grpc
 
 
-def set_environment() -> None:
-    """What use_grpc does first: for a server that the host is about to make by itself."""
-    for name, value in ENVIRONMENT.items():
+def set_grpc_environment() -> None:
+    """Set GRPC_ENVIRONMENT. prepare_grpc does so too; call this alone for a server that the user's program makes."""
+    for name, value in GRPC_ENVIRONMENT.items():
         os.environ.setdefault(name, value)
 
 
-def use_grpc() -> None:
-    """To be called before the first channel or server of a process is made; again costs nothing. Raises NodeForked."""
+def prepare_grpc() -> None:
+    """Import gRPC and make it usable in this process. Call before making a channel or server.
+
+    Costs nothing if repeated. Raises NodeForked as reload_grpc_after_fork does.
+    """
     global _used_by
-    set_environment()
-    load_grpc()
-    renew_grpc()
+    set_grpc_environment()
+    import_grpc()
+    reload_grpc_after_fork()
     _used_by = os.getpid()
 
 
-def renew_grpc() -> None:
-    """In a child of a process that has used gRPC: give it a library of its own, once; else do nothing. Any thread.
+def reload_grpc_after_fork() -> None:
+    """In a child of a process that has used gRPC: load the library anew, once. Otherwise do nothing. Any thread.
 
-    Raises NodeForked if that can't be had.
+    Raises NodeForked if the system does not allow it.
     """
     global _used_by
     pid = os.getpid()
@@ -189,26 +209,21 @@ def renew_grpc() -> None:
         if _used_by == pid:
             return
         try:
-            _load_anew(pid)
+            _load_copy()
         except (OSError, ImportError) as error:
             raise NodeForked(
-                f"this process was forked from one that had used gRPC, and can't load it anew ({error}): start it with"
+                f"this process was forked from one that had used gRPC, and can't load it again ({error}): start it with"
                 ' multiprocessing.get_context("spawn"), or use geraft in the children only'
             ) from error
         _used_by = pid
 
 
-def _load_anew(pid: int) -> None:
+def _load_copy() -> None:
     old = sys.modules[LIBRARY]
     assert old.__file__ is not None
-    copy = os.memfd_create("geraft-grpc", os.MFD_CLOEXEC)
-    try:
-        with open(old.__file__, "rb") as library:
-            size, done = os.fstat(library.fileno()).st_size, 0
-            while done < size:
-                done += os.sendfile(copy, library.fileno(), done, size - done)
-        # The loader takes a file of the same name for the same library, so the name has our id in it.
-        path = f"/proc/{pid}/fd/{copy}"
+    # The loader identifies a library by its path, so the path must differ from that of the parent's copy.
+    with unshared_file("geraft-grpc") as (copy, path):
+        copy_file(old.__file__, copy)
         spec = spec_from_file_location(LIBRARY, path, loader=ExtensionFileLoader(LIBRARY, path))
         assert spec is not None and spec.loader is not None
         new = module_from_spec(spec)
@@ -217,8 +232,6 @@ def _load_anew(pid: int) -> None:
             spec.loader.exec_module(new)
         finally:
             sys.modules[LIBRARY] = old
-    finally:
-        os.close(copy)
     new.__file__ = old.__file__  # for a child of this child
     sys.modules[LIBRARY] = new
     _inherited.append(old)

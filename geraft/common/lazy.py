@@ -1,48 +1,50 @@
-"""Names of a package that are loaded when they are first used (PEP 562)."""
+"""Names of a package that are imported at their first use (PEP 562)."""
 
 from __future__ import annotations
 
-TYPE_CHECKING = False  # as in typing, which takes longer to import than all of this
+TYPE_CHECKING = False  # not from typing, whose import takes longer than this whole package
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
 
-class Uninterrupted:
-    """Ctrl-C waits until the end of the with block, for imports: a module that it left half loaded stays so for good.
+class DelayedInterrupt:
+    """Delays Ctrl-C until the end of the with block.
 
-    So a notebook could not go on after it. Other handlers of SIGINT stay as they are, and other signals too.
+    For imports: an interrupted one leaves a half-loaded module for good, and a notebook could not go on after that.
+    Only the default handler of SIGINT is delayed, and no other signals.
     """
 
     def __enter__(self) -> None:
         import signal
 
-        self._came = False
-        self._waits = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-        if self._waits:
+        self._interrupted = False
+        self._delays = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        if self._delays:
             try:
                 signal.signal(signal.SIGINT, self._note)
-            except ValueError:  # only the main thread may, and no signal interrupts another one
-                self._waits = False
+            except ValueError:  # only the main thread may set handlers, and only it is interrupted
+                self._delays = False
 
     def _note(self, *_: object) -> None:
-        self._came = True
+        self._interrupted = True
 
     def __exit__(self, *_: object) -> None:
-        if self._waits:
+        if self._delays:
             import signal
 
             signal.signal(signal.SIGINT, signal.default_int_handler)
-            if self._came:
+            if self._interrupted:
                 raise KeyboardInterrupt
 
 
-def lazily(
+def lazy_exports(
     package: dict[str, object], names: Mapping[str, Sequence[str]]
 ) -> tuple[Callable[[str], object], Callable[[], list[str]]]:
-    """__getattr__ and __dir__ of a package: its modules, and the names of each of them that are names of the package.
+    """Return `__getattr__` and `__dir__` for a package: they import its modules, and the given names, at first use.
 
-    package: its globals(). Stands under `if not TYPE_CHECKING`, as a checker would take every misspelt name for one of
-    these; beside it the same names are imported for the checker.
+    package: its globals(). names: for each module, those of its names that the package offers. Call it under `if not
+    TYPE_CHECKING`, and import the same names for type checkers beside it: with a `__getattr__` they would accept
+    misspelt names.
     """
     module_of = {name: module for module, its_names in names.items() for name in its_names}
     prefix = f"{package['__name__']}."
@@ -51,13 +53,13 @@ def lazily(
         from importlib import import_module
 
         if name in module_of:
-            with Uninterrupted():
+            with DelayedInterrupt():
                 module = import_module(module_of[name])
             value = package[name] = getattr(module, name)
             return value
         if not name.startswith("_"):
             try:
-                with Uninterrupted():
+                with DelayedInterrupt():
                     return import_module(prefix + name)
             except ModuleNotFoundError as error:
                 if error.name != prefix + name:

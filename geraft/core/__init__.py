@@ -1,37 +1,39 @@
-"""The Raft algorithm: pure and deterministic. An event goes in, effects come out.
+"""The Raft algorithm: pure and deterministic. Events go in, effects come out.
 
-Nothing here knows gevent, gRPC, a disk, a clock or global chance: time arrives as `Tick`, chance as a `random.Random`.
+This package uses no gevent, gRPC, disk, clock or global random state: time arrives as `Tick`, randomness as a
+`random.Random`. Each module imports only modules listed above it.
 
-What stands below imports only what stands above it.
+    frozen              the dataclass decorator of events, effects and messages
+    entries             EntryId, EntryKind, EntryBatch: the contents of the log
+    quorum              majorities
+    membership          Member, Configuration, and the steps from one configuration to another
+    snapshots           Snapshot: the record of the app's state at one entry
+    messages            messages between servers
+    settings            Settings: times and limits
+    events              input of a step
+    effects             output of a step, for the runtime to carry out
+    log                 terms, configurations and newest entries of the log
+    failure_detector    phi accrual: when a silent leader is suspected
+    log_time            the time with which the leader stamps each batch
+    progress            a leader's record of one follower
 
-    value         the kind of dataclass that most of these are; passed_on: a property that is another object's
-    entries       EntryId, EntryKind, EntryBatch: what the log is made of
-    quorum        majorities
-    membership    Member, Configuration: who votes
-    snapshots     Snapshot: the record of the app's state at one entry
-    messages      what servers tell each other
-    settings      Settings: times and limits
-    events        what can happen to a server
-    effects       what the runtime must do about it
-    log           where the log's terms change, and its newest entries
-    failure_detector  phi accrual: when a silent leader is suspected
-    log_time      what the leader stamps each batch with, and what other clocks say of that
-    progress      what the leader knows of one follower
-    state_tally   which hashes of their states the servers have told
+    leadership          state that only a leader has
+    state               RaftState: term, vote, log and indexes, and the effects of the current step
+    roles               entering a role
+    invariants          checks after every step, for tests
 
-    leadership    what only a leader has: made when it wins, gone with the role
-    state         RaftState: term, vote, log and indexes, and what a step puts out
-    roles         entering a role, and what that membership_changes
+    quiescence          whether a group is idle
+    replication         appends and heartbeats, on the leader and on followers
+    election            votes and pre-votes
+    state_checks        comparing the servers' states
+    time_entries        no-ops that advance log time while nobody writes
+    reads               ReadIndex and lease reads
+    exclusive_lease     the time in which no other server can lead
+    transfer            leadership transfer
+    membership_changes  adding and removing members
+    commit              the commit rule
+    compaction          recording and installing snapshots, and cutting the log
+    quarantine          a server with a wrong state
 
-    replication   the log on its way from a leader to its followers, on both sides
-    election      votes, pre-vote                      reads        ReadIndex and lease reads
-    exclusive_lease whether a leader is sure to be the only one, and when that ends
-    transfer      leadership transfer                  changes      other members, step by step
-    commit        what a majority holds, and what waited for that
-    compaction    snapshots recorded and installed, and the log cut off behind them
-    time_entries  entries without a command, for what expires while nobody writes
-    state_checks  whether all servers have the same state; quarantine: what one does that has another one
-    quiescence    whether there is nothing to do       invariants   what must hold after every step
-
-    raft          Raft.step(): how a term is settled, HANDLERS and IGNORED; nothing here imports it
+    raft                Raft.step(), HANDLERS and IGNORED: which function handles an event in which role
 """

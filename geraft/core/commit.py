@@ -1,42 +1,46 @@
-"""Commitment: what a majority holds is committed, and what waited for that goes on (Raft dissertation 3.5, 3.6.2)."""
+"""The commit rule: an entry of the leader's term is committed once a majority holds it durably.
+
+Source: Raft dissertation 3.5, 3.6.2. Followers learn the commit index from appends and heartbeats (replication.py).
+"""
 
 from __future__ import annotations
 
-from geraft.core import membership_changes as changes
-from geraft.core import reads, replication, transfer
+from geraft.core import membership_changes, reads, replication, transfer
 from geraft.core.leadership import Leadership
 from geraft.core.messages import AppendEntriesReply
 from geraft.core.state import RaftState
 
 
-def count_append_reply(raft: RaftState, leader: Leadership, reply: AppendEntriesReply) -> None:
-    """A follower has answered: commit what a majority holds by now, and send it more if there is more."""
+def handle_append_reply(raft: RaftState, leader: Leadership, reply: AppendEntriesReply) -> None:
+    """Update the follower's progress, commit what a majority holds, and send the follower its next entries."""
     progress = replication.note_append_reply(raft, leader, reply)
     if progress is None:
         return
-    advance(raft, leader)
+    advance_commit_index(raft, leader)
     if raft.leadership is not leader:
-        return  # we were removed, and that is committed
+        return  # the commit was that of our own removal
     if progress.next_index <= raft.log.last_entry.index:
         replication.send_entries(raft, leader, reply.sender)
+    if raft.diverged and leader.transfer is None:
+        transfer.hand_over_diverged(raft, leader)
     if leader.transfer is not None:
-        transfer.caught_up(raft, leader)
+        transfer.request_election_when_ready(raft, leader)
     elif leader.change is not None:
-        changes.advance(raft, leader)
+        membership_changes.advance(raft, leader)
 
 
-def advance(raft: RaftState, leader: Leadership) -> None:
-    """Commit what a quorum of the latest configuration holds, if it is of our term (3.6.2).
+def advance_commit_index(raft: RaftState, leader: Leadership) -> None:
+    """Commit what a quorum of the latest configuration holds, if its last entry is of our term (3.6.2).
 
-    We count ourselves like any other: only what is durable here (10.2.1).
+    The leader counts itself like any other voter: only entries that are durable on its disk (10.2.1).
     """
     if raft.commit_index == raft.log.last_entry.index:
-        return  # the last of them to hold it answers when it is committed already
+        return  # all is committed already: this is the reply of a slower follower
     index = replication.agreed_index(raft, leader, raft.durable_index)
     if index <= raft.commit_index or raft.log.term_at(index) != raft.term:
         return
     raft.commit_to(index)
     if leader.transfer is not None:
-        transfer.caught_up(raft, leader)
-    reads.go_on(raft, leader)
-    changes.advance(raft, leader)
+        transfer.request_election_when_ready(raft, leader)
+    reads.start_read_round(raft, leader)
+    membership_changes.advance(raft, leader)

@@ -1,8 +1,9 @@
-"""Snapshots: recorded, sent and installed, and the log cut off behind them (Raft dissertation 5.1, 5.3).
+"""Snapshots and log compaction: recording, sending and installing snapshots, and cutting the log behind them.
 
-A snapshot is a record beside the log and no entry of it. The app makes it; this module has it recorded durably, then
-cuts the log in bounded steps. A follower whose next entry is gone is offered the newest snapshot and fetches the bytes
-itself, beside the log; when it has all of them, verified and durable, the install is one event.
+Source: Raft dissertation 5.1, 5.3. A snapshot is a record beside the log, not an entry of it. The app creates it. This
+module has it recorded durably, then cuts the log in bounded steps. A follower whose next entry is gone is offered the
+newest snapshot, and fetches its bytes while appends continue. Once they are verified and durable, it installs the
+snapshot in one event.
 """
 
 from __future__ import annotations
@@ -26,21 +27,21 @@ from geraft.core.snapshots import Fetch, Snapshot
 if TYPE_CHECKING:
     from geraft.core.events import (
         LogCompacted,
-        LogNeeded,
+        LogRetentionChanged,
+        SnapshotCreated,
         SnapshotDamaged,
         SnapshotFetched,
         SnapshotFetchFailed,
-        SnapshotMade,
         SnapshotRecorded,
     )
     from geraft.core.state import RaftState
 
 
-# Made here -----------------------------------------------------------------------------------------------------------
+# Snapshots created here ----------------------------------------------------------------------------------------------
 
 
-def record_made(raft: RaftState, made: SnapshotMade) -> None:
-    """The app has a durable snapshot of an entry that it has applied: record it, unless a newer one is there."""
+def record_created(raft: RaftState, made: SnapshotCreated) -> None:
+    """Record a durable snapshot of the app, unless a newer one is recorded."""
     term = raft.log.term_at(made.index)
     outdated = raft.snapshot is not None and made.index < raft.snapshot.index
     if term is None or made.index > raft.handed_to_app or outdated:
@@ -58,10 +59,10 @@ def record_made(raft: RaftState, made: SnapshotMade) -> None:
     raft.emit(RecordSnapshot(snapshot=snapshot))
 
 
-def count_recorded(raft: RaftState, recorded: SnapshotRecorded) -> None:
-    """The snapshot is in the catalogue, durably: from now on the log behind it may go, and followers may be offered it.
+def note_recorded(raft: RaftState, recorded: SnapshotRecorded) -> None:
+    """Record a snapshot as durable: the log behind it may be cut, and followers may be offered it.
 
-    Never before: until then only the log can bring its entries back.
+    Until then, only the log could restore its entries.
     """
     snapshot = recorded.snapshot
     others = [each for each in raft.snapshots if each.index != snapshot.index]
@@ -70,10 +71,10 @@ def count_recorded(raft: RaftState, recorded: SnapshotRecorded) -> None:
         raft.damaged = None
 
 
-def count_damaged(raft: RaftState, damaged: SnapshotDamaged) -> None:
-    """A snapshot that is recorded can't be read: the older one takes its place until another one is made.
+def note_damaged(raft: RaftState, damaged: SnapshotDamaged) -> None:
+    """Replace an unreadable snapshot with the older one until another is created.
 
-    Without any that can be read, this one is offered all the same: who asks for it is told why it can't be had.
+    Without a readable one it is still offered: the fetch then tells the follower why the snapshot is unavailable.
     """
     for snapshot in raft.snapshots:
         if snapshot.last_entry == damaged.last_entry:
@@ -83,19 +84,19 @@ def count_damaged(raft: RaftState, damaged: SnapshotDamaged) -> None:
             break
 
 
-# The log is cut ------------------------------------------------------------------------------------------------------
+# Cutting the log -----------------------------------------------------------------------------------------------------
 
 
 def tick(raft: RaftState) -> None:
-    """Cut the log by another step, if one is due; one at a time, so that writes go on between them."""
+    """Cut the log by another step if one is due, one at a time so that writes proceed between them."""
     if raft.compacting:
         return
     base = raft.log.base.index
     if raft.compact_to <= base:
         target = cut_index(raft)
         frees_much = target > base + raft.settings.trailing_entries // 8 or base < target <= raft.log.evicted_to
-        if not frees_much or target <= raft.compacted_in_vain:
-            return  # a step for every few entries would cost more than it frees
+        if not frees_much or target <= raft.futile_cut_index:
+            return  # a step for a few entries would cost more than it frees
         raft.compact_to = target
     index = min(raft.compact_to, cut_index(raft))
     if index <= base:
@@ -106,18 +107,20 @@ def tick(raft: RaftState) -> None:
 
 
 def cut_index(raft: RaftState) -> int:
-    """Up to where the log may go: as far as the older of two snapshots, so that we can start from either.
+    """Return the last entry that may be cut: at most that of the older snapshot, so that we can start from either.
 
-    Trailing entries stay behind the newest one, for followers that are slow, but no more than fit into the cache. So
-    does all that the app has not applied yet, and all that a follower needs which is fetching a snapshot from us, or
-    has not come as far as the newest one since: else it would be offered another one, for ever. What feeds need
-    stays up to a bound.
+    These entries stay in the log as well:
+    - trailing entries behind the newest snapshot, for slow followers, as far as they fit into the cache
+    - entries that the app has not applied
+    - entries after a snapshot that a follower is fetching, until it has reached our newest snapshot: otherwise it would
+      be offered one snapshot after another
+    - entries that feeds need, up to a limit
     """
     if len(raft.snapshots) < 2:
         return raft.log.base.index
     older, newest = raft.snapshots
     trailing_from = max(newest.index - raft.settings.trailing_entries, raft.log.evicted_to)
-    for_feeds = max(raft.needed_after, raft.last_applied - raft.needed_entries_max)
+    for_feeds = max(raft.feeds_need_after, raft.last_applied - raft.feed_entries_max)
     index = min(older.index, trailing_from, raft.last_applied, for_feeds)
     oldest = raft.now - raft.settings.election_timeout_seconds
     for progress in raft.leadership.progress.values() if raft.leadership is not None else ():
@@ -126,51 +129,48 @@ def cut_index(raft: RaftState) -> int:
     return index
 
 
-def note_needed(raft: RaftState, needed: LogNeeded) -> None:
-    """The consumers of feeds have got on, or others have come."""
-    raft.needed_after, raft.needed_entries_max = needed.after, needed.entries_max
+def note_retention(raft: RaftState, needed: LogRetentionChanged) -> None:
+    """Store which entries feeds need."""
+    raft.feeds_need_after, raft.feed_entries_max = needed.after, needed.entries_max
 
 
-def count_compacted(raft: RaftState, compacted: LogCompacted) -> None:
-    """The store has cut the log: entries up to base are gone."""
+def note_compacted(raft: RaftState, compacted: LogCompacted) -> None:
+    """Record that the store has cut the log up to base."""
     index, raft.compacting = raft.compacting, 0
     if compacted.base.index > raft.log.base.index:
         raft.log.compact_to(compacted.base.index)
     else:
-        raft.compact_to, raft.compacted_in_vain = raft.log.base.index, index
+        raft.compact_to, raft.futile_cut_index = raft.log.base.index, index
 
 
-# The leader's side ---------------------------------------------------------------------------------------------------
-
-
-# The follower's side -------------------------------------------------------------------------------------------------
+# Installing a snapshot -----------------------------------------------------------------------------------------------
 
 
 def answer_offer(raft: RaftState, message: OfferSnapshot) -> None:
-    """Fetch the snapshot, unless our log agrees with the leader's that far: then say so.
+    """Fetch the offered snapshot, or acknowledge its last entry if our log agrees with the leader's up to it.
 
-    One at or below commit_index is never fetched: what is committed here is in the leader's log too. Unless our state
-    is wrong, and the snapshot is of an entry that the app has not come to.
+    A snapshot at or below commit_index is not fetched, as the leader's log has the same committed entries. Exception:
+    our state is wrong, and the snapshot is of an entry that the app has not applied.
     """
     roles.hear_leader(raft, message.sender)
-    if replication.lacks_what_it_told(raft, message.told):
-        return  # the leader begins anew once the answer to a heartbeat tells it so
+    if replication.detect_lost_entries(raft, message.acknowledged):
+        return  # the leader probes again once a heartbeat reply reports the loss
     wanted = message.last_entry
-    renews = raft.renews_state and wanted.index > raft.last_applied
+    renews = raft.wants_replacement_state and wanted.index > raft.last_applied
     if renews and raft.fetching is not None and raft.fetching.leader == message.sender:
-        return  # a later one would serve as well, but never come to its end if more follow
+        return  # a newer one would do as well, but the fetch might never end if more follow
     if raft.agrees(wanted) and not renews:
-        raft.commit_to(wanted.index)  # a snapshot holds nothing but committed entries
+        raft.commit_to(wanted.index)  # a snapshot contains committed entries only
         raft.send_when_durable(message.sender, raft.append_reply(match_index=wanted.index))
         return
     fetch = Fetch(message.sender, wanted)
-    if raft.arrived is None and raft.fetching != fetch:
+    if raft.fetched_snapshot is None and raft.fetching != fetch:
         raft.fetching = fetch
         raft.emit(FetchSnapshot(leader=message.sender, last_entry=wanted))
 
 
 def fetch_failed(raft: RaftState, failed: SnapshotFetchFailed) -> None:
-    """The leader no longer has the snapshot, or its bytes were damaged: ask for another one."""
+    """Reject the offer, so that the leader offers another one: it lost the snapshot, or the bytes were damaged."""
     if raft.fetching != Fetch(failed.leader, failed.last_entry):
         return
     raft.fetching = None
@@ -179,31 +179,31 @@ def fetch_failed(raft: RaftState, failed: SnapshotFetchFailed) -> None:
 
 
 def take_fetched(raft: RaftState, fetched: SnapshotFetched) -> None:
-    """All its bytes are here, verified and durable."""
+    """Install the fetched snapshot, or discard it if it is no longer wanted."""
     if raft.fetching != Fetch(fetched.leader, fetched.snapshot.last_entry):
         raft.emit(DiscardSnapshot(index=fetched.snapshot.index, fetched=True))
         return
     raft.fetching = None
-    raft.arrived = fetched.snapshot
-    install_arrived(raft)
+    raft.fetched_snapshot = fetched.snapshot
+    install_fetched(raft)
 
 
-def install_arrived(raft: RaftState) -> None:
-    """Install the snapshot that arrived, as soon as the app has applied all that it was handed before.
+def install_fetched(raft: RaftState) -> None:
+    """Install the fetched snapshot once the app has applied all entries it was given.
 
-    Outdated by now, it is ignored. A log that agrees with it is kept; any other gives way to it as a whole:
-    of such a log nothing beyond commit_index was committed (5.1).
+    An outdated snapshot is discarded. A log that agrees with the snapshot is kept; any other is replaced as a whole:
+    none of its entries beyond commit_index was committed (5.1).
     """
-    snapshot = raft.arrived
+    snapshot = raft.fetched_snapshot
     if snapshot is None or raft.applying:
         return
-    raft.arrived = None
+    raft.fetched_snapshot = None
     renews = raft.diverged and snapshot.index > raft.last_applied and raft.agrees(snapshot.last_entry)
     if (snapshot.index <= raft.commit_index and not renews) or raft.role is Role.LEADER:
-        # A leader never drops an entry of its log.
+        # A leader never removes entries from its log.
         raft.emit(DiscardSnapshot(index=snapshot.index, fetched=True))
     elif renews:
-        _renew_state(raft, snapshot)
+        _replace_state(raft, snapshot)
     elif raft.agrees(snapshot.last_entry):
         raft.emit(RecordSnapshot(snapshot=snapshot))
         raft.commit_to(snapshot.index)
@@ -214,8 +214,8 @@ def install_arrived(raft: RaftState) -> None:
     raft.hand_to_app()
 
 
-def _renew_state(raft: RaftState, snapshot: Snapshot) -> None:
-    """Our log is right, and our state was not: the app goes on from the snapshot with the entries after it."""
+def _replace_state(raft: RaftState, snapshot: Snapshot) -> None:
+    """Replace a wrong app state: the log is right, so the app continues from the snapshot with the entries after it."""
     raft.emit(RecordSnapshot(snapshot=snapshot))
     raft.commit_to(snapshot.index)
     raft.handed_to_app = snapshot.index
@@ -223,9 +223,9 @@ def _renew_state(raft: RaftState, snapshot: Snapshot) -> None:
 
 
 def _install(raft: RaftState, snapshot: Snapshot) -> None:
-    raft.diverged = raft.renews_state = False
+    raft.diverged = raft.wants_replacement_state = False
     raft.state_hashes = ()
-    raft.installed_at = snapshot.index
+    raft.installed_index = snapshot.index
     raft.applying.append((snapshot.index, 0))
     raft.emit(InstallSnapshot(snapshot=snapshot))
 

@@ -1,14 +1,17 @@
-"""What the runtime must do, in the order in which Raft.step returned it."""
+"""Effects: what the runtime must carry out, in the order in which Raft.step returned them.
+
+"Report" an event means: pass it to Raft.step.
+"""
 
 from __future__ import annotations
 
 from enum import Enum
 
 from geraft.core.entries import Ballot, EntryBatch, EntryId
+from geraft.core.frozen import frozen_dataclass
 from geraft.core.membership import Configuration
 from geraft.core.messages import PeerMessage
 from geraft.core.snapshots import Snapshot
-from geraft.core.value import value
 
 
 class Role(Enum):
@@ -17,11 +20,11 @@ class Role(Enum):
     CANDIDATE = "candidate"
     LEADER = "leader"
 
-    __hash__ = object.__hash__  # looked up at every step; that of Enum is no better, and slow
+    __hash__ = object.__hash__  # part of the key in HANDLERS at every step; the hash of Enum is slower and no better
 
 
-class Reason(Enum):
-    """Why a proposal, read or transfer was not taken or did not end well. Nothing was appended."""
+class RefusalReason(Enum):
+    """Why a proposal, read or transfer was refused or failed. Nothing was appended."""
 
     NOT_LEADER = "this node is not the leader"
     TRANSFERRING = "leadership is being handed over"
@@ -29,40 +32,41 @@ class Reason(Enum):
     STEPPED_DOWN = "this node lost leadership before a quorum confirmed it"
     NO_TARGET = "no other voter can take leadership"
     TIMED_OUT = "the target did not catch up within an election timeout"
-    UNANSWERED = "the target was told to take over and has not yet: it may still"
+    UNANSWERED = "the target was asked to take over and has not done so yet: it still may"
 
 
 class ChangeOutcome(Enum):
-    """What became of a change of the membership."""
+    """Result of a membership change."""
 
     DONE = "done"
     REFUSED = "refused"
-    """Nothing was appended: it can't be made as it stands."""
+    """Nothing was appended: the change is not possible with the present members."""
     PENDING = "pending"
     """Nothing was appended: another change is under way."""
     GIVEN_UP = "given up"
-    """A server did not catch up; those that came in by this change are out again."""
+    """A server did not catch up; the servers that this change had added are removed again."""
     NOT_LEADER = "not leader"
-    """Nothing was appended: the leader decides."""
+    """Nothing was appended: only the leader changes members."""
     UNKNOWN = "unknown"
-    """Leadership was lost meanwhile: the next leader may complete the step that was under way, or drop it."""
+    """Leadership was lost meanwhile: the next leader may complete the pending step, or drop it."""
 
 
-@value
+@frozen_dataclass
 class Send:
-    """Send now, without waiting for the disk; may be lost, Raft sends again."""
+    """Send the message now, without waiting for the disk. It may be lost: Raft sends again."""
 
     to: str
     message: PeerMessage
 
 
-@value
+@frozen_dataclass
 class Persist:
-    """Make durable, in order of `sequence` and in one atomic step: the ballot, then the batches (the store drops
-    whatever it holds at or after the first index of each). Then send `then`, then tell Persisted(sequence).
+    """Make the ballot and the batches durable in one atomic step, in order of `sequence`.
 
-    With neither ballot nor batches it only asks that `then` is sent once everything before is durable.
-    reset: the log gives way to this snapshot first, in a step of its own; tell SnapshotRecorded before Persisted.
+    The store first drops whatever it holds at or after the first index of each batch. Once the step is durable, send
+    `then`, and report Persisted(sequence). Without ballot and batches, only send `then` once all earlier steps are
+    durable.
+    reset: replace the log with this snapshot first, in a step of its own, and report SnapshotRecorded before Persisted.
     """
 
     sequence: int
@@ -72,63 +76,65 @@ class Persist:
     reset: Snapshot | None = None
 
 
-@value
+@frozen_dataclass
 class RecordSnapshot:
-    """Put the snapshot into the store's catalogue, after the Persists before it; then tell SnapshotRecorded."""
+    """Add the snapshot to the store's catalogue, after all earlier Persists; then report SnapshotRecorded."""
 
     snapshot: Snapshot
 
 
-@value
-class SnapshotWanted:
-    """Make a snapshot of what the app has applied: a follower needs it."""
+@frozen_dataclass
+class CreateSnapshot:
+    """Create a snapshot of the app's state, as a follower needs one."""
 
 
-@value
+@frozen_dataclass
 class CompactLog:
-    """Drop about bytes_max of the oldest entries up to index, after the Persists before it; then tell LogCompacted."""
+    """Drop about bytes_max of the oldest entries up to index, after all earlier Persists; then report LogCompacted."""
 
     index: int
     bytes_max: int
 
 
-@value
+@frozen_dataclass
 class FetchSnapshot:
-    """Fetch the bytes of the leader's snapshot of last_entry and make them durable, then tell SnapshotFetched; or
-    SnapshotFetchFailed if that can't be. Replaces any fetch before."""
+    """Fetch the leader's snapshot of last_entry durably; then report SnapshotFetched or SnapshotFetchFailed.
+
+    Replaces an earlier fetch.
+    """
 
     leader: str
     last_entry: EntryId
 
 
-@value
+@frozen_dataclass
 class CancelFetch:
-    """Give the fetch up and drop what it has brought; nothing is to be told."""
+    """Cancel the fetch and delete what has arrived. No event follows."""
 
 
-@value
+@frozen_dataclass
 class DiscardSnapshot:
-    """The bytes of this snapshot are of no use: delete them, unless the catalogue has a snapshot of that index.
+    """Delete the bytes of this snapshot, unless the catalogue has a snapshot of that index.
 
-    fetched: whether it came from a leader; then the app may have made one of the same index meanwhile, which stays.
+    fetched: the bytes came from a leader. A snapshot of the same index that the app has created itself stays.
     """
 
     index: int
     fetched: bool
 
 
-@value
+@frozen_dataclass
 class InstallSnapshot:
-    """Let the app become the state of the snapshot, in order with every Apply, then tell Applied of its index."""
+    """Replace the app's state with the snapshot, in order with every Apply; then report Applied with its index."""
 
     snapshot: Snapshot
 
 
-@value
+@frozen_dataclass
 class Apply:
-    """Feed the committed entries [first_index, last_index] to the app, then tell Applied(last_index).
+    """Apply the committed entries [first_index, last_index] to the app; then report Applied(last_index).
 
-    batches: the newest of them, as far as they are in memory; load what is missing before them from the store.
+    batches: the newest of them, as far as they are cached; load the missing ones before them from the store.
     """
 
     first_index: int
@@ -136,9 +142,9 @@ class Apply:
     batches: tuple[EntryBatch, ...]
 
 
-@value
+@frozen_dataclass
 class LoadEntries:
-    """Read entries from first_index on, at most about bytes_max, for a peer that lags; then tell EntriesLoaded."""
+    """Read entries from first_index on, at most about bytes_max, for a peer that lags; then report EntriesLoaded."""
 
     peer: str
     first_index: int
@@ -146,10 +152,12 @@ class LoadEntries:
     bytes_max: int
 
 
-@value
+@frozen_dataclass
 class ProposalAccepted:
-    """The commands of proposal `token` are entries [first_index, first_index + count) of `term`. Comes before any
-    effect that lets another server see them."""
+    """The commands of proposal `token` are the entries [first_index, first_index + count) of `term`.
+
+    Precedes any effect by which another server could see them.
+    """
 
     token: int
     term: int
@@ -157,59 +165,57 @@ class ProposalAccepted:
     count: int
 
 
-@value
+@frozen_dataclass
 class ProposalRefused:
     token: int
-    reason: Reason
+    reason: RefusalReason
 
 
-@value
+@frozen_dataclass
 class Committed:
-    """Entries [first_index, last_index] are committed; first_index of one is the last_index of the last, plus one."""
+    """Entries [first_index, last_index] are committed. Successive effects leave no gap."""
 
     first_index: int
     last_index: int
 
 
-@value
-class WaitersOutcomeUnknown:
-    """This server no longer leads `term`: what was proposed in it and not answered yet may or may not commit."""
+@frozen_dataclass
+class ProposalsOutcomeUnknown:
+    """This server no longer leads `term`: its unanswered proposals of that term may or may not commit."""
 
     term: int
 
 
-@value
+@frozen_dataclass
 class ReadConfirmed:
-    """Reads of these tokens may run once the app has applied read_index."""
+    """The reads with these tokens may run once the app has applied read_index."""
 
     tokens: tuple[int, ...]
     read_index: int
 
 
-@value
+@frozen_dataclass
 class ReadRefused:
     tokens: tuple[int, ...]
-    reason: Reason
+    reason: RefusalReason
 
 
-@value
+@frozen_dataclass
 class RoleChanged:
     old: Role
     new: Role
     term: int
 
 
-@value
+@frozen_dataclass
 class LeaderChanged:
-    """We know another leader now, or none.
-
-    leader: id of the leader of `term`, "" for none known."""
+    """The leader of `term` is known, or no leader is. leader: its id, "" for none."""
 
     leader: str
     term: int
 
 
-@value
+@frozen_dataclass
 class ConfigurationChanged:
     """This configuration is in force from now on. index: of its entry."""
 
@@ -217,19 +223,22 @@ class ConfigurationChanged:
     index: int
 
 
-@value
+@frozen_dataclass
 class PeersChanged:
-    """Whom to keep connections to from now on, address by id: the other members, and, on a leader, for a while those
-    that it has removed, so that they hear of it."""
+    """Keep connections to these peers. addresses: by id.
+
+    They are the other members and, on a leader, for a while the members that it has removed, so that they learn of it.
+    """
 
     addresses: dict[str, str]
 
 
-@value
+@frozen_dataclass
 class ChangeEnded:
-    """A change of the membership that was asked for has come about, or will not.
+    """Result of a requested membership change.
 
-    sentence: for people, why it did not come about, else empty. server: who did not catch up, if that is why."""
+    sentence: why it failed, for users; else empty. server: the one that did not catch up, if that is the reason.
+    """
 
     token: int
     outcome: ChangeOutcome
@@ -237,55 +246,55 @@ class ChangeEnded:
     server: str = ""
 
 
-@value
-class Removed:
-    """This server is no member any more, as of the committed configuration at index."""
+@frozen_dataclass
+class RemovedFromCluster:
+    """This server is no longer a member, as of the committed configuration at index."""
 
     index: int
 
 
-@value
+@frozen_dataclass
 class TransferEnded:
-    """What came of handing leadership over.
+    """Result of a leadership transfer.
 
-    token: 0 if nobody asked for it but we ourselves. reason: None if the target took over (we saw a higher term), else
-    why not. target: who was to take over, "" if nobody could.
+    token: 0 if the core started it itself. reason: None if the target took over (a higher term arrived), else why not.
+    target: the voter that was to take over, "" if there was none.
     """
 
     token: int
-    reason: Reason | None
+    reason: RefusalReason | None
     target: str = ""
 
 
-@value
+@frozen_dataclass
 class LeaderConfirmed:
-    """We lead `term`, and no other server can lead until LeaderLost has been told."""
+    """We lead `term`, and no other server can lead before a LeaderLost effect."""
 
     term: int
 
 
-@value
+@frozen_dataclass
 class LeaderLost:
-    """Another server may soon lead: whoever works for the only leader has to end that.
+    """Another server may soon lead: work that only the leader may do has to end.
 
-    Comes before any effect that lets another server lead; once more if that may be sooner than was told. seconds_left:
-    for so long none can yet; 0 if this process stood still in the meantime.
+    Precedes any effect that lets another server lead, and is repeated if that may happen earlier than announced.
+    seconds_left: no other server can lead for so long; 0 if this process stalled in the meantime.
     """
 
     term: int
     seconds_left: float
 
 
-@value
-class TruncatedTo:
-    """Entries after `last` were dropped from the log: they conflicted with the leader's."""
+@frozen_dataclass
+class LogTruncated:
+    """The entries after `last` were removed from the log, as they conflicted with the leader's."""
 
     last: EntryId
 
 
-@value
+@frozen_dataclass
 class Alarm:
-    """Something happened that never may in a sound cluster, and was refused. sentence: for people."""
+    """Something happened that is impossible in a sound cluster, and was refused. sentence: for operators."""
 
     sentence: str
 
@@ -294,7 +303,7 @@ Effect = (
     Send
     | Persist
     | RecordSnapshot
-    | SnapshotWanted
+    | CreateSnapshot
     | CompactLog
     | FetchSnapshot
     | CancelFetch
@@ -305,7 +314,7 @@ Effect = (
     | ProposalAccepted
     | ProposalRefused
     | Committed
-    | WaitersOutcomeUnknown
+    | ProposalsOutcomeUnknown
     | ReadConfirmed
     | ReadRefused
     | RoleChanged
@@ -313,10 +322,10 @@ Effect = (
     | ConfigurationChanged
     | PeersChanged
     | ChangeEnded
-    | Removed
+    | RemovedFromCluster
     | TransferEnded
     | LeaderConfirmed
     | LeaderLost
-    | TruncatedTo
+    | LogTruncated
     | Alarm
 )

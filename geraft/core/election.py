@@ -1,4 +1,4 @@
-"""Who leads: votes, pre-vote, check-quorum (Raft dissertation 3.4, 3.6.1, 4.2.3, 6.2, 9.6)."""
+"""Elections: votes, pre-votes and the time of campaigns (Raft dissertation 3.4, 3.6.1, 4.2.3, 9.6)."""
 
 from __future__ import annotations
 
@@ -9,75 +9,79 @@ from geraft.core.effects import Role
 from geraft.core.entries import INDEX_MAX
 from geraft.core.messages import RequestVote, RequestVoteReply, TimeoutNow
 from geraft.core.quorum import is_quorum
-from geraft.core.state import GONE_MAX
+from geraft.core.state import EXITS_MAX
 
 if TYPE_CHECKING:
-    from geraft.core.events import PeerGone
+    from geraft.core.events import PeerExited
     from geraft.core.state import RaftState
 
 CATCH_UP_SECONDS = 0.05
-"""A server lets others go first for so long per thousand committed entries that its app still has to apply."""
+"""Delay of a campaign per thousand committed entries that the server's app has not applied yet."""
 
 
 def tick(raft: RaftState) -> None:
-    """Start an election once the leader is suspected, and again while none is won.
+    """Start a campaign once the leader is suspected, and another one while no election is won.
 
-    A random pause comes first, so that two servers rarely split the votes (3.4). It is longer if our app lags behind:
-    until it has caught up we could answer nobody, and another may be ready.
+    A random pause precedes it, so that two servers rarely split the votes (3.4). It is longer if our app lags behind:
+    until it has caught up we could answer no call, and another server may be ready. It is longest in quarantine: such a
+    server leads only if no other can win without its log, as answer_vote_request finds out.
     """
     if not may_campaign(raft):
         return
     if raft.campaign_at_seconds is None:
-        if raft.role is Role.FOLLOWER and (raft.is_silent or not raft.detector.suspects(raft.now)):
+        if raft.role is Role.FOLLOWER and (raft.withholds_votes or not raft.detector.suspects(raft.now)):
             return
-        settings, gone = raft.settings, raft.detector.is_gone
+        settings, gone = raft.settings, raft.detector.has_exited
         pause = settings.heartbeat_interval_seconds if gone else settings.election_timeout_seconds / 2
         unapplied = raft.commit_index - raft.last_applied
         catch_up = min(unapplied // 1000 * CATCH_UP_SECONDS, settings.election_timeout_seconds / 2)
+        if raft.diverged:
+            catch_up = settings.election_timeout_seconds
         raft.campaign_at_seconds = raft.now + catch_up + raft.rng.uniform(0, pause)
     if raft.now >= raft.campaign_at_seconds:
         start_pre_vote(raft)
 
 
-def peer_gone(raft: RaftState, event: PeerGone) -> None:
-    """If the peer led, there is nobody left whom an election could disturb: no need to wait until it is suspected.
+def peer_exited(raft: RaftState, event: PeerExited) -> None:
+    """If the peer led, allow an election at once: there is no live leader that it could disturb.
 
-    What we have promised is kept all the same, as a lease may rest on it. Who believes it alone, as only its own way to
-    the leader is blocked, gets no votes from those who hear the leader.
+    A granted lease stays valid. A follower that is wrong about the exit, because only its own path to the leader is
+    blocked, gets no votes from followers that hear the leader.
     """
-    if event.peer != raft.last_leader_id or raft.detector.is_gone:
+    if event.peer != raft.last_leader_id or raft.detector.has_exited:
         return
     since = raft.now - 10 * raft.settings.election_timeout_seconds
-    if sum(id == event.peer and at > since for id, at in raft.gone_lately) < GONE_MAX:
-        raft.gone_lately.append((event.peer, raft.now))
-        raft.detector.is_gone = True
-        raft.heard_until_seconds = raft.now
-        raft.campaign_before_end = raft.campaign
+    if sum(id == event.peer and at > since for id, at in raft.recent_exits) < EXITS_MAX:
+        raft.recent_exits.append((event.peer, raft.now))
+        raft.detector.has_exited = True
+        raft.leader_alive_until_seconds = raft.now
+        raft.campaign_at_exit = raft.campaign
 
 
 def may_campaign(raft: RaftState) -> bool:
-    """A voter may, and so may one whose removal or demotion is not committed yet: that may need its log (4.2.2).
+    """Return whether this server may start an election.
 
-    Such a one does not count itself. Who knows that it was removed keeps still, for ever or until it is let in again;
-    so does, for ever, one whose store has lost what it promised, and one whose state is wrong until it has another.
+    A voter may, and so may a server whose removal or demotion is not committed yet, as that may need its log (4.2.2);
+    it does not count its own vote. A server that knows of its removal may not until it is a member again, and one whose
+    store has lost acknowledged data never may. A server in quarantine may: the others may need its log (quarantine.py).
     """
     log = raft.log
     if raft.term >= INDEX_MAX:
         return False  # the store could not hold the next term
     if raft.is_removed:
         return False
-    if raft.forgot or raft.diverged:
+    if raft.lost_data:
         return False
     return bool(log.configuration.voters) and log.votes_since(raft.commit_index, raft.id)
 
 
 def start_pre_vote(raft: RaftState) -> None:
-    """Ask whether an election could be won, before disturbing anyone with a new term (9.6)."""
+    """Ask whether an election could be won, before disturbing the cluster with a new term (9.6)."""
     roles.become_pre_candidate(raft)
     raft.campaign += 1
     if _own_vote_counts(raft):
         raft.votes.add(raft.id)
-    _await_outcome(raft)
+    _schedule_retry(raft)
     if is_quorum(raft.votes, raft.configuration.quorum_groups):
         start_vote(raft)
         return
@@ -96,26 +100,29 @@ def start_pre_vote(raft: RaftState) -> None:
 
 
 def start_vote(raft: RaftState, *, forced_by: str = "") -> None:
-    """Ask for votes in the next term once our own is durable; it counts from then on (count_own_vote).
+    """Enter the next term, and request votes once our own vote is durable. It counts from then on (count_own_vote).
 
-    forced_by: the leader, if it asked us to stand for election (3.10).
-    A leader that hands over to us is asked as well if it is no voter, as one that was removed: its answer counts for
-    nothing, but it steps down, and tells its callers so, without waiting for the answer to a heartbeat.
+    forced_by: the leader, if it requested the election (3.10). A leader that was removed and hands over to us receives
+    a request too. Its vote does not count, but the request makes it step down, and end its callers' waits, before it
+    hears of the new term by a heartbeat reply.
     """
     roles.become_candidate(raft, forced_by=forced_by)
-    _await_outcome(raft)
+    _schedule_retry(raft)
     forced = bool(raft.forced_by)
     asked = raft.configuration.voter_ids | ({raft.forced_by} if forced else set())
     for id in sorted(asked - {raft.id}):
         raft.send_when_durable(id, raft.message(RequestVote, last_entry=raft.log.last_entry, forced=forced))
 
 
-def _await_outcome(raft: RaftState) -> None:
-    """Give the others time to answer. If the leader is gone they live, and may learn of its end a moment later."""
+def _schedule_retry(raft: RaftState) -> None:
+    """Set the time of the next campaign.
+
+    It is soon if the leader has exited, as the others may learn of that a moment later.
+    """
     settings = raft.settings
     timeout = settings.election_timeout_seconds
-    if raft.detector.is_gone:
-        campaigns = min(raft.campaign - raft.campaign_before_end, 10)
+    if raft.detector.has_exited:
+        campaigns = min(raft.campaign - raft.campaign_at_exit, 10)
         timeout = min(timeout, settings.heartbeat_interval_seconds * 2**campaigns)
     raft.campaign_at_seconds = raft.now + raft.rng.uniform(timeout / 2, timeout)
 
@@ -127,34 +134,34 @@ def _own_vote_counts(raft: RaftState) -> bool:
 def count_own_vote(raft: RaftState) -> None:
     if _own_vote_counts(raft):
         raft.votes.add(raft.id)
-    _decide(raft)
+    _lead_if_elected(raft)
 
 
 def answer_vote_request(raft: RaftState, request: RequestVote) -> None:
-    """Vote once per term at most, only for a log at least as complete as ours, and not while a leader lives.
+    """Grant at most one vote per term, only to a log at least as complete as ours, and none while a leader lives.
 
     Source: Raft dissertation 3.4 (one vote per term), 3.6.1 (election restriction), 4.2.3 (a server that hears a leader
     neither votes nor adopts the term), 9.6 (a pre-vote changes nothing).
     """
     members = raft.configuration.members
-    # Its term may have come here first, by what the candidate answers the leader that asked it to campaign.
+    # The leader that requested the election may have brought us the candidate's term already.
     is_next = request.term == raft.term + 1 or (request.term == raft.term and not raft.leader_id)
     forced = (
         request.forced
         and not request.pre_vote
         and is_next
-        and (request.sender in members or not members)  # a leader hands over to voters only, as a quorum knows
+        and (request.sender in members or not members)  # a leader transfers to voters only, which a quorum knows
     )
     if request.term < raft.term or (hears_leader(raft) and not forced):
         _answer(raft, request, granted=False)
         return
-    up_to_date = request.last_entry >= raft.log.last_entry and not raft.forgot
+    up_to_date = request.last_entry >= raft.log.last_entry and not raft.lost_data
     if request.pre_vote:
         granted = up_to_date and request.term > raft.term
         if granted:
-            _make_way(raft, request)
+            _defer_to(raft, request)
         elif not up_to_date and raft.role is Role.FOLLOWER and raft.campaign_at_seconds is not None:
-            # It may need our vote to win, and can't have it.
+            # The candidate may need our vote to win, and cannot have it.
             raft.campaign_at_seconds = min(raft.campaign_at_seconds, raft.now)
         _answer(raft, request, granted=granted)
         return
@@ -166,20 +173,20 @@ def answer_vote_request(raft: RaftState, request: RequestVote) -> None:
             roles.become_follower(raft, raft.term, "")
         if not raft.voted_for:
             raft.vote_for(request.sender)
-        raft.detector.restart(raft.now)  # a vote given is a reason to wait (figure 3.1), but no sample of a heartbeat
+        raft.detector.restart(raft.now)  # a granted vote delays our campaign (figure 3.1), but is no heartbeat sample
         raft.campaign_at_seconds = None
-        raft.last_leader_id = ""  # its end is no reason to disturb who is being elected
+        raft.last_leader_id = ""  # its exit is no reason to campaign against the new candidate
     _answer(raft, request, granted=granted)
 
 
-def _make_way(raft: RaftState, request: RequestVote) -> None:
-    """The sender may well win, so our own campaign waits for a heartbeat: else both would, and split the votes.
+def _defer_to(raft: RaftState, request: RequestVote) -> None:
+    """Delay our own campaign by a heartbeat interval, as the sender may win: two campaigns would split the votes.
 
-    Of two that ask each other, the one whose log is longer goes on, and of equals the one whose id comes first.
+    Of two servers that ask each other, the one with the longer log continues, and of equals the one with the lower id.
     """
     campaign_at_seconds = raft.campaign_at_seconds
     if raft.role is Role.PRE_CANDIDATE:
-        if request.last_entry == raft.log.last_entry and raft.id < request.sender:
+        if request.last_entry == raft.log.last_entry and raft.id < request.sender and not raft.diverged:
             return
         roles.become_follower(raft, raft.term, "")
     if campaign_at_seconds is not None:
@@ -191,16 +198,15 @@ def refuse_vote(raft: RaftState, request: RequestVote) -> None:
 
 
 def hears_leader(raft: RaftState) -> bool:
-    """Whether a living leader would be disturbed: we heard one within an election timeout, or we are one.
+    """Return whether an election would disturb a live leader: we lead, or heard the leader within an election timeout.
 
-    After a restart we may have promised our silence to one (a lease may rest on it), so we wait as if we heard it.
-    A leader that lost its quorum soon steps down, so being one is enough. How suspicious the
-    failure detector is decides when we campaign ourselves, not whether we help another: a server that hears its leader
-    irregularly would else refuse long after that leader died.
+    After a restart we assume the latter, as a lease may rest on it. A leader that lost its quorum soon steps down, so
+    the role is sufficient. Suspicion by the failure detector decides only when we campaign ourselves, not whether we
+    vote: a server that hears its leader irregularly would otherwise refuse votes long after that leader died.
     """
     if raft.role is Role.LEADER:
         return True
-    return raft.is_silent
+    return raft.withholds_votes
 
 
 def _answer(raft: RaftState, request: RequestVote, *, granted: bool) -> None:
@@ -215,7 +221,7 @@ def _answer(raft: RaftState, request: RequestVote, *, granted: bool) -> None:
         removed_at=index if removed else 0,
         wall_us=raft.clock.wall_now_us(raft.now),
         campaign=request.campaign,
-        forgot=raft.forgot,
+        lost_data=raft.lost_data,
     )
     if granted and not request.pre_vote:
         raft.send_when_durable(request.sender, reply)
@@ -237,26 +243,29 @@ def count_pre_vote(raft: RaftState, reply: RequestVoteReply) -> None:
 def count_vote(raft: RaftState, reply: RequestVoteReply) -> None:
     if reply.pre_vote or reply.term != raft.term:
         return  # of an earlier campaign
-    raft.clock.wall_heard(reply.sender, reply.wall_us, raft.now)
+    raft.clock.record_wall_clock(reply.sender, reply.wall_us, raft.now)
     if reply.granted:
         raft.votes.add(reply.sender)
-    _decide(raft)
+    _lead_if_elected(raft)
 
 
-def _decide(raft: RaftState) -> None:
+def _lead_if_elected(raft: RaftState) -> None:
     if is_quorum(raft.votes, raft.configuration.quorum_groups):
-        _lead(raft)
+        _start_leading(raft)
 
 
-def _lead(raft: RaftState) -> None:
-    """Tell everybody that we have won, and ask each follower how much of our log it holds."""
+def _start_leading(raft: RaftState) -> None:
+    """Announce the new leader with heartbeats, and probe how much of our log each follower holds."""
     leader = roles.become_leader(raft)
     replication.send_heartbeats(raft, leader)
     for id in leader.progress:
         replication.send_probe(raft, leader, id)
 
 
-def campaign_now(raft: RaftState, request: TimeoutNow) -> None:
-    """The leader wants us to take over (3.10): no pause, no pre-vote. Counts only from the leader of our term."""
-    if request.sender == raft.leader_id and may_campaign(raft):
+def answer_timeout_now(raft: RaftState, request: TimeoutNow) -> None:
+    """Start the election that the leader of our term requested (3.10), without a pause or a pre-vote.
+
+    Not in quarantine: we would only hand over again.
+    """
+    if request.sender == raft.leader_id and may_campaign(raft) and not raft.diverged:
         start_vote(raft, forced_by=request.sender)

@@ -1,12 +1,12 @@
-"""What the log is made of: ids, kinds, and batches of entries.
+"""Entries of the log: ids, kinds and batches.
 
-The unit in which entries are stored and sent is the batch: consecutive entries of one term and one kind. A write costs
-its share of a batch everywhere, never an object, a row or a message of its own.
+Entries are stored and sent in batches: consecutive entries of one term and one kind. So the cost of objects, rows and
+messages is shared by all writes of a batch.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from operator import attrgetter
@@ -16,116 +16,121 @@ if TYPE_CHECKING:
     from geraft.core.membership import Configuration
 
 INDEX_MAX = 2**63 - 1
-"""Terms and indexes fit a signed 64-bit integer, which is what SQLite stores; anything above is refused at the wire."""
+"""Terms and indexes fit a signed 64-bit integer, as SQLite stores them. The wire format rejects larger ones."""
 TERM_LEAP_MAX = 2**32
-"""From one term to the next that a server hears of: an election each millisecond would take 49 days to come so far."""
+"""Largest credible step from our term to that of a message: one election each millisecond would take 49 days for it."""
 
 
 class EntryId(NamedTuple):
-    """Term and index of one entry. Comparing two of them *is* the up-to-date rule (Raft dissertation 3.6.1)."""
+    """Term and index of an entry. Comparing two of them *is* the up-to-date rule (Raft dissertation 3.6.1)."""
 
     term: int
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
 
 
-ZERO = EntryId(0, 0)
-"""What stands before the first entry of a log."""
+NO_ENTRY = EntryId(0, 0)
+"""The position before the first entry of a log."""
 
 
-def in_us(seconds: float) -> int:
-    """As whole microseconds."""
+def to_microseconds(seconds: float) -> int:
+    """Convert to whole microseconds."""
     return int(seconds * 1_000_000)
 
 
 class EntryTime(NamedTuple):
-    """When a leader appended a batch, in microseconds; neither falls along a log, and the first one grows.
+    """Log time of a batch, in microseconds.
 
-    elapsed_us: for so long the cluster had had a leader then. wall_us: Unix time, as far as a majority had come to it.
+    elapsed_us: how long the cluster had had a leader; grows along a log. wall_us: Unix time, as reached by the clocks
+    of a majority. It falls along a log only where the clocks of a majority were wrong, from feature level 2 on.
     """
 
     elapsed_us: int = 0
     wall_us: int = 0
 
     def or_later(self, other: EntryTime) -> EntryTime:
-        """The later one of each."""
+        """Return the maximum of each field."""
         if other.elapsed_us >= self.elapsed_us and other.wall_us >= self.wall_us:
             return other
         return EntryTime(max(self.elapsed_us, other.elapsed_us), max(self.wall_us, other.wall_us))
 
 
 NO_TIME = EntryTime()
-"""Stands in batches that were written before leaders told the time: that of the batch before goes on."""
+"""Stands in batches of releases without log time, which continue the time of the previous batch."""
 
 
 HASH_VERSION_BYTES = 4
-"""So many bytes of a hash say how it was made."""
+"""Length of the prefix of a hash that names the method by which it was computed."""
 
 
 class StateHash(NamedTuple):
-    """What a server made of its state after the entry at index: equal states give equal hashes.
+    """Hash of a server's state after the entry at index. Equal states have equal hashes.
 
-    anew: of the whole state; else it was kept while the state changed.
+    full: computed over the whole state; else updated incrementally while the state changed.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
     hash: bytes
-    anew: bool = False
+    full: bool = False
 
     def contradicts(self, other: StateHash) -> bool:
-        """Whether two servers can't have the same state. Hashes that were not made alike say nothing."""
+        """Return whether the two states differ for certain. Hashes of different methods are not comparable."""
         return self.hash != other.hash and self.hash[:HASH_VERSION_BYTES] == other.hash[:HASH_VERSION_BYTES]
 
 
 STATE_HASHES_MAX = 4
-"""So many of its last ones a server keeps, and repeats to its leader: no lost message matters."""
+"""A server keeps this many of its last hashes and repeats them to its leader, so that lost messages do not matter."""
 
 
-def with_newest(hashes: tuple[StateHash, ...], made: StateHash) -> tuple[StateHash, ...]:
-    """The last ones, and always the last one of a whole state, on which a judgement may rest that is still to come."""
+def append_state_hash(hashes: tuple[StateHash, ...], made: StateHash) -> tuple[StateHash, ...]:
+    """Return the last hashes with the new one. The last one of a whole state stays, as a full check may need it."""
     kept = (*hashes, made)
     if len(kept) <= STATE_HASHES_MAX:
         return kept
-    whole = next((each for each in reversed(kept) if each.anew), None)
+    whole = next((each for each in reversed(kept) if each.full), None)
     oldest = next(each for each in kept if each is not whole)
     return tuple(each for each in kept if each is not oldest)
 
 
 class StateCheck(NamedTuple):
-    """Has each server make a hash of its state after the entry that holds this.
+    """Marks an entry after which every server computes a hash of its state.
 
-    anew: of the whole state. agreed: what a majority had at an earlier check, None if that is not known.
+    full: over the whole state. agreed: the hash of a majority at an earlier check; None if unknown.
     """
 
-    anew: bool = False
+    full: bool = False
     agreed: StateHash | None = None
 
 
 class EntryKind(IntEnum):
-    """What an entry is for; the numbers are those of proto/geraft.proto and of the log on disk."""
+    """Kind of an entry. The numbers are those of proto/geraft.proto and of the log on disk."""
 
     NOOP = 1
     COMMAND = 2
     CONFIGURATION = 3
     SESSION = 4
-    """Writes of a client's session: geraft.replicated.sessions makes each command of a write, so that it is applied
-    once."""
+    """Writes of a client session. The session table applies each of them once."""
+    LEVEL = 5
+    """Raises the feature level of the cluster. Releases before 0.2.0 refuse a batch of this kind."""
+    VERDICT = 6
+    """Tells whether all members apply an earlier entry that may exhaust them. From feature level 2 on."""
 
 
-HOLDING_COMMANDS = frozenset({EntryKind.COMMAND, EntryKind.SESSION})
-"""Kinds whose batches may have several entries, each with a command."""
+COMMAND_KINDS = frozenset({EntryKind.COMMAND, EntryKind.SESSION, EntryKind.LEVEL, EntryKind.VERDICT})
+"""Kinds whose entries hold one command each. Their batches may have several entries."""
 
 
-NO_VOTE = "\N{EMPTY SET}"
-"""In a ballot, in place of whom was voted for: a server of this store never votes again, as the store has lost what
-it had promised. No server is called so."""
+VOTING_DISABLED = "\N{EMPTY SET}"
+"""Value of Ballot.voted_for in a store that has lost acknowledged data: its server never votes again.
+
+No server has this id.
+"""
 
 
 class Ballot(NamedTuple):
-    """The current term and whom we voted for in it ("" for nobody yet, or NO_VOTE); durable before any reply that
-    depends on it.
+    """The current term and the server voted for in it ("" for none, or VOTING_DISABLED).
 
-    silent_seconds: for so long after a restart the server votes for nobody and does not campaign: no silence that it
-    has promised to a leader lasts longer, whatever its settings are by then.
+    Durable before any reply that depends on it. silent_seconds: for so long after a restart the server neither votes
+    nor campaigns, whatever its settings are then. No lease that it has granted to a leader lasts longer.
     """
 
     term: int
@@ -133,16 +138,33 @@ class Ballot(NamedTuple):
     silent_seconds: float = 0.0
 
 
+class Pieces:
+    """Bytes in several buffers. Encoding and sending large commands in this form copies none of them."""
+
+    __slots__ = ("buffers", "size_bytes")
+
+    def __init__(self, buffers: Sequence[bytes]) -> None:
+        self.buffers = [buffer for buffer in buffers if buffer]  # an empty one could wait in an outbox for ever
+        self.size_bytes = sum(map(len, buffers))
+
+    def __len__(self) -> int:
+        return self.size_bytes
+
+    def __bytes__(self) -> bytes:
+        return b"".join(self.buffers)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EntryBatch:
     """Consecutive entries of one term and one kind.
 
     commands: one per entry. Those of a NOOP or CONFIGURATION entry are empty bytes, and such a batch has one entry.
-    Those of a SESSION are SessionCommands of proto/geraft.proto, which only geraft.replicated.sessions looks into.
-    configuration: set if and only if kind is CONFIGURATION. time: of all its entries. trace: whose way through the
-    cluster is followed, if anybody's is; means nothing to Raft. check: in a NOOP, all servers compare their states.
-    encoded: a cache that geraft.replicated.encoding fills on the first encoding, so that disk and every peer share it.
-    size_bytes: roughly what the entries take on the wire.
+    Those of a SESSION are SessionCommands of proto/geraft.proto, which only the session table decodes, that of a LEVEL
+    is a LevelCommand, and that of a VERDICT is a VerdictCommand.
+    configuration: set if and only if kind is CONFIGURATION. time: log time of all its entries. trace: trace context of
+    a write that is being traced, or empty; Raft ignores it. check: in a NOOP, all servers compare their states.
+    encoded: the encoding, cached when it is first needed, so that the disk and all peers share it.
+    size_bytes: approximate size on the wire.
     """
 
     term: int
@@ -153,7 +175,7 @@ class EntryBatch:
     time: EntryTime = NO_TIME
     trace: bytes = b""
     check: StateCheck | None = None
-    encoded: bytes | None = field(default=None, compare=False, repr=False)
+    encoded: bytes | Pieces | None = field(default=None, compare=False, repr=False)
     size_bytes: int = field(init=False, compare=False, repr=False)
     last_index: int = field(init=False, compare=False, repr=False)
 
@@ -167,7 +189,10 @@ class EntryBatch:
         return EntryId(self.term, self.last_index)
 
     def slice(self, first_index: int, last_index: int) -> EntryBatch:
-        """The part within [first_index, last_index]; self if that is all of it. Both ends must lie in the batch."""
+        """Return the part within [first_index, last_index], self if that is all of it.
+
+        Both ends must lie in the batch.
+        """
         if first_index == self.first_index and last_index == self.last_index:
             return self
         start = first_index - self.first_index

@@ -1,31 +1,31 @@
-"""What can happen to a server: any message of a peer, and the events below. Raft.step is told one at a time."""
+"""Events: the input of Raft.step, one at a time. Each is a message of a peer or one of the classes below."""
 
 from __future__ import annotations
 
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind, EntryTime, StateHash
+from geraft.core.frozen import frozen_dataclass
 from geraft.core.membership import MembershipChange
 from geraft.core.messages import PeerMessage
 from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
-from geraft.core.value import value
 
 
-@value
+@frozen_dataclass
 class Tick:
     """Time has passed. now_seconds: a monotonic clock, of which only differences count.
 
-    Read the clock when it is told, and tell it before the events that came in meanwhile: a silence that we promise is
-    counted from the next tick, and a lease must hold at a time after the read was asked for.
-    wall_us: what the wall clock says, Unix time in microseconds; 0 if nobody looked.
+    Read the clock directly before the step, and step a Tick before events that arrived meanwhile: a granted lease is
+    counted from the next tick, and the leader's lease must hold at a time after a read was requested.
+    wall_us: the wall clock, Unix time in microseconds; 0 if it was not read.
     """
 
     now_seconds: float
     wall_us: int = 0
 
 
-@value
+@frozen_dataclass
 class Propose:
-    """Callers want these commands appended, as one batch. token: names the proposal in ProposalAccepted/Refused.
+    """Append these commands as one batch. token: identifies the proposal in ProposalAccepted and ProposalRefused.
 
     kind: COMMAND or SESSION. trace: as in EntryBatch.
     """
@@ -36,19 +36,22 @@ class Propose:
     trace: bytes = b""
 
 
-@value
+@frozen_dataclass
 class ReadRequested:
-    """Callers want a read index. token: names the request in ReadConfirmed/ReadRefused. lease: a lease is enough."""
+    """Request a read index. token: identifies the request in ReadConfirmed and ReadRefused.
+
+    lease: a lease is sufficient.
+    """
 
     token: int
     lease: bool = False
 
 
-@value
+@frozen_dataclass
 class Persisted:
-    """Every Persist effect up to number `sequence` is durable.
+    """All Persist effects up to number `sequence` are durable.
 
-    last_entry: the last entry of that effect's batches, or None. ballot: its ballot, or None.
+    last_entry: the last entry in the batches of that effect, or None. ballot: its ballot, or None.
     """
 
     sequence: int
@@ -56,118 +59,125 @@ class Persisted:
     ballot: Ballot | None
 
 
-@value
+@frozen_dataclass
 class Applied:
-    """The app has applied every entry up to `index`."""
+    """The app has applied all entries up to `index`."""
 
     index: int
 
 
-@value
-class DeadlineTold:
-    """The app has heard the time, and wants to hear it again when it is due_us, by elapsed_us; 0 for never."""
+@frozen_dataclass
+class DeadlineUpdated:
+    """The app has received the log time `time`, and needs an entry at due_us (by elapsed_us) or later; 0 for none."""
 
     time: EntryTime
     due_us: int
 
 
-@value
+@frozen_dataclass
 class StateHashed:
-    """The app has made a hash of its state after an entry that asks for it."""
+    """The app has computed a hash of its state after an entry with a state check."""
 
     made: StateHash
 
 
-@value
-class StateDiverged:
-    """The app's state is not that of a majority. It has applied all up to index, and is given no more."""
+@frozen_dataclass
+class AppStateDiverged:
+    """The app's state differs from that of a majority. It has applied all entries up to index, and receives no more."""
 
     index: int
 
 
-@value
-class RenewState:
-    """Take the state of another server, as ours has diverged."""
+StateDiverged = AppStateDiverged
+"""The earlier name, for scripts that play scenarios."""
 
 
-@value
-class LogNeeded:
-    """Feeds need what comes after that entry, but no more than so many of the newest entries are kept for them.
+@frozen_dataclass
+class ReplaceDivergedState:
+    """Replace the diverged state with a snapshot of another server."""
 
-    after: INDEX_MAX if none needs any.
+
+@frozen_dataclass
+class LogRetentionChanged:
+    """Feeds need the entries behind `after`, at most the newest entries_max of them.
+
+    after: INDEX_MAX if no feed needs any.
     """
 
     after: int
     entries_max: int
 
 
-@value
+@frozen_dataclass
 class EntriesLoaded:
-    """The answer to LoadEntries: batches from first_index on; empty if the store no longer has them."""
+    """Answer to LoadEntries: batches from first_index on; empty if the store no longer has them."""
 
     peer: str
     first_index: int
     batches: tuple[EntryBatch, ...]
 
 
-@value
+@frozen_dataclass
 class PeerConnected:
-    """The streams to a peer were (re)opened: what was in flight on the old ones may be lost."""
+    """The streams to a peer were opened or reopened: messages in flight on earlier streams may be lost."""
 
     peer: str
 
 
-@value
+@frozen_dataclass
 class PeerDisconnected:
-    """The streams to a peer broke: nothing in flight will be answered."""
+    """The streams to a peer broke: messages in flight will not be answered."""
 
     peer: str
 
 
-@value
-class PeerGone:
-    """The process of a peer has ended: no connection with it is left, and its machine refuses new ones.
+@frozen_dataclass
+class PeerExited:
+    """The process of a peer has ended: all its connections are closed, and its machine refuses new ones.
 
-    Silence is no such evidence, nor is a connection that broke.
+    Neither silence nor a broken connection is sufficient evidence.
     """
 
     peer: str
 
 
-@value
+@frozen_dataclass
 class TransferRequested:
-    """Hand leadership over. target: a voter's id, or "" for the most caught-up one. token: names it in
-    TransferEnded. applied_index: without a target, only to a voter whose app is known to have come so far."""
+    """Transfer leadership. token: identifies the request in TransferEnded.
+
+    target: a voter's id, or "" for the most up-to-date one. applied_index: without a target, choose only among voters
+    whose app is known to have applied this entry.
+    """
 
     token: int
     target: str = ""
     applied_index: int = 0
 
 
-@value
+@frozen_dataclass
 class SettingsChanged:
-    """These settings are in force from now on. What was promised under the old ones is kept."""
+    """Use these settings from now on. Leases that were granted under earlier settings stay valid."""
 
     settings: Settings
 
 
-@value
-class Circumstances:
-    """How things stand in this process, as often as that changes.
+@frozen_dataclass
+class ProcessHealth:
+    """State of this process, sent whenever it changes.
 
-    starved: it stands still again and again, so another server shall rather lead. leader_works: somebody here works for
-    as long as we are the only leader, and is to hear of its end some time before another server can lead.
+    starved: the process stalls again and again, so another server should lead. needs_exclusive_lease: a component of
+    this process works only while no other server can lead, and needs to learn in advance when that ends.
     """
 
     starved: bool = False
-    leader_works: bool = False
+    needs_exclusive_lease: bool = False
 
 
-@value
+@frozen_dataclass
 class ChangeMembership:
-    """Somebody wants other members. token: names the change in ChangeEnded.
+    """Change the members. token: identifies the change in ChangeEnded.
 
-    timeout_seconds: for how long servers may catch up; then the change is taken back.
+    timeout_seconds: how long new voters may take to catch up before the change is rolled back.
     """
 
     token: int
@@ -175,9 +185,9 @@ class ChangeMembership:
     timeout_seconds: float
 
 
-@value
-class SnapshotMade:
-    """The app holds a durable snapshot of its state after entry `index`, which was handed to it before.
+@frozen_dataclass
+class SnapshotCreated:
+    """The app holds a durable snapshot of its state after entry `index`.
 
     size_bytes, checksum: of its bytes (CRC-32). sessions: the encoded session table at that index.
     """
@@ -188,38 +198,38 @@ class SnapshotMade:
     sessions: bytes = b""
 
 
-@value
+@frozen_dataclass
 class SnapshotRecorded:
-    """The snapshot stands in the store's catalogue."""
+    """The snapshot is durable in the store's catalogue."""
 
     snapshot: Snapshot
 
 
-@value
+@frozen_dataclass
 class SnapshotDamaged:
-    """The bytes of a recorded snapshot can't be read, or are not what was recorded."""
+    """The bytes of a recorded snapshot are unreadable, or differ from the record."""
 
     last_entry: EntryId
 
 
-@value
+@frozen_dataclass
 class LogCompacted:
-    """The answer to CompactLog. base: the store's, now."""
+    """Answer to CompactLog. base: the store's new one."""
 
     base: EntryId
 
 
-@value
+@frozen_dataclass
 class SnapshotFetched:
-    """The bytes of the snapshot have come from `leader`, are verified, and durable with the app."""
+    """The snapshot of `leader` has arrived, is verified, and is durable with the app."""
 
     leader: str
     snapshot: Snapshot
 
 
-@value
+@frozen_dataclass
 class SnapshotFetchFailed:
-    """The snapshot of last_entry can't be had from `leader`."""
+    """The snapshot of last_entry could not be fetched from `leader`."""
 
     leader: str
     last_entry: EntryId
@@ -232,20 +242,20 @@ Event = (
     | ReadRequested
     | Persisted
     | Applied
-    | DeadlineTold
+    | DeadlineUpdated
     | StateHashed
-    | StateDiverged
-    | RenewState
-    | LogNeeded
+    | AppStateDiverged
+    | ReplaceDivergedState
+    | LogRetentionChanged
     | EntriesLoaded
     | PeerConnected
     | PeerDisconnected
-    | PeerGone
+    | PeerExited
     | TransferRequested
     | SettingsChanged
-    | Circumstances
+    | ProcessHealth
     | ChangeMembership
-    | SnapshotMade
+    | SnapshotCreated
     | SnapshotRecorded
     | SnapshotDamaged
     | LogCompacted

@@ -1,7 +1,10 @@
-"""A leader that is sure to be the only one, and hears in time when that is about to end.
+"""The exclusive lease: while a leader holds it, no other server can lead, and callers are told before it ends.
 
-Work of which only the leader may do any rests on it. It stands on what leases stand on: a quorum has promised to help
-nobody else (Raft dissertation 6.4.1). So the time that it tells of was fixed before another server could even ask.
+Work that only the leader may do rests on it. Its base is the leases that a quorum has granted (Raft dissertation
+6.4.1). Once callers on this node rely on it, the leader itself guarantees it as well: no other server leads before
+guaranteed_until_seconds. A transfer target is asked to take over only then (transfer.py), a deposed leader neither
+votes nor campaigns until then (roles.py), and no change of the voters lets others elect a leader earlier
+(allows_voter_change).
 """
 
 from __future__ import annotations
@@ -12,58 +15,76 @@ from typing import TYPE_CHECKING
 from geraft.core import reads
 from geraft.core.effects import Effect, LeaderConfirmed, LeaderLost
 from geraft.core.events import Tick
+from geraft.core.quorum import is_quorum
 
 if TYPE_CHECKING:
     from geraft.core.events import Event
     from geraft.core.leadership import Leadership
+    from geraft.core.membership import Configuration
     from geraft.core.state import RaftState
 
 
 def notice_seconds(raft: RaftState) -> float:
-    """So long before another server can lead we tell that it soon may: a third of a lease."""
+    """Return how long before its end the loss of the lease is announced: a third of a granted lease."""
     return raft.lease_seconds * (1 - raft.settings.clock_drift_max) / 3
 
 
-def judge(raft: RaftState, leader: Leadership, event: Event, effects: list[Effect]) -> None:
-    """After a step that the leader took: tell whether it is still the only one, before the step lets another lead.
+def update_exclusive_lease(raft: RaftState, leader: Leadership, event: Event, effects: list[Effect]) -> None:
+    """Start, extend or end the exclusive lease after a leader's step, before its effects let another server lead.
 
-    leader: our state as such, from before the step.
+    leader: its Leadership before the step.
     """
     configuration_index = raft.log.configuration_index
-    leads_on = raft.leadership is leader and leader.transfer is None
-    runs_out = not leader.confirmed_by and raft.now < leader.sole_until_seconds
-    if leads_on and type(event) is not Tick and leader.confirmed_by in (0, configuration_index) and not runs_out:
+    if raft.leadership is not leader or leader.transfer is not None or leader.is_leaving or raft.diverged:
+        _end(raft, leader, effects)
         return
-    until = reads.lease_until(raft, leader) if leads_on else -math.inf
+    if type(event) is not Tick and leader.exclusive_configuration_index in (0, configuration_index):
+        return
+    until = reads.lease_until(raft, leader)
     left_seconds = until - raft.now
-    hands_over = raft.leadership is leader and (not leads_on or raft.id not in raft.configuration.voter_ids)
-    if not leader.confirmed_by:
-        if leads_on and raft.commit_index >= leader.noop_index and left_seconds > 2 * notice_seconds(raft):
-            leader.confirmed_by, leader.sole_until_seconds = configuration_index, until
+    if leader.exclusive_configuration_index and left_seconds <= notice_seconds(raft):
+        until = max(until, leader.guaranteed_until_seconds)
+        leader.exclusive_configuration_index, leader.exclusive_until_seconds = 0, until
+        _announce_loss(raft, leader, until, effects)
+    elif leader.exclusive_configuration_index or (
+        raft.commit_index >= leader.noop_index and left_seconds > 2 * notice_seconds(raft)
+    ):
+        if not leader.exclusive_configuration_index:
             effects.append(LeaderConfirmed(term=leader.term))
-        elif runs_out and hands_over and (sooner := earliest_successor(raft, leader)) < leader.sole_until_seconds:
-            _lose(raft, leader, sooner, effects)
-    elif left_seconds > notice_seconds(raft):
-        leader.confirmed_by, leader.sole_until_seconds = configuration_index, until
-    else:
-        if hands_over:
-            until = min(earliest_successor(raft, leader), leader.sole_until_seconds)
-        _lose(raft, leader, until, effects)
+        leader.exclusive_configuration_index, leader.exclusive_until_seconds = configuration_index, until
+    if raft.needs_exclusive_lease or leader.exclusive_lease_in_use:
+        leader.guaranteed_until_seconds = max(leader.guaranteed_until_seconds, leader.exclusive_until_seconds)
+        leader.exclusive_lease_in_use = True  # set last: a thread that reads it as true also reads a time that is kept
 
 
-def _lose(raft: RaftState, leader: Leadership, until: float, effects: list[Effect]) -> None:
-    """Tell until when we are still the only one, before anything else that the step does."""
-    leader.confirmed_by, leader.sole_until_seconds = 0, until
+def _end(raft: RaftState, leader: Leadership, effects: list[Effect]) -> None:
+    """End the lease, as we no longer lead or are about to hand over. Times that callers may have read are kept."""
+    was_confirmed = leader.exclusive_configuration_index != 0
+    leader.exclusive_configuration_index = 0
+    leader.exclusive_until_seconds = -math.inf
+    if was_confirmed:
+        _announce_loss(raft, leader, leader.guaranteed_until_seconds, effects)
+
+
+def _announce_loss(raft: RaftState, leader: Leadership, until: float, effects: list[Effect]) -> None:
+    """Emit LeaderLost before all other effects of the step."""
     effects.insert(0, LeaderLost(term=leader.term, seconds_left=max(until - raft.now, 0.0)))
 
 
-def earliest_successor(raft: RaftState, leader: Leadership) -> float:
-    """When the one may lead to whom we hand over: at once, unless somebody here has to end his work first.
+def successor_allowed_at_seconds(raft: RaftState, leader: Leadership) -> float:
+    """Return when a transfer target may lead: now, unless callers on this node rely on a later time."""
+    return max(raft.now, leader.guaranteed_until_seconds)
 
-    Who was removed hands over as well. If it leaves a single voter behind, that one waits for nobody.
+
+def allows_voter_change(raft: RaftState, leader: Leadership, step: Configuration) -> bool:
+    """Return whether the new voters can elect no other leader before the time that callers rely on. If not, a later
+    tick tries again.
+
+    False for a step that removes us, until the lease has ended: a single remaining voter would need no other vote.
     """
-    if leader.transfer is not None:
-        return leader.transfer.not_before_seconds
-    if not raft.leader_works or any(len(group) < 2 for group in raft.configuration.quorum_groups):
-        return raft.now
-    return raft.now + notice_seconds(raft) if leader.confirmed_by else max(raft.now, leader.sole_until_seconds)
+    leader.is_leaving = raft.id not in step.voter_ids
+    until = leader.guaranteed_until_seconds
+    if raft.now >= until:
+        return True
+    free = {id for id in step.voter_ids if reads.lease_granted_until(raft, leader, id) < until}
+    return not leader.is_leaving and not is_quorum(free - {raft.id}, step.quorum_groups)

@@ -1,8 +1,8 @@
-"""Phi accrual failure detection over heartbeat arrivals (Hayashibara and others, 2004); time is an argument.
+"""Phi accrual failure detection over heartbeat arrivals (Hayashibara and others, 2004). Callers pass the time.
 
-Beside the paper: a floor on the deviation and an allowed pause, so that regular heartbeats do not make the detector
-nervous; samples clipped, so that one long outage does not make it slow; a floor and a cap on the time to suspicion.
-The window starts anew with each leader.
+Additions to the paper: a lower bound of the deviation and an allowed pause, so that regular heartbeats do not make the
+detector too sensitive; clipped samples, so that one long outage does not make it slow; a lower and an upper bound of
+the time to suspicion. The window starts anew with each leader.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from functools import cache
 
 WINDOW_SAMPLES = 100
 FIRST_SAMPLES = 10
-"""Regular heartbeats that a new window starts with, so that one late one is not half of all that is known."""
+"""Regular heartbeats that a new window starts with, so that one late heartbeat does not dominate it."""
 CAP_FACTOR = 5.0
 """The longest silence before suspicion, as a multiple of the shortest."""
 
 
 class FailureDetector:
-    """Judges one leader by the times at which it was heard.
+    """Decides from heartbeat arrivals when a silent leader is suspected.
 
-    expected_seconds: the sender's heartbeat interval. floor_seconds: no suspicion earlier than this after it was last
-    heard (leases rest on it). All times are of one monotonic clock.
+    expected_seconds: the sender's heartbeat interval. floor_seconds: the shortest silence before suspicion, on which
+    leases rest. All times are of one monotonic clock.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class FailureDetector:
         threshold: float,
         floor_seconds: float,
     ) -> None:
-        """Judge by these from now on; what was heard is kept."""
+        """Use new parameters. The samples are kept."""
         self.expected_seconds = expected_seconds
         self.deviation_min_seconds = deviation_min_seconds
         self.pause_seconds = pause_seconds
@@ -62,16 +62,16 @@ class FailureDetector:
         self._suspect_after_seconds: float | None = None
 
     def restart(self, now_seconds: float) -> None:
-        """Forget what was heard: another leader is watched from now on."""
+        """Drop all samples: another leader is watched from now on."""
         self.heard_at_seconds = now_seconds
-        self.is_gone = False
-        """Whether its process is known to have ended, which says more than any silence."""
+        self.has_exited = False
+        """Whether the leader's process is known to have ended, which is stronger evidence than silence."""
         self._samples: deque[float] = deque([self.expected_seconds] * FIRST_SAMPLES, WINDOW_SAMPLES)
         self._suspect_after_seconds = None
 
     def heard(self, now_seconds: float) -> None:
-        """A sign of life came in. Those that come together count as one."""
-        self.is_gone = False  # somebody was wrong
+        """Record a heartbeat or append. Those that arrive together count as one."""
+        self.has_exited = False  # the report of its exit was wrong
         silence = now_seconds - self.heard_at_seconds
         if silence <= 0:
             return
@@ -80,20 +80,20 @@ class FailureDetector:
             self._samples.append(min(silence, self.floor_seconds))
             self._suspect_after_seconds = None
 
-    def forgive(self, seconds: float) -> None:
-        """This much of the silence was our own pause, not the leader's."""
+    def exclude_pause(self, seconds: float) -> None:
+        """Subtract a pause of our own process from the leader's silence."""
         self.heard_at_seconds += seconds
 
     def phi(self, now_seconds: float) -> float:
-        """-log10 of the probability that a living leader has been silent for so long."""
+        """Return -log10 of the probability that a live leader is silent for this long."""
         mean, deviation = self._distribution()
         return _phi((now_seconds - self.heard_at_seconds - self.pause_seconds - mean) / deviation)
 
     def suspects(self, now_seconds: float) -> bool:
-        return self.is_gone or now_seconds - self.heard_at_seconds >= self.suspect_after_seconds()
+        return self.has_exited or now_seconds - self.heard_at_seconds >= self.suspect_after_seconds()
 
     def suspect_after_seconds(self) -> float:
-        """The silence at which suspicion starts: where phi reaches the threshold, within the floor and its cap."""
+        """Return the silence at which suspicion starts: where phi reaches the threshold, within both bounds."""
         if self._suspect_after_seconds is None:
             mean, deviation = self._distribution()
             wanted = mean + self.pause_seconds + _deviations_at(self.threshold) * deviation
@@ -109,7 +109,7 @@ class FailureDetector:
 
 @cache
 def _deviations_at(threshold: float) -> float:
-    """The silence, in deviations beyond the mean, at which phi reaches the threshold."""
+    """Return the silence at which phi reaches the threshold, in deviations beyond the mean."""
     low, high = 0.0, 100.0
     for _ in range(40):
         middle = (low + high) / 2
@@ -118,6 +118,6 @@ def _deviations_at(threshold: float) -> float:
 
 
 def _phi(deviations: float) -> float:
-    """-log10 of the upper tail of the normal distribution."""
+    """Return -log10 of the upper tail of the normal distribution."""
     tail = 0.5 * math.erfc(deviations / math.sqrt(2))
     return -math.log10(tail) if tail > 0 else math.inf

@@ -1,4 +1,4 @@
-"""What must hold after every step, of one server and of a whole cluster (Raft dissertation, figure 3.2)."""
+"""Invariants that hold after every step, of one server and of a whole cluster (Raft dissertation, figure 3.2)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class InvariantBroken(AssertionError):
-    """A safety property does not hold; the message names it and shows the state."""
+    """A safety property is violated. The message names it and shows the state."""
 
 
 def _require(holds: bool, sentence: str) -> None:
@@ -24,7 +24,7 @@ def _require(holds: bool, sentence: str) -> None:
 
 
 def check_server(raft: RaftState) -> None:
-    """Indexes are in order, the log is cut behind a durable snapshot only, and a leader leads its own term."""
+    """Check one server: indexes in order, the log cut only behind a durable snapshot, a leader in its own term."""
     log = raft.log
     base_index, last_index = log.base.index, log.last_entry.index
     if not (
@@ -36,24 +36,25 @@ def check_server(raft: RaftState) -> None:
             f"{raft.id}: base {base_index} <= applied {raft.last_applied} <= handed {raft.handed_to_app}"
             f" <= committed {raft.commit_index} <= last {last_index}"
         )
-    if 0 < base_index <= raft.durable_index:
+    snapshots = raft.snapshots
+    if 0 < base_index <= raft.durable_index and not (snapshots and snapshots[-1].index >= base_index):
         recorded = max([each.index for each in (*raft.snapshots, raft.damaged) if each is not None], default=0)
         if recorded < base_index:
             raise InvariantBroken(
-                f"{raft.id}: the log begins after {base_index}, the newest durable snapshot is of {recorded}"
+                f"{raft.id}: the log starts after {base_index}, but the newest durable snapshot is of {recorded}"
             )
     if raft.fetching is not None and raft.fetching.last_entry.index <= raft.commit_index and not raft.diverged:
-        raise InvariantBroken(f"{raft.id}: fetches a snapshot of what is committed")
+        raise InvariantBroken(f"{raft.id}: fetches a snapshot of committed entries")
     if base_index > 0 and not log.configurations:
         raise InvariantBroken(f"{raft.id}: the configuration in force was cut off with the log")
     if raft.durable_index > last_index:
         raise InvariantBroken(f"{raft.id}: durable beyond the end of the log")
     if log.configuration_index > last_index:
         raise InvariantBroken(
-            f"{raft.id}: the configuration of entry {log.configuration_index} is in force, the log ends before it"
+            f"{raft.id}: the configuration of entry {log.configuration_index} is in force, but the log ends before it"
         )
     if log.last_entry.term > raft.term:
-        raise InvariantBroken(f"{raft.id}: an entry of a later term than its own")
+        raise InvariantBroken(f"{raft.id}: an entry has a later term than the server")
     if (raft.role is Role.LEADER) != (raft.leadership is not None):
         raise InvariantBroken(f"{raft.id}: a {raft.role.value} with a leader's state, or a leader without")
     if (leader := raft.leadership) is not None:
@@ -64,32 +65,34 @@ def check_server(raft: RaftState) -> None:
         members, departing = raft.configuration.members.keys() - {raft.id}, leader.departing.keys()
         if leader.progress.keys() != (members | departing if departing else members) or members & departing:
             raise InvariantBroken(
-                f"{raft.id}: leads {sorted(members)}, knows of {sorted(leader.progress)}, sees off {sorted(departing)}"
+                f"{raft.id}: members {sorted(members)}, progress of {sorted(leader.progress)}, departing"
+                f" {sorted(departing)}"
             )
+        end_index = last_index + 1
         for id, progress in leader.progress.items():
-            if not progress.match_index < progress.next_index <= last_index + 1:
+            if not progress.match_index < progress.next_index <= end_index:
                 raise InvariantBroken(
-                    f"{raft.id}: match {progress.match_index} < next {progress.next_index} <= {last_index + 1} of {id}"
+                    f"{raft.id}: match {progress.match_index} < next {progress.next_index} <= {end_index} of {id}"
                 )
 
 
 class ClusterHistory:
-    """Watches the servers of one cluster: call check() after each step of any of them."""
+    """Checks the history of one cluster: call check() after each step of any of its servers."""
 
     def __init__(self) -> None:
         self.leaders: dict[int, str] = {}
-        self.committed: dict[int, int] = {}  # term by index, of every entry that any server ever committed
-        self._committed_in: dict[int, int] = {}  # the term in which the first server was seen to commit it, by index
-        self._leading: dict[str, RaftState] = {}  # servers that led when last seen
+        self.committed: dict[int, int] = {}  # term by index, of every entry that any server has committed
+        self._committed_in: dict[int, int] = {}  # by index, the term of the first server seen to commit it
+        self._leading: dict[str, RaftState] = {}  # servers that led at their last check
         self.votes: dict[tuple[str, int], str] = {}
         self._seen: dict[str, tuple[int, int]] = {}  # (commit_index, term) by server
         self._configurations_seen: dict[str, tuple[int, int]] = {}  # (index, count) by server
 
     def check(self, raft: RaftState) -> None:
-        """Election safety, one vote a term, state machine safety, leader completeness, that nothing falls, and that the
-        majorities of successive configurations meet.
+        """Check election safety, one vote per term, state machine safety and leader completeness.
 
-        Costs what is new: an entry is looked at when it commits, the whole history when a server wins an election.
+        Also that terms never fall, and that the majorities of successive configurations share a voter. Each call
+        examines only what is new: an entry when it is committed, and the whole history when a server wins an election.
         """
         check_server(raft)
         id, term_now, log = raft.id, raft.term, raft.log
@@ -102,14 +105,15 @@ class ClusterHistory:
             self._leading[id] = raft
         else:
             self._leading.pop(id, None)
-        if raft.voted_for and not raft.forgot:
+        if raft.voted_for and not raft.lost_data:
             vote = self.votes.setdefault((id, term_now), raft.voted_for)
             if vote != raft.voted_for:
                 raise InvariantBroken(f"{id} voted twice in term {term_now}: {vote}, {raft.voted_for}")
         commit_seen, term_seen = self._seen.get(id, (0, 0))
         if term_now < term_seen:
             raise InvariantBroken(f"{id}: its term fell from {term_seen} to {term_now}")
-        for index in range(commit_seen + 1, raft.commit_index + 1):
+        commit_now = raft.commit_index
+        for index in range(commit_seen + 1, commit_now + 1) if commit_now > commit_seen else ():
             term = log.term_at(index)
             if term is None:
                 continue
@@ -120,9 +124,9 @@ class ClusterHistory:
                 self._committed_in[index] = term_now
                 for leader_of_now in self._leading.values():
                     self._require_complete(leader_of_now, index)
-        self._seen[id] = (max(commit_seen, raft.commit_index), term_now)
+        self._seen[id] = commit_now if commit_now > commit_seen else commit_seen, term_now
         configurations = log.configurations
-        seen = (log.configuration_index, len(configurations))
+        seen = log.configuration_index, len(configurations)
         if seen != self._configurations_seen.get(id):
             self._configurations_seen[id] = seen
             for (_, before), (index, after) in pairwise(configurations):
@@ -135,7 +139,10 @@ class ClusterHistory:
                 self._require_complete(raft, index)
 
     def _require_complete(self, leader: RaftState, index: int) -> None:
-        """A leader of a later term holds the entry; one that was deposed and has not heard of it may lack it."""
+        """Require that a leader of a later term holds the entry.
+
+        A deposed leader that does not know it yet may lack it.
+        """
         term = self.committed[index]
         _require(
             leader.term < self._committed_in[index]
@@ -145,10 +152,10 @@ class ClusterHistory:
         )
 
     def restarted(self, id: str, ballot: Ballot) -> None:
-        """A server lost its memory, and goes on with this ballot from its disk.
+        """Record that a server restarts with this ballot from its disk, without its memory.
 
-        Its commit index starts anew. A term or vote that had not reached the disk is forgotten, which is no harm as
-        nobody was told of it.
+        Its commit index starts anew. A term or vote that had not reached the disk is lost, which is harmless: no
+        message that depends on it was sent.
         """
         self._leading.pop(id, None)
         self._seen[id] = (0, ballot.term)
@@ -158,7 +165,7 @@ class ClusterHistory:
 
 
 def check_logs_match(servers: Iterable[RaftState]) -> None:
-    """Log matching: where two logs hold an equal entry, they are equal up to it."""
+    """Check log matching: where two logs hold an equal entry, they are equal up to it."""
     servers = list(servers)
     for position, one in enumerate(servers):
         for other in servers[position + 1 :]:

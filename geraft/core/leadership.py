@@ -1,35 +1,36 @@
-"""Leadership: what only a leader has. Winning an election makes it, and it is gone with the role.
+"""Leadership: the volatile state of a leader, created when it wins an election and dropped with the role.
 
-Source: the volatile state on leaders, "reinitialized after election" (Raft dissertation, figure 3.1). So nothing of an
-earlier leadership can be taken for news, and a function that asks for a Leadership can run on a leader only.
+Source: Raft dissertation, figure 3.1 ("reinitialized after election"). So no state of an earlier leadership can be
+mistaken for the present one, and a function that takes a Leadership can run on a leader only.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from geraft.core.effects import (
     ChangeEnded,
     ChangeOutcome,
     Effect,
+    ProposalsOutcomeUnknown,
     ReadRefused,
-    Reason,
+    RefusalReason,
     TransferEnded,
-    WaitersOutcomeUnknown,
 )
+from geraft.core.entries import StateCheck, StateHash
 from geraft.core.membership import Configuration, MembershipChange
-from geraft.core.progress import Progress
-from geraft.core.state_tally import StateTally
+from geraft.core.progress import FollowerProgress
 
 
 @dataclass(slots=True)
-class Transfer:
-    """Leadership is on its way to another voter. token: 0 if nobody asked for it but we ourselves.
+class LeadershipTransfer:
+    """A transfer of leadership to another voter. token: 0 if the core started it itself.
 
-    not_before_seconds: the target may lead from then on; until then whoever works for the only leader can end that.
+    not_before_seconds: the target may lead from then on; until then we continue as the leader, and accept writes.
+    asked: the target has been asked to start an election.
     """
 
     token: int
@@ -41,7 +42,7 @@ class Transfer:
 
 @dataclass(slots=True)
 class CatchUp:
-    """One server on its way to be a voter. goal_index: the end of the log when the round began."""
+    """Progress of one server towards becoming a voter. goal_index: the end of the log when the round began."""
 
     goal_index: int
     began_at_seconds: float
@@ -50,19 +51,20 @@ class CatchUp:
 
 
 @dataclass(slots=True)
-class Change:
-    """The change of the membership that is under way. target: unknown until it has begun. came_in: who became a learner
-    by it.
+class PendingMembershipChange:
+    """The membership change that is under way. target: None until the change has begun.
 
-    appended: whether any step of it is in the log. given_up: why, once it is being taken back. lagging: who
-    did not catch up, if that is why. waited: whether anybody had to.
+    added_learners: servers that this change has added. appended: at least one step of it is in the log.
+    given_up: while it is being rolled back, the reason. lagging: the server that did not catch up, if that is the
+    reason.
+    waited: some server had to catch up.
     """
 
     token: int
     wanted: MembershipChange
     deadline_seconds: float
     target: Configuration | None = None
-    came_in: set[str] = field(default_factory=set)
+    added_learners: set[str] = field(default_factory=set)
     catching_up: dict[str, CatchUp] = field(default_factory=dict)
     appended: bool = False
     given_up: str = ""
@@ -70,34 +72,106 @@ class Change:
     waited: bool = False
 
 
-class Leadership:
-    """One leader's state in one term. elected_by: whose votes it won by. peers: everyone else who gets the log.
+CHECKS_MAX = 16
+"""Checks whose reported hashes are kept: a server that lags reports later."""
 
-    next_index: the one after the end of the log that it won with. Its no-op is that entry.
+
+class StateHashTally:
+    """The state hashes reported in one leader's term, and the checks that follow from them.
+
+    agreed: the newest hash that a majority has reported. wanted: the next check, if it is needed before its turn.
+    full_check_index: the entry of the last check of whole states. suspects: the servers whose differing hashes led to
+    that check. proven_index: the newest check of whole states in which a majority agreed and a server differed.
+    alarmed_index: the newest one in which states differed and no majority agreed.
+
+    next_check_at_seconds, next_full_check_at_seconds: the earliest time of the next check, and of one of whole states.
+    settled_at_seconds: by then the servers have answered the last check.
     """
 
     __slots__ = (
+        "_heard",
+        "next_check_at_seconds",
+        "agreed",
+        "alarmed_index",
+        "next_full_check_at_seconds",
+        "full_check_index",
+        "suspects",
+        "proven_index",
+        "settled_at_seconds",
+        "wanted",
+    )
+
+    def __init__(self, now_seconds: float) -> None:
+        self._heard: dict[int, dict[str, StateHash]] = {}
+        self.agreed: StateHash | None = None
+        self.wanted: StateCheck | None = None
+        self.full_check_index = 0
+        self.suspects: set[str] = set()
+        self.proven_index = self.alarmed_index = 0
+        self.next_check_at_seconds = self.next_full_check_at_seconds = self.settled_at_seconds = now_seconds
+
+    def of(self, index: int) -> dict[str, StateHash]:
+        """Return the hashes reported for the check at index, by server."""
+        return self._heard.get(index, {})
+
+    def note(self, id: str, hashes: Iterable[StateHash]) -> list[int]:
+        """Store the last hashes of a server. Return the indexes of the checks that it had not reported before."""
+        news = []
+        for made in hashes:
+            heard = self._heard.get(made.index)
+            if heard is None:
+                if len(self._heard) >= CHECKS_MAX and not self._evict_before(made.index):
+                    continue  # older than all checks that are kept
+                heard = self._heard[made.index] = {}
+            if id not in heard:
+                heard[id] = made
+                news.append(made.index)
+        return news
+
+    def _evict_before(self, index: int) -> bool:
+        """Drop the oldest check if it is before index.
+
+        The last check of whole states stays, as its hashes may take long.
+        """
+        oldest = min(at for at in self._heard if at != self.full_check_index)
+        if oldest > index:
+            return False
+        del self._heard[oldest]
+        return True
+
+
+class Leadership:
+    """State of a leader in one term. elected_by: the voters that elected it. peers: all other members.
+
+    next_index: the index after the end of its log when it was elected, which is that of its no-op.
+    """
+
+    __slots__ = (
+        "began_at_seconds",
         "change",
-        "confirmed_by",
+        "exclusive_configuration_index",
         "departing",
         "elected_by",
         "heartbeat_at_seconds",
+        "is_leaving",
+        "exclusive_lease_in_use",
         "lease_broken",
         "leases_wanted_until_seconds",
         "noop_index",
         "progress",
-        "quickest",
-        "race_round",
+        "guaranteed_until_seconds",
+        "fastest_quorum",
+        "full_round",
         "reads_confirming",
         "reads_waiting",
         "round",
         "rounds_sent",
-        "snapshot_again_at_seconds",
-        "sole_until_seconds",
+        "next_snapshot_at_seconds",
+        "exclusive_until_seconds",
         "tally",
         "term",
-        "tick_again_at_seconds",
-        "told_of_wall_clock",
+        "next_time_entry_at_seconds",
+        "warned_of_wall_clock",
         "transfer",
         "uncommitted",
         "uncommitted_bytes",
@@ -107,64 +181,75 @@ class Leadership:
         self, *, term: int, elected_by: set[str], peers: Collection[str], next_index: int, now_seconds: float
     ) -> None:
         self.term = term
+        self.began_at_seconds = now_seconds
         self.elected_by = elected_by
-        self.progress = {id: Progress(next_index=next_index, now_seconds=now_seconds) for id in peers}
-        self.departing: dict[str, float] = {}  # removed servers that still get the log, and until when
-        self.noop_index = next_index  # once it is committed, so is all that earlier terms left
-        self.uncommitted: deque[tuple[int, int]] = deque()  # (last index, bytes) of our term's batches
+        self.progress = {id: FollowerProgress(next_index=next_index, now_seconds=now_seconds) for id in peers}
+        self.departing: dict[str, float] = {}  # removed servers that still receive the log, and until when
+        self.noop_index = next_index  # once this entry is committed, so are all entries of earlier terms
+        self.uncommitted: deque[tuple[int, int]] = deque()  # (last index, bytes) of the batches of our term
         self.uncommitted_bytes = 0
         self.heartbeat_at_seconds = now_seconds  # when the next round is due
         self.round = 0
-        self.race_round = 0  # the last one that went to everybody, until a quorum has answered it
-        self.quickest: tuple[str, ...] = ()  # who did so first: with us a quorum, if anybody
-        self.rounds_sent: deque[tuple[int, float]] = deque()  # (round, when it was sent)
+        self.full_round = 0  # the last round sent to all followers; 0 once a quorum has answered it
+        # the followers that answered it first: with us a quorum; empty if unknown
+        self.fastest_quorum: tuple[str, ...] = ()
+        self.rounds_sent: deque[tuple[int, float]] = deque()  # (round, time it was sent)
         self.reads_waiting: list[int] = []  # tokens that the next round will confirm
         self.reads_confirming: deque[tuple[int, tuple[int, ...], int]] = deque()  # (round, tokens, read index)
-        self.lease_broken = False  # we asked for an election ourselves
-        self.leases_wanted_until_seconds = -math.inf  # somebody reads under leases
-        self.confirmed_by = 0  # index of the configuration by which we are known to be the only leader, 0 if we are not
-        self.sole_until_seconds = -math.inf  # until then nobody else can lead, by our clock; other threads read it
-        self.tick_again_at_seconds = now_seconds  # not earlier do we append an entry only to tell the time
-        self.told_of_wall_clock = False
-        self.tally = StateTally(now_seconds)
-        self.snapshot_again_at_seconds = now_seconds  # not earlier do we have one made for a follower
-        self.transfer: Transfer | None = None
-        self.change: Change | None = None
+        self.lease_broken = False  # we have asked another server to start an election
+        self.leases_wanted_until_seconds = -math.inf  # until then followers are asked for leases
+        self.exclusive_configuration_index = 0  # under which we hold the exclusive lease; 0 without one
+        self.exclusive_until_seconds = -math.inf  # no other server can lead before, by our clock; read by other threads
+        self.exclusive_lease_in_use = False  # callers on this node rely on that time, so it must be kept
+        self.guaranteed_until_seconds = -math.inf  # the latest exclusive_until_seconds that callers may have read
+        self.is_leaving = False  # the next configuration does not contain us, so the exclusive lease is not extended
+        self.next_time_entry_at_seconds = now_seconds  # earliest time of the next entry that only advances log time
+        self.warned_of_wall_clock = False
+        self.tally = StateHashTally(now_seconds)
+        # earliest time at which the app is asked for another snapshot for followers
+        self.next_snapshot_at_seconds = now_seconds
+        self.transfer: LeadershipTransfer | None = None
+        self.change: PendingMembershipChange | None = None
+
+    @property
+    def sole_until_seconds(self) -> float:
+        """The earlier name of exclusive_until_seconds, for scripts that play scenarios."""
+        return self.exclusive_until_seconds
 
     def sent_at_seconds(self, round: int) -> float:
-        """When the round was sent, or the last one before it that is remembered; -inf if none is."""
+        """Return when the round was sent, or the last one before it that is remembered; -inf if there is none."""
         return next((at for number, at in reversed(self.rounds_sent) if number <= round), -math.inf)
 
     def appended(self, last_index: int, size_bytes: int) -> None:
-        """Another batch of ours waits to be committed."""
+        """Record another batch of ours that is not committed yet."""
         self.uncommitted.append((last_index, size_bytes))
         self.uncommitted_bytes += size_bytes
 
     def committed(self, index: int) -> None:
-        """Whatever waited up to index does so no more."""
+        """Drop the records of all batches up to index."""
         uncommitted = self.uncommitted
         while uncommitted and uncommitted[0][0] <= index:
             self.uncommitted_bytes -= uncommitted.popleft()[1]
 
     def configuration_changed(self, peers: Collection[str], *, next_index: int, now_seconds: float) -> None:
-        """Others get the log from now on. Who is out of it gets it until it can know that."""
-        self.quickest = ()  # they may be no quorum any more
+        """Send the log to these peers from now on. Removed members receive it until they can know of their removal."""
+        self.fastest_quorum = ()  # the remaining ones may not be a quorum
         for id in peers:
             if id not in self.progress or self.departing.pop(id, None) is not None:
-                # Also for one who comes back: answers of its earlier life are not to count.
-                self.progress[id] = Progress(next_index=next_index, now_seconds=now_seconds)
+                # Also for a member that was removed and added again: replies from before must not count.
+                self.progress[id] = FollowerProgress(next_index=next_index, now_seconds=now_seconds)
         for id in self.progress:
             if id not in peers:
                 self.departing.setdefault(id, math.inf)
 
     def ended(self, *, by_later_term: bool) -> list[Effect]:
-        """What to tell everyone who waits for something of this leadership."""
+        """Return the effects that end all calls waiting for this leadership."""
         effects: list[Effect] = []
         tokens = [token for _, waiting, _ in self.reads_confirming for token in waiting] + self.reads_waiting
         if tokens:
-            effects.append(ReadRefused(tokens=tuple(tokens), reason=Reason.STEPPED_DOWN))
+            effects.append(ReadRefused(tokens=tuple(tokens), reason=RefusalReason.STEPPED_DOWN))
         if self.transfer is not None:
-            reason = None if by_later_term and self.transfer.asked else Reason.STEPPED_DOWN
+            reason = None if by_later_term and self.transfer.asked else RefusalReason.STEPPED_DOWN
             effects.append(TransferEnded(token=self.transfer.token, reason=reason, target=self.transfer.target))
         if self.change is not None:
             if self.change.appended:  # the next leader may complete the last step
@@ -172,5 +257,5 @@ class Leadership:
             else:
                 outcome, sentence = ChangeOutcome.NOT_LEADER, "leadership was lost before the change had begun"
             effects.append(ChangeEnded(token=self.change.token, outcome=outcome, sentence=sentence))
-        effects.append(WaitersOutcomeUnknown(term=self.term))
+        effects.append(ProposalsOutcomeUnknown(term=self.term))
         return effects

@@ -1,7 +1,7 @@
-"""The log as the core sees it: where its terms change, its configurations, and its newest entries.
+"""The core's view of the log: its terms, its configurations, and a cache of the newest entries.
 
-The whole log lives in the store. Of it the core keeps the term of every index (a few numbers, as terms rarely change),
-the configurations, and a bounded tail of entries for peers and the app.
+The store holds the whole log. The core keeps the term of every index (a few numbers, as terms rarely change), the
+configurations, and a bounded tail of entries for peers and the app.
 """
 
 from __future__ import annotations
@@ -9,16 +9,16 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 
-from geraft.core.entries import ZERO, EntryBatch, EntryId
+from geraft.core.entries import INDEX_MAX, NO_ENTRY, EntryBatch, EntryId
 from geraft.core.membership import NO_MEMBERS, Configuration
 from geraft.core.snapshots import Snapshot
 
 BATCH_OVERHEAD_BYTES = 256
-"""What a cached batch takes beside its bytes, roughly."""
+"""Approximate memory of a cached batch beside its commands."""
 
 
 class Log:
-    """Entries (base, last_entry]; base is what stands before the first one held.
+    """Entries (base, last_entry]. base: the entry directly before the oldest one held.
 
     terms: (first index, term) wherever the term changes, ascending. configurations: (index, configuration), ascending;
     the first is the one in force at base.
@@ -27,8 +27,8 @@ class Log:
     def __init__(
         self,
         *,
-        base: EntryId = ZERO,
-        last_entry: EntryId = ZERO,
+        base: EntryId = NO_ENTRY,
+        last_entry: EntryId = NO_ENTRY,
         terms: Sequence[tuple[int, int]] = (),
         configurations: Sequence[tuple[int, Configuration]] = (),
     ) -> None:
@@ -37,40 +37,40 @@ class Log:
         self._term_starts = [first_index for first_index, _ in terms]
         self._terms = [term for _, term in terms]
         self.configurations = list(configurations)
-        self._know_configuration()
-        # The cached tail: batches without gaps up to last_entry, and their first indexes.
+        self._update_configuration()
+        # The cache: batches without gaps up to last_entry, and their first indexes.
         self._batches: list[EntryBatch] = []
         self._firsts: list[int] = []
         self.cached_bytes = 0
-        self.evicted_to = 0  # up to there entries were forgotten, as newer ones filled the cache
+        self.evicted_to = 0  # the last entry that was evicted to make room for newer ones
 
     @property
     def cached_from(self) -> int:
-        """The first index in memory; last_entry.index + 1 if there is none."""
+        """The first index in the cache; last_entry.index + 1 if the cache is empty."""
         return self._firsts[0] if self._firsts else self.last_entry.index + 1
 
-    def _know_configuration(self) -> None:
-        """Keep the latest configuration at hand, after a change of them: every message is held against it.
+    def _update_configuration(self) -> None:
+        """Cache the latest configuration after a change of the list, as every message is checked against it.
 
-        It is in force whether committed or not (Raft dissertation 4.1). configuration_index: of the entry that has it.
+        It is in force whether committed or not (Raft dissertation 4.1). configuration_index: the index of its entry.
         """
         latest = self.configurations[-1] if self.configurations else (0, NO_MEMBERS)
         self.configuration_index, self.configuration = latest
 
     def configuration_at(self, index: int) -> tuple[int, Configuration]:
-        """The configuration in force for who knows the log up to index, and the index of its entry."""
+        """Return the configuration in force in a log that ends at index, and the index of its entry."""
         for entry_index, configuration in reversed(self.configurations):
             if entry_index <= index:
                 return entry_index, configuration
         return 0, NO_MEMBERS
 
     def votes_since(self, index: int, id: str) -> bool:
-        """Whether id is a voter in the configuration in force at index, or in a later one."""
+        """Return whether id is a voter in the configuration in force at index, or in a later one."""
         in_force_from, _ = self.configuration_at(index)
         return any(at >= in_force_from and id in known.voter_ids for at, known in self.configurations)
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at index; None if the log does not hold it."""
+        """Return the term of the entry at index; None if the log does not hold it."""
         if index == self.last_entry.index:
             return self.last_entry.term
         if index == self.base.index:
@@ -80,7 +80,7 @@ class Log:
         return self._terms[bisect_right(self._term_starts, index) - 1]
 
     def append(self, batch: EntryBatch) -> None:
-        """Add the batch directly after last_entry."""
+        """Append a batch that directly follows last_entry."""
         assert batch.first_index == self.last_entry.index + 1, "a batch must follow the log without a gap"
         assert batch.term >= self.last_entry.term, "terms never fall along a log"
         if not self._terms or self._terms[-1] != batch.term:
@@ -88,14 +88,14 @@ class Log:
             self._terms.append(batch.term)
         if batch.configuration is not None:
             self.configurations.append((batch.first_index, batch.configuration))
-            self._know_configuration()
+            self._update_configuration()
         self._batches.append(batch)
         self._firsts.append(batch.first_index)
         self.cached_bytes += batch.size_bytes + BATCH_OVERHEAD_BYTES
         self.last_entry = batch.last_entry
 
     def truncate_to(self, index: int) -> None:
-        """Drop every entry after index, and the configurations among them."""
+        """Remove all entries after index, and the configurations among them."""
         term = self.term_at(index)
         assert term is not None, "only what is held can become the end of the log"
         while self._batches and self._batches[-1].last_index > index:
@@ -112,11 +112,11 @@ class Log:
             self._terms.pop()
         while self.configurations and self.configurations[-1][0] > index:
             self.configurations.pop()
-            self._know_configuration()
+            self._update_configuration()
         self.last_entry = EntryId(term, index)
 
     def compact_to(self, index: int) -> None:
-        """Drop every entry up to index, which is held; it becomes the base."""
+        """Remove all entries up to index, which must be held. It becomes the base."""
         term = self.term_at(index)
         assert term is not None, "only what is held can be cut off"
         self.base = EntryId(term, index)
@@ -133,17 +133,17 @@ class Log:
         del self._batches[:count], self._firsts[:count]
 
     def reset(self, snapshot: Snapshot) -> None:
-        """Hold nothing but the snapshot's last entry as the base, and its configuration."""
+        """Replace the whole log with the snapshot: its last entry is the new base."""
         self.base = self.last_entry = snapshot.last_entry
         self._term_starts, self._terms = [], []
         self.configurations = [(snapshot.configuration_index, snapshot.configuration)]
-        self._know_configuration()
+        self._update_configuration()
         self._batches, self._firsts, self.cached_bytes, self.evicted_to = [], [], 0, 0
 
     def cached(self, first_index: int, last_index: int, bytes_max: int) -> tuple[EntryBatch, ...] | None:
-        """The entries from first_index on, up to last_index or about bytes_max, but at least one batch.
+        """Return cached entries from first_index on, up to last_index or about bytes_max, but at least one batch.
 
-        None if first_index is not in memory.
+        None if first_index is not in the cache.
         """
         firsts = self._firsts
         if not firsts or not firsts[0] <= first_index <= self.last_entry.index:
@@ -161,39 +161,46 @@ class Log:
             batches.append(part)
         return tuple(batches)
 
-    def evict(self, last_index: int, bytes_max: int) -> None:
-        """If more than bytes_max are cached, forget the oldest batches, none that ends after last_index.
+    def evict(self, last_index: int, bytes_max: int, handed_to_app: int = INDEX_MAX) -> None:
+        """Evict the oldest batches if more than bytes_max are cached, but none that ends after last_index.
 
-        Goes an eighth below bytes_max, so that a full cache does not move its lists at every write.
+        A batch that the app has not received stays, however large it is, if those behind it fit into the cache.
+        Stops an eighth below bytes_max, so that a full cache does not move its lists at every write.
         """
         if self.cached_bytes <= bytes_max:
             return
         wanted = bytes_max - bytes_max // 8
         count = 0
         for batch in self._batches:
+            left_bytes = self.cached_bytes - batch.size_bytes - BATCH_OVERHEAD_BYTES
             if self.cached_bytes <= wanted or batch.last_index > last_index:
                 break
-            self.cached_bytes -= batch.size_bytes + BATCH_OVERHEAD_BYTES
+            if batch.last_index > handed_to_app and left_bytes <= wanted:
+                break
+            self.cached_bytes = left_bytes
             self.evicted_to = batch.last_index
             count += 1
         del self._batches[:count], self._firsts[:count]
 
     def first_conflict(self, batch: EntryBatch) -> int:
-        """The first index of the batch that is not in the log with the batch's term; batch.last_index + 1 if none."""
+        """Return the first index of the batch that the log lacks or has with another term; last_index + 1 if none."""
         last_common = min(batch.last_index, self.last_entry.index)
         if batch.first_index > last_common:
             return batch.first_index
         if self.term_at(batch.first_index) == batch.term == self.term_at(last_common):
-            return last_common + 1  # terms never fall along a log, so all between are of that term too
+            return last_common + 1  # terms never fall along a log, so all entries between have this term too
         index = batch.first_index
         while index <= last_common and self.term_at(index) == batch.term:
             index += 1
         return index
 
     def last_possible_match(self, other: EntryId) -> EntryId:
-        """The last entry here that a log whose entry is `other` may hold too: not after it in term, nor in index.
+        """Return the last entry here that a log with the entry `other` may hold too.
 
-        Skips a whole term at a time, so two logs find where they part in as many questions as they differ in terms.
+        It is not after `other` in term, nor in index.
+
+        Skips a whole term at a time, so two logs find their last common entry in as many round trips as they differ in
+        terms.
         """
         index = min(other.index, self.last_entry.index)
         term = self.term_at(index)

@@ -1,8 +1,8 @@
-"""Log time: what the leader stamps each batch with, and what its followers' clocks say of that.
+"""Log time: the two clocks with which a leader stamps each batch, checked against the clocks of the other members.
 
-One clock counts for how long the cluster has had a leader: no wall clock, which somebody may set, and no time without a
-leader. It goes by the leader's monotonic clock, but no faster than a majority measures. The other one is the wall clock
-of the leader, as far as a majority has come to that time.
+The first, elapsed time, counts how long the cluster has had a leader. It depends on no wall clock, which may be set. It
+follows the leader's monotonic clock, but no faster than a majority measures, and never goes back. The second, the
+calendar, is date and time by the wall clocks of a majority. It goes back if these were set back.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from geraft.core.entries import INDEX_MAX, EntryTime, in_us
+from geraft.core.entries import INDEX_MAX, EntryTime, to_microseconds
 from geraft.core.quorum import agreed_value
 
 if TYPE_CHECKING:
@@ -18,40 +18,53 @@ if TYPE_CHECKING:
     from geraft.core.settings import Settings
 
 ROUNDS_AHEAD = 3
-"""The time may be so many heartbeats ahead of what a majority has measured: its last answers may be as old."""
+"""Elapsed time may be this many heartbeats ahead of a majority's measurements, as their last replies may be that old.
+"""
 LEAP_US = 60_000_000
-"""A leader's time that is so far ahead of what our own clock explains is told as wrong. Less may be a heartbeat that
-came late, with all that were sent behind it."""
-BEHIND_US = 60_000_000
-"""A wall clock that is so far behind the log is told as wrong. Less may be the answer of a server that stood still."""
+"""A leader's elapsed time that is further ahead of our own clock is reported. A smaller lead may be a late heartbeat.
+"""
+CLOCK_BEHIND_US = 60_000_000
+"""A wall clock that is further behind the log is reported. A smaller lag may be the reply of a server that stalled."""
+STEP_BACK_US = 10_000_000
+"""The calendar steps back if it is further ahead of a majority; otherwise it stands still until they reach it."""
+STEP_BACK_AFTER_SECONDS = 3.0
+"""The calendar must have been ahead for this long: after a late reply, a clock seems slow until the next one."""
+CLOCK_SET_US = 1_000
+"""A smaller change of a wall clock is measuring noise, not a change of the clock."""
 
 
 class LogClock:
-    """The time of the log, as one server knows it; on a leader it runs.
+    """Log time as one server knows it. On a leader it runs.
 
-    id: the server's. latest: the time of the last entry, or what a leader has told since. due_us: when the app wants to
-    hear of the time, 0 for never. now_seconds, everywhere: of the monotonic clock that Tick tells.
+    id: of this server. latest: the time of the last entry, or a later one received from a leader. due_us: the app's
+    next deadline, 0 for none. now_seconds, in all methods: by the monotonic clock of Tick.
     """
 
     def __init__(self, *, id: str, latest: EntryTime, settings: Settings) -> None:
         self._id = id
         self.latest = latest
         self.due_us = 0
-        # Wall clocks less our monotonic one, which goes on evenly: so what was heard once can be gone by for long.
+        self.may_step_back = False
+        """Whether the calendar may go back: from feature level 2 on, when all members apply that alike."""
+        self._wall_stamped_us = latest.elapsed_us  # elapsed time of the entry that set the calendar last
+        # Wall clocks minus our monotonic clock. The difference is stable, so one measurement stays useful for long.
         self._wall_us: int | None = None
-        self._others_wall_us: dict[str, int | None] = {}  # None of who does not know that it should tell
+        self._others_wall_us: dict[str, int | None] = {}  # None for members of releases that do not send it
 
-        # Of a leader.
+        # State of a leader.
         self._began_us = 0
         self._began_at_seconds = 0.0
-        self._measured: dict[str, float] = {}  # the time by each follower's own clock, when it answered last
-        self._judged_for: Configuration | None = None  # None once there is news to judge
+        self._measured: dict[str, float] = {}  # elapsed time by each follower's clock, at its last reply
+        self._evaluated_for: Configuration | None = None  # None after new measurements
         self._limit_us = math.inf
-        self._ahead_us = 0.0  # so far our wall clock is ahead of what a majority has come to
-        self.stamped_us = 0  # of the last entry that we have appended
-        self.wall_behind_us = 0  # so far the wall clock was behind the log when that was appended
+        # Latest time that a majority's wall clocks have reached, minus our monotonic clock.
+        self._majority_reached_us = -math.inf
+        self._majority_passed_us = math.inf  # earliest that they have not passed, likewise
+        self._ahead_since_seconds: float | None = None  # since when the calendar has been ahead of a majority
+        self._steps_back = False  # whether the calendar steps back with the next entry
+        self.stamped_us = 0  # elapsed time of our last entry
 
-        # Of a follower.
+        # State of a follower.
         self._followed_term = 0
         self._heard_us = 0
         self._heard_at_seconds = 0.0
@@ -59,75 +72,118 @@ class LogClock:
         self.tune(settings)
 
     def tune(self, settings: Settings) -> None:
-        """Go by other settings from now on."""
+        """Use new settings."""
         self._drift_max = settings.clock_drift_max
-        self._allowance_us = ROUNDS_AHEAD * in_us(settings.heartbeat_interval_seconds)
-        self._judged_for = None
+        self._allowance_us = ROUNDS_AHEAD * to_microseconds(settings.heartbeat_interval_seconds)
+        self._evaluated_for = None
 
-    def ticked(self, now_seconds: float, wall_us: int) -> None:
-        """What our own clocks say; wall_us: 0 if nobody looked."""
+    def read_clocks(self, now_seconds: float, wall_us: int) -> None:
+        """Record our own clocks. wall_us: 0 if the wall clock was not read."""
         if wall_us:
-            self._wall_us = wall_us - in_us(now_seconds)
+            own_us = wall_us - to_microseconds(now_seconds)
+            if self._wall_us is None or abs(own_us - self._wall_us) > CLOCK_SET_US:
+                self._wall_us = own_us
+                self._evaluated_for = None
 
-    def known(self, time: EntryTime) -> None:
-        """The log has come to that time."""
-        self.latest = self.latest.or_later(time)
+    def advance_to(self, time: EntryTime) -> None:
+        """Adopt the time of an entry. After a restart the app reports the times of earlier entries again."""
+        is_last = time.elapsed_us >= self._wall_stamped_us
+        wall_us = time.wall_us if is_last else self.latest.wall_us
+        self.latest = EntryTime(max(self.latest.elapsed_us, time.elapsed_us), wall_us)
+        self._wall_stamped_us = max(self._wall_stamped_us, time.elapsed_us)
 
-    # A leader's side
+    # Leader
 
-    def lead(self, now_seconds: float) -> None:
-        """From now on the time runs here. What passed without a leader does not count."""
+    def start_leading(self, now_seconds: float) -> None:
+        """Run log time from now on. The time without a leader does not count."""
         self._began_us, self._began_at_seconds = self.latest.elapsed_us, now_seconds
         self._measured = {}
-        self._judged_for = None
+        self._evaluated_for = None
+        self._ahead_since_seconds, self._steps_back = None, False
 
-    def wall_heard(self, sender: str, wall_us: int, now_seconds: float) -> None:
-        """A member tells what time it is there; 0 if it does not know that it should."""
+    def record_wall_clock(self, sender: str, wall_us: int, now_seconds: float) -> None:
+        """Record a member's wall clock; 0 from releases that do not send it."""
         if wall_us:
-            self._others_wall_us[sender] = wall_us - in_us(now_seconds)
+            self._others_wall_us[sender] = wall_us - to_microseconds(now_seconds)
         else:
             self._others_wall_us.setdefault(sender, None)
-        self._judged_for = None
+        self._evaluated_for = None
 
-    def measured(self, sender: str, elapsed_us: int) -> None:
-        """A follower tells the time by its own clock; 0 if it can't yet, or does not know that it should."""
+    def record_elapsed(self, sender: str, elapsed_us: int) -> None:
+        """Record elapsed time by a follower's own clock; 0 if it is unknown there."""
         self._measured[sender] = elapsed_us or math.inf
-        self._judged_for = None
+        self._evaluated_for = None
 
     def elapsed_us(self, now_seconds: float, configuration: Configuration) -> int:
-        """For how long the cluster has had a leader, now."""
+        """Return how long the cluster has had a leader."""
         running = self.running_us(now_seconds)
         latest = self.latest.elapsed_us
-        if latest - running > self._allowance_us:  # the log was ahead of what we knew when we won
+        if latest - running > self._allowance_us:  # the log was ahead of the time that we knew when elected
             self._began_us, self._began_at_seconds = latest, now_seconds
             running = latest
-            self._judged_for = None
-        if configuration is not self._judged_for:
-            self._judge(configuration)
+            self._evaluated_for = None
+        if configuration is not self._evaluated_for:
+            self._evaluate(configuration)
         return max(latest, running if running <= self._limit_us else int(self._limit_us))
 
     def running_us(self, now_seconds: float) -> int:
-        """The same, by our clock alone."""
-        return self._began_us + in_us(now_seconds - self._began_at_seconds)
+        """Return elapsed time by our own clock alone."""
+        return self._began_us + to_microseconds(now_seconds - self._began_at_seconds)
 
     def stamp(self, now_seconds: float, configuration: Configuration) -> EntryTime:
-        """The time of what is appended now: later than all before it."""
+        """Return the time for a new entry: later than that of all entries before it."""
         latest = self.latest
         elapsed_us = max(self.elapsed_us(now_seconds, configuration), latest.elapsed_us + 1)
-        wall_us = latest.wall_us
-        if self._wall_us is not None and self._ahead_us < math.inf:
-            own_us = in_us(now_seconds) + self._wall_us - int(self._ahead_us)
-            self.wall_behind_us = wall_us - own_us
-            wall_us = max(wall_us, own_us)
         self.stamped_us = elapsed_us
-        return EntryTime(min(elapsed_us, INDEX_MAX), min(wall_us, INDEX_MAX))
+        return EntryTime(min(elapsed_us, INDEX_MAX), min(self._calendar_us(now_seconds), INDEX_MAX))
 
-    def _judge(self, configuration: Configuration) -> None:
-        """What a majority of each group of voters has come to.
+    def _calendar_us(self, now_seconds: float) -> int:
+        """Return the time that a majority's wall clocks have reached.
 
-        Who can't tell is taken to agree with us. Who was not heard yet has come to nothing; those who elected us were.
+        It stands still while that is earlier than the log.
+
+        It goes back only if must_step_back() has decided so.
         """
-        self._judged_for = configuration
+        wall_us = self.latest.wall_us
+        if self._majority_reached_us == -math.inf:
+            return wall_us
+        if self._steps_back:
+            self._steps_back = False
+            return max(to_microseconds(now_seconds) + int(self._majority_passed_us), 0)
+        return max(wall_us, to_microseconds(now_seconds) + int(self._majority_reached_us))
+
+    def must_step_back(self, now_seconds: float, configuration: Configuration) -> bool:
+        """Return whether the calendar steps back with the next entry, as a majority has stayed behind it."""
+        if configuration is not self._evaluated_for:
+            self._evaluate(configuration)
+        ahead_us = self.ahead_us(now_seconds)
+        if not self.may_step_back or ahead_us <= STEP_BACK_US:
+            self._ahead_since_seconds = None
+        elif self._ahead_since_seconds is None:
+            self._ahead_since_seconds = now_seconds
+        since_seconds = self._ahead_since_seconds
+        self._steps_back = since_seconds is not None and now_seconds - since_seconds >= STEP_BACK_AFTER_SECONDS
+        return self._steps_back
+
+    def ahead_us(self, now_seconds: float) -> float:
+        """Return how far the log's calendar is ahead of the wall clocks of a majority; negative if it is behind."""
+        return self.latest.wall_us - to_microseconds(now_seconds) - self._majority_passed_us
+
+    def clock_ahead_seconds(self, id: str) -> float:
+        """Return how far a server's wall clock is ahead of a majority's; 0 if unknown. Any thread may call this."""
+        wall_us, reached_us = (
+            self._wall_us if id == self._id else self._others_wall_us.get(id),
+            self._majority_reached_us,
+        )
+        return 0.0 if wall_us is None or reached_us == -math.inf else (wall_us - reached_us) / 1e6
+
+    def _evaluate(self, configuration: Configuration) -> None:
+        """Compute what a majority of each group of voters has reached, from the latest measurements.
+
+        A member that cannot send its clock counts as agreeing with ours. A member that was not heard yet counts as not
+        having reached any time; those that elected us have been heard.
+        """
+        self._evaluated_for = configuration
         groups = configuration.quorum_groups
         began_us = self._began_us
         agreed = agreed_value(lambda id: math.inf if id == self._id else self._measured.get(id, began_us), groups)
@@ -135,21 +191,26 @@ class LogClock:
         own = self._wall_us
         if own is not None:
             walls = {id: own if wall is None else wall for id, wall in self._others_wall_us.items()} | {self._id: own}
-            self._ahead_us = max(0, own - agreed_value(lambda id: walls.get(id, -math.inf), groups))
+            self._majority_reached_us = agreed_value(lambda id: walls.get(id, -math.inf), groups)
+            self._majority_passed_us = -agreed_value(lambda id: -walls.get(id, math.inf), groups)
 
     def is_due(self, now_seconds: float, configuration: Configuration) -> bool:
-        """Whether the app wants to hear the time, and nothing that was appended tells it."""
+        """Return whether the app's deadline has come, and no entry has that time yet."""
         return self.stamped_us < self.due_us <= self.elapsed_us(now_seconds, configuration)
 
     def due_in_seconds(self, now_seconds: float) -> float | None:
-        """When it will be due on a leader, by its own clock; None for never."""
+        """Return when the app's deadline is due on a leader, by its own clock; None for never."""
         return (self.due_us - self.running_us(now_seconds)) / 1e6 if self.stamped_us < self.due_us else None
 
-    # A follower's side
+    # Follower
 
-    def hear(self, term: int, elapsed_us: int, now_seconds: float) -> int:
-        """The leader of the term tells the time. Gives what it is by our own clock, since we heard that leader first;
-        0 if it tells none."""
+    def follow_leader(self, term: int, elapsed_us: int, now_seconds: float) -> int:
+        """Adopt the elapsed time of the leader of the term.
+
+        Return it by our own clock since that leader's first message.
+
+        0 if the leader sends none.
+        """
         if not elapsed_us:
             return 0
         if term != self._followed_term:
@@ -157,18 +218,21 @@ class LogClock:
             self._heard_us, self._heard_at_seconds = elapsed_us, now_seconds
         if elapsed_us > self.latest.elapsed_us:
             self.latest = self.latest._replace(elapsed_us=elapsed_us)
-        return self._heard_us + in_us(now_seconds - self._heard_at_seconds)
+        return self._heard_us + to_microseconds(now_seconds - self._heard_at_seconds)
 
-    def runs_too_fast(self, term: int, elapsed_us: int, now_seconds: float) -> bool:
-        """Whether the leader's time has gone further than our own clock explains; told once for each such leap."""
+    def has_leapt(self, term: int, elapsed_us: int, now_seconds: float) -> bool:
+        """Return whether the leader's elapsed time has advanced further than our own clock explains.
+
+        True once for each leap.
+        """
         if term != self._followed_term or not elapsed_us:
             return False
-        passed_us = in_us(now_seconds - self._heard_at_seconds)
+        passed_us = to_microseconds(now_seconds - self._heard_at_seconds)
         if elapsed_us - self._heard_us <= passed_us * (1 + 3 * self._drift_max) + LEAP_US:
             return False
         self._heard_us, self._heard_at_seconds = elapsed_us, now_seconds
         return True
 
     def wall_now_us(self, now_seconds: float) -> int:
-        """What our wall clock says, for the leader; 0 if nobody has told."""
-        return in_us(now_seconds) + self._wall_us if self._wall_us is not None else 0
+        """Return our wall clock, for the leader; 0 if unknown."""
+        return to_microseconds(now_seconds) + self._wall_us if self._wall_us is not None else 0

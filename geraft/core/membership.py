@@ -1,7 +1,7 @@
-"""Who is in the cluster, and who votes.
+"""Members and configurations: who belongs to the cluster, who votes, and the steps from one configuration to another.
 
-Source: Raft dissertation 4.1 (the latest configuration in the log is in force, committed or not), 4.2.1 (learners),
-4.3 (joint consensus).
+Source: Raft dissertation 4.1 (the latest configuration in the log is in force, committed or not), 4.2.1 (learners), 4.3
+(joint consensus).
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from enum import IntEnum
 from functools import cached_property
 from typing import NamedTuple
 
-from geraft.core.value import value
+from geraft.core.frozen import frozen_dataclass
 
 
-class Refusal(IntEnum):
-    """Why a message was not considered at all."""
+class PeerRefusal(IntEnum):
+    """Why all messages of a sender are ignored."""
 
     FOREIGN_CLUSTER = 1
     WRONG_RECEIVER = 2
@@ -27,9 +27,9 @@ class Refusal(IntEnum):
 class Member(NamedTuple):
     """One server of a cluster.
 
-    id: the name that never changes. address: "host:port" under which others reach it.
-    store_id: the identity of the store that holds its log and vote, "" as long as nobody has heard it. A server that
-    answers under this id from another store has lost what it promised, and is refused (Raft dissertation 3.8).
+    id: never changes. address: "host:port" under which others reach it.
+    store_id: identity of the store with its log and vote, "" until it is known. A server that answers under this id
+    from another store has lost its votes and entries, and is refused (Raft dissertation 3.8).
     """
 
     id: str
@@ -41,7 +41,8 @@ class Member(NamedTuple):
 class Configuration:
     """The members of a cluster, each tuple sorted by id.
 
-    outgoing: the voters of the old configuration while a joint one is in force, else empty; both majorities count.
+    outgoing: the voters of the old configuration while a joint one is in force, else empty. Both majorities are needed
+    then.
     """
 
     voters: tuple[Member, ...]
@@ -50,32 +51,32 @@ class Configuration:
 
     @cached_property
     def members(self) -> dict[str, Member]:
-        """Everyone who gets the log, by id."""
+        """All servers that receive the log, by id."""
         return {member.id: member for group in (self.outgoing, self.learners, self.voters) for member in group}
 
     @cached_property
     def voter_ids(self) -> frozenset[str]:
-        """Everyone whose vote is asked for."""
+        """All servers whose votes are requested."""
         return frozenset(member.id for group in (self.outgoing, self.voters) for member in group)
 
     @cached_property
     def unidentified_ids(self) -> frozenset[str]:
-        """The members whose stores are not known yet."""
+        """The members whose store identities are not known yet."""
         return frozenset(id for id, member in self.members.items() if not member.store_id)
 
     @cached_property
     def incoming_ids(self) -> frozenset[str]:
-        """The voters that stay once a joint configuration is left; without one, all of them."""
+        """The voters that remain after a joint configuration; without one, all voters."""
         return frozenset(member.id for member in self.voters)
 
     @cached_property
     def quorum_groups(self) -> tuple[frozenset[str], ...]:
-        """The sets of voters of each of which a majority must agree: one, or two while joint (4.3)."""
+        """The groups of voters that must each have a majority: one, or two in a joint configuration (4.3)."""
         groups = (self.voters, self.outgoing) if self.outgoing else (self.voters,)
         return tuple(frozenset(member.id for member in group) for group in groups)
 
     def with_store_ids(self, store_ids: Mapping[str, str]) -> Configuration:
-        """The same members, with the identities of those stores filled in that were not known so far."""
+        """Return this configuration with missing store identities filled in."""
 
         def filled(group: tuple[Member, ...]) -> tuple[Member, ...]:
             return tuple(
@@ -87,40 +88,40 @@ class Configuration:
 
 
 NO_MEMBERS = Configuration(voters=())
-"""The configuration of a server that has not heard of any."""
+"""The configuration of a server that has received none yet."""
 
 
 def refusal_of(
     configuration: Configuration, store_ids: Mapping[str, str], sender: str, sender_store: str
-) -> Refusal | None:
-    """Why messages of this sender are not considered at all; None if they are.
+) -> PeerRefusal | None:
+    """Return why messages of this sender are ignored; None if they are not.
 
-    store_ids: the store each member was first heard from, for those whose store the configuration does not name yet.
-    One that our configuration does not name is heard: it may be a later one that we lack, and the sender's vote, or
-    ours for it, may be needed to go on (Raft dissertation 4.1). Pre-vote and the silence that we keep while
-    a leader lives see to it that one who was removed disturbs nobody (4.2.3).
+    store_ids: the store from which each member was first heard, for members whose store the configuration does not
+    name. A sender outside our configuration is not refused: a later configuration that we lack may contain it, and its
+    vote, or ours for it, may be needed (Raft dissertation 4.1). Pre-votes, and refused votes while a leader lives, keep
+    a removed server from disturbing the cluster (4.2.3).
     """
     member = configuration.members.get(sender)
     known_store = (member.store_id if member is not None else "") or store_ids.get(sender, "")
     if known_store and known_store != sender_store:
-        return Refusal.STORE_REPLACED
+        return PeerRefusal.STORE_REPLACED
     return None
 
 
-def advice_for_forgetful(id: str) -> str:
-    """What to do about a member whose store has lost what it had acknowledged."""
+def advice_after_data_loss(id: str) -> str:
+    """Return what to do about a member whose store has lost acknowledged data."""
     return f"remove {id} from the cluster, then start it over an empty store with join"
 
 
 def initial_configuration(voters: Mapping[str, str]) -> Configuration:
-    """The configuration a cluster starts from. voters: address by id."""
+    """Return the first configuration of a cluster. voters: address by id."""
     return Configuration(voters=tuple(Member(id, voters[id]) for id in sorted(voters)))
 
 
 def initial_cluster_id(voters: Mapping[str, str], name: str = "") -> str:
-    """The id of the cluster that starts from these voters: equal on every server that was given the same list.
+    """Return the id of the cluster that starts from these voters: equal on every server that gets the same list.
 
-    So the servers of one bootstrap find each other without talking first, and those of two never mix.
+    So the servers of one bootstrap find each other without any exchange, and those of two never mix.
     """
     digest = hashlib.sha256(name.encode())
     for id in sorted(voters):
@@ -129,26 +130,27 @@ def initial_cluster_id(voters: Mapping[str, str], name: str = "") -> str:
 
 
 def restored_cluster_id(voters: Mapping[str, str], name: str, source: str) -> str:
-    """The id of a cluster of these voters that begins with the state of another one.
+    """Return the id of a cluster of these voters that starts with the state of another cluster.
 
-    source: which state. The old cluster has another id, even if all else is equal: who is left of it must not join.
+    source: identifies that state. The old cluster has another id even if all else is equal, so its servers cannot join.
     """
     return f"{initial_cluster_id(voters, name)}.{hashlib.sha256(source.encode()).hexdigest()[:8]}"
 
 
 def is_founded_by(cluster_id: str, voters: Mapping[str, str], name: str = "") -> bool:
-    """Whether the cluster began with this list, over empty stores or over restored ones."""
+    """Return whether the cluster started with these voters, over empty or restored stores."""
     return cluster_id.partition(".")[0] == initial_cluster_id(voters, name)
 
 
-# What may be asked of the leader --------------------------------------------------------------------------------------
+# Changes that the leader can make -------------------------------------------------------------------------------------
 
 
-@value
+@frozen_dataclass
 class AddServer:
-    """Let a server in: as a learner, which it stays if `learner`; else a voter once it has caught up.
+    """Add a server as a learner, or as a voter once it has caught up.
 
-    store_id: of its store, if it asks for itself. A member that asks under another address only moves there.
+    learner: it stays a learner. store_id: of its store, if the server itself sends the request. A member that sends one
+    with another address only changes its address.
     """
 
     id: str
@@ -157,28 +159,28 @@ class AddServer:
     learner: bool = False
 
 
-@value
+@frozen_dataclass
 class RemoveServer:
     id: str
 
 
-@value
+@frozen_dataclass
 class PromoteServer:
-    """A learner becomes a voter once it has caught up."""
+    """Make a learner a voter once it has caught up."""
 
     id: str
 
 
-@value
+@frozen_dataclass
 class DemoteServer:
-    """A voter becomes a learner."""
+    """Make a voter a learner."""
 
     id: str
 
 
-@value
+@frozen_dataclass
 class ReplaceMembers:
-    """These and no others. A member with an empty address keeps the one it has."""
+    """Make these servers the only members. A member with an empty address keeps the one it has."""
 
     voters: tuple[Member, ...]
     learners: tuple[Member, ...] = ()
@@ -191,11 +193,11 @@ NO_VOTER = "this would leave the cluster without a voter: add or promote another
 
 
 class ChangeRefused(Exception):
-    """The change can't be made as it stands; the message says why and what to do."""
+    """The change is not possible. The message says why, and what to do."""
 
 
-def changed(configuration: Configuration, change: MembershipChange) -> Configuration:
-    """The members as they will be once all of the change is done; those as they are if there is nothing to do.
+def configuration_after(configuration: Configuration, change: MembershipChange) -> Configuration:
+    """Return the members after the whole change; the present ones if it changes nothing.
 
     configuration: not a joint one. Raises ChangeRefused.
     """
@@ -248,7 +250,7 @@ def _require_member(configuration: Configuration, id: str) -> Member:
 
 
 def _same_server(configuration: Configuration, known: Member, change: AddServer) -> Member:
-    """The member as it is, or moved to the address that it asks for itself."""
+    """Return the member, with the new address if the server itself has requested that."""
     if change.store_id and known.store_id and change.store_id != known.store_id:
         raise ChangeRefused(
             f"the id {known.id!r} is taken by another store, the server at {known.address}: add this server under"
@@ -258,8 +260,8 @@ def _same_server(configuration: Configuration, known: Member, change: AddServer)
         return known
     if not change.store_id:
         raise ChangeRefused(
-            f"{known.id!r} is a member already, at {known.address}: start it where it now is and it will tell its"
-            " address itself, or remove it first if this is another server"
+            f"{known.id!r} is a member already, at {known.address}: start it at its new address, which it reports"
+            " itself, or remove it first if this is another server"
         )
     _refuse_taken_address(configuration, known.id, change.address)
     return known._replace(address=change.address, store_id=change.store_id)
@@ -268,7 +270,7 @@ def _same_server(configuration: Configuration, known: Member, change: AddServer)
 def _refuse_taken_address(configuration: Configuration, id: str, address: str) -> None:
     for member in configuration.members.values():
         if member.address == address and member.id != id:
-            raise ChangeRefused(f"{address} is the address of {member.id!r}: give {id!r} one of its own")
+            raise ChangeRefused(f"{address} is the address of {member.id!r}: choose another one for {id!r}")
 
 
 def _kept(configuration: Configuration, wanted: Member) -> Member:
@@ -279,17 +281,17 @@ def _kept(configuration: Configuration, wanted: Member) -> Member:
         return wanted
     if wanted.address not in ("", known.address):
         raise ChangeRefused(
-            f"{known.id!r} is a member already, at {known.address}: start it where it now is and it will tell its"
-            " address itself"
+            f"{known.id!r} is a member already, at {known.address}: start it at its new address, which it reports"
+            " itself"
         )
     return known
 
 
 def next_step(now: Configuration, target: Configuration, caught_up: Collection[str]) -> Configuration | None:
-    """The configuration to go to next on the way from `now` to `target`; None while voters-to-be must catch up first.
+    """Return the next configuration on the way from `now` to `target`; None while future voters have to catch up first.
 
-    Equal to `now` once there is nothing left to do. Newcomers come in as learners (Raft dissertation 4.2.1). Then
-    voters change: one at a time, as any two majorities then meet (4.1), or several at once through a joint
+    Equal to `now` once nothing is left to do. New members start as learners (Raft dissertation 4.2.1). Then voters
+    change: one at a time, as any two majorities then share a voter (4.1), or several at once through a joint
     configuration, which is left as soon as it is committed (4.3).
     """
     if now.outgoing:

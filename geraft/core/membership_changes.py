@@ -1,23 +1,24 @@
-"""The leader changes who is a member (Raft dissertation 4): one change at a time, each step once the last is committed.
+"""Membership changes by the leader (Raft dissertation 4): one at a time, each step after the previous one is committed.
 
-A change is a way from the configuration in force to a wanted one; membership.next_step says where it leads next, and
-`advance` goes there, and looks at the moment of the append, so no two changes start from the same base.
+A change leads from the configuration in force to a target. membership.next_step returns the next configuration on the
+way, and `advance` appends it. It reads the configuration at the moment of the append, so no two changes start from the
+same one.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from geraft.core import replication, transfer
+from geraft.core import exclusive_lease, replication, transfer
 from geraft.core.effects import ChangeEnded, ChangeOutcome
 from geraft.core.entries import EntryKind
-from geraft.core.leadership import CatchUp, Change, Leadership
+from geraft.core.leadership import CatchUp, Leadership, PendingMembershipChange
 from geraft.core.membership import (
     ChangeRefused,
     Configuration,
     DemoteServer,
-    advice_for_forgetful,
-    changed,
+    advice_after_data_loss,
+    configuration_after,
     configuration_of,
     next_step,
 )
@@ -28,18 +29,18 @@ if TYPE_CHECKING:
     from geraft.core.state import RaftState
 
 ROUNDS_MAX = 10
-"""A server catches up in so many rounds or not at all: each has what was appended during the one before (4.2.1)."""
+"""A server must catch up within so many rounds; each round has the entries appended during the one before (4.2.1)."""
 SILENT_TIMEOUTS = 5
-"""A server that shall become a voter may be silent for so many election timeouts."""
+"""A future voter may be silent for so many election timeouts."""
 
 
 def start(raft: RaftState, leader: Leadership, request: ChangeMembership) -> None:
-    """Begin at once, or as soon as an entry of our term and the configuration in force are committed."""
+    """Begin the change now, or once an entry of our term and the configuration in force are committed."""
     if leader.change is not None:
-        sentence = "another change of the membership is under way: wait until it has ended, then ask again"
+        sentence = "another membership change is under way: wait until it has ended, then try again"
         raft.emit(ChangeEnded(token=request.token, outcome=ChangeOutcome.PENDING, sentence=sentence))
         return
-    leader.change = Change(request.token, request.change, raft.now + request.timeout_seconds)
+    leader.change = PendingMembershipChange(request.token, request.change, raft.now + request.timeout_seconds)
     advance(raft, leader)
 
 
@@ -48,30 +49,32 @@ def refuse(raft: RaftState, request: ChangeMembership) -> None:
 
 
 def is_settled(raft: RaftState, leader: Leadership) -> bool:
-    """Whether another configuration may be appended: the one in force is committed, and an entry of our term.
+    """Return whether another configuration may be appended: the one in force and an entry of our term are committed.
 
-    Without the second a change of an earlier leader could be forgotten that a majority of neither the old nor the new
-    voters rules out (the single-server bug of 2015, raft-dev).
+    Without the second condition, an earlier leader's change could still be committed by a majority that shares no voter
+    with ours (the single-server bug of 2015, raft-dev).
     """
     return raft.commit_index >= max(leader.noop_index, raft.log.configuration_index) and leader.transfer is None
 
 
 def advance(raft: RaftState, leader: Leadership) -> None:
-    """Take the next step of what is under way, if it is time for it."""
+    """Append the next step of the change under way, if it is due."""
     if not is_settled(raft, leader):
         return
     if raft.configuration.outgoing:
-        _append(raft, leader, Configuration(voters=raft.configuration.voters, learners=raft.configuration.learners))
+        step = Configuration(voters=raft.configuration.voters, learners=raft.configuration.learners)
+        if exclusive_lease.allows_voter_change(raft, leader, step):
+            _append(raft, leader, step)
         return
     change = leader.change
     if change is None:
         if raft.id not in raft.configuration.voter_ids:
-            transfer.leave(raft, leader)
-        elif not _demote_forgetful(raft, leader):
+            transfer.hand_over_after_removal(raft, leader)
+        elif not _demote_lossy_voter(raft, leader):
             replication.record_store_ids(raft, leader)
         return
     if change.given_up:
-        learners = [member for member in raft.configuration.learners if member.id not in change.came_in]
+        learners = [member for member in raft.configuration.learners if member.id not in change.added_learners]
         if len(learners) < len(raft.configuration.learners):
             _append(raft, leader, configuration_of(raft.configuration.voters, learners))
         else:
@@ -79,39 +82,46 @@ def advance(raft: RaftState, leader: Leadership) -> None:
         return
     if change.target is None:
         try:
-            change.target = changed(raft.configuration, change.wanted)
+            change.target = configuration_after(raft.configuration, change.wanted)
         except ChangeRefused as refused:
             _end(raft, leader, ChangeOutcome.REFUSED, str(refused))
             return
-    if forgetful := sorted(raft.forgetful & (change.target.voter_ids - raft.configuration.voter_ids)):
-        id = forgetful[0]
-        sentence = f"{id} has lost what it had acknowledged and may never vote with its store: "
-        _give_up(raft, leader, change, sentence + advice_for_forgetful(id), id)
+    if lossy := sorted(raft.members_with_lost_data & (change.target.voter_ids - raft.configuration.voter_ids)):
+        id = lossy[0]
+        sentence = f"{id} has lost data that it had acknowledged, and may never vote with its store: "
+        _roll_back(raft, leader, change, sentence + advice_after_data_loss(id), id)
         return
-    step = next_step(raft.configuration, change.target, {id for id, way in change.catching_up.items() if way.done})
-    if step is None:
+    wanted = next_step(
+        raft.configuration, change.target, {id for id, catch_up in change.catching_up.items() if catch_up.done}
+    )
+    if wanted is None:
         _catch_up(raft, leader, change, change.target)
-    elif step == raft.configuration:
+    elif wanted == raft.configuration:
         _end(raft, leader, ChangeOutcome.DONE)
-    elif sentence := _hopeless(raft, leader, step):
-        _give_up(raft, leader, change, sentence)
-    else:
-        change.came_in |= step.members.keys() - raft.configuration.members.keys()
+    elif sentence := _why_not_committable(raft, leader, wanted):
+        _roll_back(raft, leader, change, sentence)
+    elif exclusive_lease.allows_voter_change(raft, leader, wanted):
+        change.added_learners |= wanted.members.keys() - raft.configuration.members.keys()
         change.appended = True
-        _append(raft, leader, step)
+        _append(raft, leader, wanted)
 
 
-def _demote_forgetful(raft: RaftState, leader: Leadership) -> bool:
-    """Make a learner of a voter that no majority may rest on, if the others are enough to go on; whether we did.
+def _demote_lossy_voter(raft: RaftState, leader: Leadership) -> bool:
+    """Make a learner of a voter that has lost acknowledged data, if the other voters are a quorum.
 
-    What it had promised counts no more once a majority of the other voters holds the demotion: that majority has all
-    that was committed before, and refuses its vote to whoever lacks it (docs/hazards.md).
+    Return whether we did.
+
+    Its earlier votes and acknowledgements do no harm once a majority of the other voters holds the demotion: that
+    majority holds all entries committed before, and votes for no server that lacks one (docs/hazards.md).
     """
     configuration = raft.configuration
-    forgetful = sorted(raft.forgetful & configuration.voter_ids)
-    if not forgetful or not is_quorum(replication.heard_lately(raft, leader), configuration.quorum_groups):
+    lossy = sorted(raft.members_with_lost_data & configuration.voter_ids)
+    if not lossy or not is_quorum(replication.recently_heard(raft, leader), configuration.quorum_groups):
         return False
-    _append(raft, leader, changed(configuration, DemoteServer(id=forgetful[0])))
+    step = configuration_after(configuration, DemoteServer(id=lossy[0]))
+    if not exclusive_lease.allows_voter_change(raft, leader, step):
+        return False
+    _append(raft, leader, step)
     return True
 
 
@@ -125,44 +135,44 @@ def _append(raft: RaftState, leader: Leadership, configuration: Configuration) -
             replication.send_entries(raft, leader, id)
 
 
-def _hopeless(raft: RaftState, leader: Leadership, step: Configuration) -> str:
-    """Why the step could not be committed now, nor anything after it; "" if it could."""
+def _why_not_committable(raft: RaftState, leader: Leadership, step: Configuration) -> str:
+    """Return why the step, and anything after it, could not be committed now; "" if it could."""
     if step.voter_ids == raft.configuration.voter_ids and not step.outgoing:
         return ""
-    heard = replication.heard_lately(raft, leader)
+    heard = replication.recently_heard(raft, leader)
     if is_quorum(heard, step.quorum_groups):
         return ""
     silent = ", ".join(
         f"{id} at {member.address}" for id, member in sorted(step.members.items()) if id in step.voter_ids - heard
     )
     return (
-        f"too many of the voters {', '.join(sorted(step.voter_ids))} would not answer ({silent}), so that nothing could"
-        " be written any more: start them, or remove those first that are gone for good"
+        f"too many of the voters {', '.join(sorted(step.voter_ids))} do not answer ({silent}), so no write could be"
+        " committed after this change: start them, or first remove those that are gone for good"
     )
 
 
-def _catch_up(raft: RaftState, leader: Leadership, change: Change, target: Configuration) -> None:
-    """Count the rounds of those who shall vote; go on once a round took them less than an election timeout (4.2.1)."""
+def _catch_up(raft: RaftState, leader: Leadership, change: PendingMembershipChange, target: Configuration) -> None:
+    """Count the rounds of the future voters, until each had one shorter than an election timeout (4.2.1)."""
     for id in sorted(target.voter_ids - raft.configuration.voter_ids):
-        way = change.catching_up.get(id)
-        if way is None:
+        catch_up = change.catching_up.get(id)
+        if catch_up is None:
             change.waited = True
-            way = change.catching_up[id] = CatchUp(raft.log.last_entry.index, raft.now)
-        if id == raft.id:  # demoted a moment ago, and about to hand over: it holds all there is
-            way.done = True
+            catch_up = change.catching_up[id] = CatchUp(raft.log.last_entry.index, raft.now)
+        if id == raft.id:  # we were demoted a moment ago and are about to hand over: we hold the whole log
+            catch_up.done = True
             continue
         progress = leader.progress[id]
-        while not way.done and progress.match_index >= way.goal_index:
-            if raft.now - way.began_at_seconds <= raft.settings.election_timeout_seconds:
-                way.done = True
-            elif way.round >= ROUNDS_MAX:
-                sentence = f"{_named(raft, id)} does not catch up: writes come faster than it takes them"
-                _give_up(raft, leader, change, sentence, id)
+        while not catch_up.done and progress.match_index >= catch_up.goal_index:
+            if raft.now - catch_up.began_at_seconds <= raft.settings.election_timeout_seconds:
+                catch_up.done = True
+            elif catch_up.round >= ROUNDS_MAX:
+                sentence = f"{_named(raft, id)} does not catch up: writes arrive faster than it stores them"
+                _roll_back(raft, leader, change, sentence, id)
                 return
             else:
-                way.round += 1
-                way.goal_index, way.began_at_seconds = raft.log.last_entry.index, raft.now
-    if all(way.done for way in change.catching_up.values()):
+                catch_up.round += 1
+                catch_up.goal_index, catch_up.began_at_seconds = raft.log.last_entry.index, raft.now
+    if all(catch_up.done for catch_up in change.catching_up.values()):
         advance(raft, leader)
 
 
@@ -171,40 +181,52 @@ def _named(raft: RaftState, id: str) -> str:
 
 
 def tick(raft: RaftState, leader: Leadership) -> None:
-    """Give up on who is silent or takes too long, and let go of who was removed a while ago."""
+    """Roll back a change whose future voter is silent or too slow, and stop sending to members removed a while ago."""
     change = leader.change
     if change is not None and not change.given_up:
         silent_since = raft.now - SILENT_TIMEOUTS * raft.settings.election_timeout_seconds
-        for id, way in change.catching_up.items():
+        for id, catch_up in change.catching_up.items():
             progress = leader.progress.get(id)
-            if way.done or progress is None:
+            if catch_up.done or progress is None:
                 continue
             if progress.heard_at_seconds < silent_since:
                 verb = "stopped answering" if progress.match_index else "never answered"
-                _give_up(raft, leader, change, f"{_named(raft, id)} {verb}: start it there, or correct the address", id)
+                _roll_back(
+                    raft, leader, change, f"{_named(raft, id)} {verb}: start it there, or correct the address", id
+                )
                 return
             if raft.now >= change.deadline_seconds:
                 lacks = raft.log.last_entry.index - progress.match_index
-                _give_up(raft, leader, change, f"{_named(raft, id)} still lacks {lacks} entries: give it more time", id)
+                _roll_back(
+                    raft, leader, change, f"{_named(raft, id)} still lacks {lacks} entries: give it more time", id
+                )
                 return
-    if change is not None or raft.id not in raft.configuration.voter_ids or raft.forgetful:
+    configuration = raft.configuration
+    if (
+        change is not None
+        or configuration.outgoing
+        or raft.id not in configuration.voter_ids
+        or raft.members_with_lost_data
+    ):
         advance(raft, leader)
     if leader.departing and raft.leadership is leader:
         for id in [id for id, until in leader.departing.items() if raft.now >= until]:
             del leader.departing[id]
             del leader.progress[id]
-        raft.tell_peers()
+        raft.update_peers()
 
 
-def _give_up(raft: RaftState, leader: Leadership, change: Change, sentence: str, server: str = "") -> None:
-    """End the change as soon as who came in by it is out again, so that the cluster is as it was."""
+def _roll_back(
+    raft: RaftState, leader: Leadership, change: PendingMembershipChange, sentence: str, server: str = ""
+) -> None:
+    """Remove the servers that this change has added, then end it with this reason."""
     change.given_up, change.lagging = sentence, server
     change.catching_up.clear()
     advance(raft, leader)
 
 
 def _end(raft: RaftState, leader: Leadership, outcome: ChangeOutcome, sentence: str = "") -> None:
-    change, leader.change = leader.change, None
-    assert change is not None, "only what is under way can end"
+    change, leader.change, leader.is_leaving = leader.change, None, False
+    assert change is not None, "a change is under way"
     raft.emit(ChangeEnded(token=change.token, outcome=outcome, sentence=sentence, server=change.lagging))
     advance(raft, leader)

@@ -1,6 +1,6 @@
-"""What servers tell each other. Every message, request or reply, names its sender, the sender's store and its term.
+"""Messages between servers. Every request and reply names its sender, the sender's store and its term.
 
-The cluster id and the receiver are checked by the transport before a message gets here.
+The transport checks the cluster id and the receiver before a message reaches the core.
 """
 
 from __future__ import annotations
@@ -8,33 +8,33 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from geraft.core.entries import EntryBatch, EntryId, StateHash
-from geraft.core.value import value
+from geraft.core.frozen import frozen_dataclass
 
 
-@value
-class Message:
-    """What every message says of its sender.
+@frozen_dataclass
+class RaftMessage:
+    """Fields that all messages have.
 
     sender: member id. sender_store: identity of its store. term: the sender's current term, except in a pre-vote
-    request and the granting reply to one, which carry the term that the candidate would campaign in.
+    request and the reply that grants it, which carry the term in which the candidate would campaign.
 
-    forgot: the sender's store has lost something that it had promised: nobody may count on it. Only replies tell it, as
-    such a server never campaigns.
+    lost_data: the sender's store has lost a vote or entries that it had acknowledged, so no majority may include it.
+    Only replies carry it, as such a server never campaigns.
     """
 
     sender: str
     sender_store: str
     term: int
-    forgot: bool = False
+    lost_data: bool = False
 
 
-@value
-class RequestVote(Message):
-    """Ask for a vote (Raft dissertation 3.4), or, with pre_vote, whether one would be given (9.6).
+@frozen_dataclass
+class RequestVote(RaftMessage):
+    """Request a vote (Raft dissertation 3.4) or, with pre_vote, ask whether the receiver would grant one (9.6).
 
-    forced: the leader itself asked for this election by TimeoutNow (3.10), so the receiver answers although it
-    hears a leader; counts only for the term right after the receiver's own.
-    campaign: with pre_vote, its number among those of the sender.
+    forced: the leader requested this election with TimeoutNow (3.10), so the receiver answers although it hears a
+    leader. Valid only for the term directly after the receiver's own.
+    campaign: with pre_vote, the sender's campaign number.
     """
 
     last_entry: EntryId
@@ -43,14 +43,14 @@ class RequestVote(Message):
     campaign: int = 0
 
 
-@value
-class RequestVoteReply(Message):
-    """Whether the receiver gets the vote, or would get it.
+@frozen_dataclass
+class RequestVoteReply(RaftMessage):
+    """Whether the sender grants its vote, or would grant it.
 
-    removed_at: index of the committed configuration here, if it does not name the receiver; else 0. One whose own
-    configuration is not later than that has been removed, and should stop campaigning.
-    wall_us: what the sender's wall clock says, 0 if it does not tell.
-    campaign: repeats the request's; 0 if the sender does not tell.
+    removed_at: index of the sender's committed configuration if that does not name the receiver, else 0. A receiver
+    whose own configuration is not later has been removed, and stops campaigning.
+    wall_us: the sender's wall clock; 0 if unknown.
+    campaign: the request's; 0 from releases that do not repeat it.
     """
 
     granted: bool
@@ -60,11 +60,13 @@ class RequestVoteReply(Message):
     campaign: int = 0
 
 
-class Told(NamedTuple):
-    """What a leader has heard of a follower in its term, told back to it: a follower that finds less has lost it.
+class AcknowledgedState(NamedTuple):
+    """What the leader has received from a follower in its term, sent back to it.
 
-    store_id: the follower's store that told it. entry: the last one that it acknowledged; of term 0 if the leader has
-    cut that entry off, ZERO if the follower has only voted or answered. counted: a majority may rest on it.
+    A follower that holds less has lost data.
+
+    store_id: the follower's store. entry: the last one that it acknowledged; with term 0 if the leader's log no longer
+    holds it, NO_ENTRY if the follower has only voted or answered. counted: a majority may include this follower.
     """
 
     store_id: str
@@ -72,30 +74,31 @@ class Told(NamedTuple):
     counted: bool
 
 
-@value
-class AppendEntries(Message):
-    """Entries for the receiver's log, directly after `prev` (Raft dissertation 3.5). batches may be empty: a probe.
+@frozen_dataclass
+class AppendEntries(RaftMessage):
+    """Entries for the receiver's log, directly after `prev` (Raft dissertation 3.5). Without batches it is a probe.
 
-    attempt: ascends each time the leader gives up what is on its way to the receiver, and starts over.
-    told: in a probe, as in a Heartbeat.
+    attempt: incremented each time the leader gives up the messages in flight to the receiver, and starts over.
+    acknowledged: in a probe, as in a Heartbeat.
     """
 
     prev: EntryId
     batches: tuple[EntryBatch, ...]
     commit_index: int
-    attempt: int = 0
-    told: Told | None = None
+    attempt: int = 1
+    acknowledged: AcknowledgedState | None = None
 
 
-@value
-class AppendEntriesReply(Message):
-    """How far the log of the sender is the leader's.
+@frozen_dataclass
+class AppendEntriesReply(RaftMessage):
+    """Up to which entry the sender's log equals the leader's.
 
-    match_index: the last entry of ours that this message verified and that is durable here; 0 if rejected.
+    match_index: the last entry that the request verified and that is durable at the sender; 0 if rejected.
 
-    rejected: `prev` of the request if it did not match, else None. hint then is the last entry that may match: the
-    leader goes on from the last entry of its own that is not after it in term nor in index (a whole term at a time).
-    attempt: repeats the request's if it is rejected, as one lost message has all rejected that were sent behind it.
+    rejected: the request's `prev` if the sender lacks it, else None. hint: the last entry of the sender that may match;
+    the leader continues from its own last entry that is not after the hint in term nor in index, skipping a whole term
+    at a time. attempt: the request's if it is rejected, as a single lost message causes all later ones to be rejected
+    too.
     """
 
     match_index: int
@@ -104,44 +107,46 @@ class AppendEntriesReply(Message):
     attempt: int = 0
 
 
-@value
-class Heartbeat(Message):
-    """The leader lives. commit_index is at most the receiver's match_index, so our logs agree up to it,
-    unless the receiver has lost what it told: None if it has not told anything in this term.
+@frozen_dataclass
+class Heartbeat(RaftMessage):
+    """Sign of life of the leader.
 
-    round: ascending within a term; the reply repeats it, which confirms leadership for reads (6.4).
-    elapsed_us: the time of the log, for how long the cluster has had a leader; 0 if the sender does not tell.
-    promise_seconds: for so long at most the receiver is to promise its silence, 0 if nobody counts on that; None if the
-    sender does not tell, and always wants it.
+    commit_index: at most the receiver's match_index, so both logs agree up to it, unless the receiver has lost entries.
+    round: ascending within a term. The reply repeats it, which confirms leadership for reads (6.4).
+    acknowledged: what the receiver has acknowledged in this term; None if nothing.
+    elapsed_us: log time, how long the cluster has had a leader; 0 from releases without it.
+    lease_seconds: the lease that the leader asks for; 0 if it needs none. None, from releases that do not send it, asks
+    for as long a lease as the receiver grants.
     """
 
     commit_index: int
     round: int
-    told: Told | None = None
+    acknowledged: AcknowledgedState | None = None
     elapsed_us: int = 0
-    promise_seconds: float | None = None
+    lease_seconds: float | None = None
 
 
-@value
-class HeartbeatReply(Message):
-    """The sender lives, and knows no later leader than the one it answers.
+@frozen_dataclass
+class HeartbeatReply(RaftMessage):
+    """Sign of life of a follower, which knew no later leader when it answered.
 
-    round: repeats the request's. last_applied: how far the sender's app is.
+    round: the request's. last_applied: the last entry that the sender's app has applied.
 
-    silent_seconds: for so long, by its own clock and from when it heard the heartbeat, the sender votes for nobody else
-    and does not campaign, not even after a restart: what leases rest on. priority: how much it wants to lead.
-    lacks: the sender does not hold what the request says that it told.
-    elapsed_us: the time of the log by the sender's own clock; 0 if it does not tell. wall_us: as in RequestVoteReply.
-    starved: its process stands still again and again, or its state is wrong, so it should not lead.
-    state_hashes: what it made of its state at the last checks. state_wanted_from: its state is wrong, and it needs a
-    snapshot of this entry or a later one; 0 for none.
+    silent_seconds: the lease that the sender grants. For so long, by its own clock and from when it received the
+    heartbeat, it neither votes for another server nor campaigns, not even after a restart. priority: its preference to
+    lead.
+    lacks_acknowledged: the sender does not hold what `acknowledged` of the request names.
+    elapsed_us: log time by the sender's own clock; 0 if unknown. wall_us: as in RequestVoteReply.
+    starved: the sender's process stalls again and again, or its state is wrong, so it should not lead.
+    state_hashes: the sender's hashes at the last state checks. state_wanted_from: the sender's state is wrong, and it
+    needs a snapshot of this entry or a later one; 0 for none.
     """
 
     round: int
     last_applied: int = 0
     silent_seconds: float = 0.0
     priority: int = 0
-    lacks: bool = False
+    lacks_acknowledged: bool = False
     elapsed_us: int = 0
     wall_us: int = 0
     starved: bool = False
@@ -149,21 +154,22 @@ class HeartbeatReply(Message):
     state_wanted_from: int = 0
 
 
-@value
-class OfferSnapshot(Message):
-    """The entries that the receiver needs next are gone here; in their place is the snapshot of last_entry, for the
-    receiver to fetch. Answered by an AppendEntriesReply: match_index once it is installed, or rejected.
+@frozen_dataclass
+class OfferSnapshot(RaftMessage):
+    """Offer the snapshot of last_entry, as the leader's log no longer holds the receiver's next entries.
 
-    told: as in a Heartbeat, as the snapshot would give the receiver again what it has lost, and hide the loss.
+    The receiver fetches it, and answers with an AppendEntriesReply: match_index once it is installed, or rejected.
+    acknowledged: as in a Heartbeat. Without it, the snapshot would restore what the receiver has lost, and hide the
+    loss.
     """
 
     last_entry: EntryId
-    told: Told | None = None
+    acknowledged: AcknowledgedState | None = None
 
 
-@value
-class TimeoutNow(Message):
-    """The leader asks the receiver to start an election at once (Raft dissertation 3.10)."""
+@frozen_dataclass
+class TimeoutNow(RaftMessage):
+    """Ask the receiver to start an election at once, to take over leadership (Raft dissertation 3.10)."""
 
 
 PeerMessage = (

@@ -1,4 +1,4 @@
-"""What a leader knows of one follower, and how much it may send it (Raft dissertation 10.2.2)."""
+"""Replication progress of one follower, as its leader tracks it, and its flow control (Raft dissertation 10.2.2)."""
 
 from __future__ import annotations
 
@@ -9,28 +9,29 @@ from enum import Enum
 from geraft.core.snapshots import Snapshot
 
 UNAPPLIED_MAX = 10_000
-"""An app that has so many entries before it, or fewer, will soon have applied them."""
+"""A server counts as ready to lead if its app lacks at most this many committed entries."""
 
 
 class ReplicationState(Enum):
     PROBE = "probe"
-    """It is not known where the logs part: one empty message at a time."""
+    """The last common entry is unknown: the leader sends one empty append at a time."""
     PIPELINE = "pipeline"
-    """Each batch leaves at once, as far as the window lets it."""
+    """The leader sends each batch at once, as far as the window allows."""
     LOAD = "load"
-    """Waiting for entries from the store."""
+    """The leader waits for its store to read older entries."""
     SNAPSHOT = "snapshot"
-    """Its next entry is gone here: waiting until it has installed the snapshot that it was offered."""
+    """The leader's log no longer has the next entry: the follower installs the snapshot that it was offered."""
 
 
-class Progress:
-    """One follower, as its leader knows it.
+class FollowerProgress:
+    """Replication progress of one follower.
 
-    next_index: of the next entry to send. match_index: the follower is known to hold everything up to it.
+    next_index: the next entry to send. match_index: the follower is known to hold all entries up to this one.
 
-    attempt: ascends whenever we give up what is in flight. What is rejected of an earlier attempt is no news.
-    loading_index: in LOAD, the first entry that we wait for.
-    offered: the snapshot it was offered, until it has come as far as our newest one by means of it.
+    attempt: incremented whenever the leader gives up the messages in flight; rejections of earlier attempts are
+    ignored.
+    loading_index: in state LOAD, the first entry that is being read.
+    offered: the snapshot offered to the follower, until the follower has reached the leader's newest snapshot.
     """
 
     __slots__ = (
@@ -46,7 +47,7 @@ class Progress:
         "next_index",
         "offered",
         "state",
-        "silent_until_seconds",
+        "lease_until_seconds",
         "priority",
         "starved",
     )
@@ -55,24 +56,25 @@ class Progress:
         self.next_index = next_index
         self.match_index = 0
         self.state = ReplicationState.PROBE
-        self.attempt = 0
+        self.attempt = 1  # followers of release 32fb3bf do not repeat the attempt, and send 0
         self.loading_index = 0
-        self.inflight: deque[tuple[int, int]] = deque()  # (last index, bytes) of each message on its way
+        self.inflight: deque[tuple[int, int]] = deque()  # (last index, bytes) of each message in flight
         self.inflight_bytes = 0
         self.heard_at_seconds = now_seconds
-        self.moved_at_seconds = now_seconds  # when a probe was sent, or the oldest message in flight was answered
+        self.moved_at_seconds = now_seconds  # when a probe was sent, or the oldest message in flight was acknowledged
         self.acked_round = 0
-        self.applied_index = 0  # how far its app is, as it last said
-        self.silent_until_seconds = -math.inf  # until then, by our clock, it helps nobody else to lead
-        self.priority = 0  # as the follower told last
-        self.starved = False  # as it told last
+        self.applied_index = 0  # the last entry that its app has applied, by its last reply
+        self.lease_until_seconds = -math.inf  # the end of the lease that it has granted, by our clock
+        self.priority = 0  # by its last reply
+        self.starved = False  # by its last reply
         self.offered: Snapshot | None = None
 
     def is_ready(self, commit_index: int) -> bool:
-        """Whether its app would soon answer callers if it led. commit_index: its leader's."""
+        """Return whether the follower's app could serve callers soon after an election. commit_index: the leader's."""
         return commit_index - self.applied_index <= UNAPPLIED_MAX
 
     def sent(self, last_index: int, size_bytes: int, now_seconds: float) -> None:
+        """Record a message in flight, and continue after it."""
         if not self.inflight:
             self.moved_at_seconds = now_seconds
         self.inflight.append((last_index, size_bytes))
@@ -80,6 +82,7 @@ class Progress:
         self.next_index = last_index + 1
 
     def acknowledged(self, match_index: int, now_seconds: float) -> None:
+        """Record that the follower holds all entries up to match_index, and free the window of their messages."""
         self.match_index = max(self.match_index, match_index)
         inflight = self.inflight
         while inflight and inflight[0][0] <= match_index:
@@ -88,15 +91,15 @@ class Progress:
         self.next_index = max(self.next_index, self.match_index + 1)
 
     def probe_from(self, next_index: int) -> None:
-        """Forget what is in flight and ask again whether the logs agree before next_index."""
+        """Discard the record of messages in flight, and probe whether the logs agree before next_index."""
         self.state = ReplicationState.PROBE
         self.attempt += 1
         self.next_index = max(next_index, self.match_index + 1)
         self.inflight.clear()
         self.inflight_bytes = 0
 
-    def await_install(self, snapshot: Snapshot, now_seconds: float) -> None:
-        """Send nothing more until the follower has the snapshot."""
+    def await_snapshot_install(self, snapshot: Snapshot, now_seconds: float) -> None:
+        """Send no entries until the follower has installed the snapshot."""
         self.probe_from(self.next_index)
         self.state = ReplicationState.SNAPSHOT
         self.offered = snapshot

@@ -1,7 +1,12 @@
-"""A server whose state is not that of a majority: it votes and holds the log as before, but nothing rests on its state.
+"""Quarantine: a server with a wrong app state votes and replicates, but serves nothing from that state.
 
-It gives its app no more entries, does not lead, and needs the state of another server: a snapshot of an entry that its
-app has not come to. state_checks.py tells how it finds out.
+state_checks.py detects the difference. The server then applies no more entries, and needs another server's state: a
+snapshot of an entry that its app has not applied yet.
+
+Its log is right, and may hold committed entries that no other live server has. So it may win an election, but lets the
+others campaign first. As the leader it replicates its log and hands over to the first voter that holds all of it. Until
+then it refuses writes, confirms no reads, holds no lease and offers no snapshots. It does change members: where it is
+the only voter, another one has to be added first.
 """
 
 from __future__ import annotations
@@ -11,14 +16,14 @@ from typing import TYPE_CHECKING
 from geraft.core import compaction, transfer
 
 if TYPE_CHECKING:
-    from geraft.core.events import RenewState, StateDiverged
+    from geraft.core.events import AppStateDiverged, ReplaceDivergedState
     from geraft.core.state import RaftState
 
 
-def begin(raft: RaftState, diverged: StateDiverged) -> None:
-    """The app's state is wrong, and it gets no more entries. Who leads hands over to another voter."""
-    if diverged.index < raft.installed_at:
-        return  # the app is about to get another state anyway
+def begin(raft: RaftState, diverged: AppStateDiverged) -> None:
+    """Stop applying entries, as the app's state is wrong. A leader hands over as soon as another voter can lead."""
+    if diverged.index < raft.installed_index:
+        return  # a snapshot that replaces the wrong state is being installed
     raft.diverged = True
     raft.state_hashes = ()
     raft.applying.clear()
@@ -26,10 +31,10 @@ def begin(raft: RaftState, diverged: StateDiverged) -> None:
     raft.handed_to_app = raft.last_applied = max(raft.last_applied, diverged.index)
     leader = raft.leadership
     if leader is not None and leader.transfer is None:
-        transfer.leave(raft, leader)
-    compaction.install_arrived(raft)
+        transfer.hand_over_diverged(raft, leader)
+    compaction.install_fetched(raft)
 
 
-def renew(raft: RaftState, _: RenewState) -> None:
-    """Somebody wants the state to be taken from another server: the leader is told with each answer to it."""
-    raft.renews_state = raft.diverged
+def renew(raft: RaftState, _: ReplaceDivergedState) -> None:
+    """Ask for the state of another server, by every heartbeat reply from now on."""
+    raft.wants_replacement_state = raft.diverged

@@ -1,6 +1,6 @@
-"""Quiescence: when a group has nothing to do, and what signs of life between processes stand for while it is so.
+"""Quiescence: when a group is idle, and which messages a keep-alive between processes stands for meanwhile.
 
-The runtime stops the ticks and heartbeats of an idle group. What it must know of Raft for that is here.
+The runtime stops the ticks and heartbeats of an idle group. This module has the rules of Raft for it.
 """
 
 from __future__ import annotations
@@ -18,26 +18,26 @@ if TYPE_CHECKING:
 
 
 IDLE_HEARTBEATS = 2
-"""A leader that has nothing to tell lets so many heartbeats' time pass before the next one."""
+"""Heartbeat interval of an idle leader, as a multiple of the normal one."""
 
 
 def heartbeat_pause_seconds(raft: RaftState) -> float:
-    """How long a leader waits before its next heartbeat.
+    """Return the time until the leader's next heartbeat.
 
-    Longer while nothing is under way, as heartbeats are most of what an idle cluster costs. Four still fit into an
-    election timeout, so one may be lost. Who counts on the only leader needs them as often as ever.
+    It is longer while the group is idle, as heartbeats are most of the cost of an idle cluster. An election timeout
+    still has room for four, so one may be lost. With leases in use it is never longer.
     """
     settings = raft.settings
     interval_seconds = settings.heartbeat_interval_seconds
-    if raft.wants_promises or not is_idle(raft) or followers_at_rest(raft) is None:
+    if raft.wants_lease or not is_idle(raft) or quiescent_followers(raft) is None:
         return interval_seconds
     idle_seconds = min(IDLE_HEARTBEATS * interval_seconds, settings.election_timeout_seconds / 4)
-    due_in_seconds = raft.clock.due_in_seconds(raft.now)  # a tick lets the app hear the time
+    due_in_seconds = raft.clock.due_in_seconds(raft.now)  # by then an entry must advance log time for the app
     return max(interval_seconds, min(idle_seconds, idle_seconds if due_in_seconds is None else due_in_seconds))
 
 
 def is_idle(raft: RaftState) -> bool:
-    """Whether nothing is under way: all that we hold is committed, applied and durable, and nobody waits."""
+    """Return whether nothing is under way: the whole log is committed, applied and durable, and no call waits."""
     last_index = raft.log.last_entry.index
     return (
         raft.commit_index == raft.last_applied == raft.handed_to_app == last_index
@@ -46,7 +46,7 @@ def is_idle(raft: RaftState) -> bool:
         and not raft.compacting
         and raft.compact_to <= raft.log.base.index
         and raft.fetching is None
-        and raft.arrived is None
+        and raft.fetched_snapshot is None
         and (raft.leadership is None or _is_leader_idle(raft.leadership, raft.settings.leader_priority))
         and (raft.leadership is None or raft.now >= raft.leadership.tally.settled_at_seconds)
     )
@@ -63,16 +63,16 @@ def _is_leader_idle(leader: Leadership, priority: int) -> bool:
     )
 
 
-def rest(raft: RaftState) -> None:
-    """The heartbeats of an idle leader end, and what rests on the answers with them."""
+def drop_exclusive_lease(raft: RaftState) -> None:
+    """End the exclusive lease, as an idle leader's heartbeats stop and with them the leases of its followers."""
     if raft.leadership is not None:
-        raft.leadership.confirmed_by = 0
+        raft.leadership.exclusive_configuration_index = 0
 
 
-def followers_at_rest(raft: RaftState) -> list[str] | None:
-    """Whom an idle leader can leave without heartbeats: everyone that it reaches.
+def quiescent_followers(raft: RaftState) -> list[str] | None:
+    """Return the followers that an idle leader can leave without heartbeats: all that are connected.
 
-    None if it can't: one of them lacks an entry, or they are no quorum with it. Who is not connected is not waited for.
+    None if any of them lacks an entry, or if they are no quorum with the leader.
     """
     leader = raft.leadership
     if leader is None:
@@ -83,13 +83,16 @@ def followers_at_rest(raft: RaftState) -> list[str] | None:
         progress = leader.progress[id]
         if progress.match_index < last_index or progress.state is not ReplicationState.PIPELINE:
             return None
-    return reached if is_quorum({raft.id, *reached} - raft.forgetful, raft.configuration.quorum_groups) else None
+    answering = {raft.id, *reached} - raft.members_with_lost_data
+    return reached if is_quorum(answering, raft.configuration.quorum_groups) else None
 
 
-def last_reply_of(raft: RaftState, id: str) -> HeartbeatReply | None:
-    """What a sign of life of an idle follower stands for: it lives, and is as it was. None if we don't lead it.
+def implied_heartbeat_reply(raft: RaftState, id: str) -> HeartbeatReply | None:
+    """Return the reply that a keep-alive of an idle follower stands for: it lives, unchanged.
 
-    It promises no silence: a lease ends with the heartbeats.
+    None if we do not lead it.
+
+    It grants no lease: leases end with the heartbeats.
     """
     progress = raft.progress_of(id)
     if progress is None:
@@ -106,14 +109,14 @@ def last_reply_of(raft: RaftState, id: str) -> HeartbeatReply | None:
     )
 
 
-def last_heartbeat(raft: RaftState) -> Heartbeat:
-    """What a sign of life of an idle leader stands for, on its follower: it leads on, and nothing new is committed."""
-    assert raft.role is not Role.LEADER and raft.leader_id, "only who follows a leader hears it"
+def implied_heartbeat(raft: RaftState) -> Heartbeat:
+    """Return the heartbeat that a keep-alive of an idle leader stands for: it still leads, without new commits."""
+    assert raft.role is not Role.LEADER and raft.leader_id, "only a follower receives heartbeats"
     return Heartbeat(
         sender=raft.leader_id,
         sender_store=raft.store_ids.get(raft.leader_id, ""),
         term=raft.term,
         commit_index=raft.commit_index,
         round=0,
-        promise_seconds=0.0,
+        lease_seconds=0.0,
     )

@@ -1,4 +1,4 @@
-"""Majorities, also joint ones: of each group of voters a majority must agree (Raft dissertation 4.3)."""
+"""Majorities of one or two groups of voters: two while a joint configuration is in force (Raft dissertation 4.3)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ Groups = Iterable[frozenset[str]]
 
 
 def is_quorum(agreeing: Collection[str], groups: Groups) -> bool:
-    """Whether a majority of every group agrees. Nobody is a quorum of no voters."""
+    """Return whether `agreeing` contains a majority of every group. No group of voters has no quorum."""
     some = False
     for group in groups:
         some = True
@@ -18,7 +18,7 @@ def is_quorum(agreeing: Collection[str], groups: Groups) -> bool:
 
 
 def quorums_meet(groups: Groups, others: Groups) -> bool:
-    """Whether each quorum of the one configuration shares a voter with each of the other (4.1)."""
+    """Return whether every quorum of `groups` shares a voter with every quorum of `others` (4.1)."""
     others = list(others)
     return any(
         len(one) // 2 + 1 + len(other) // 2 + 1 > len(one | other)
@@ -29,13 +29,13 @@ def quorums_meet(groups: Groups, others: Groups) -> bool:
 
 
 def agreed_value(value_of: Callable[[str], float], groups: Groups) -> float:
-    """The highest value that a majority of every group has reached: of match indexes, what may be committed.
+    """Return the highest value that a majority of every group has reached, 0 without groups.
 
-    0 if there is nobody to agree.
+    Of match indexes this is the index that may be committed.
     """
     agreed = None
     for group in groups:
         values = sorted(map(value_of, group))
-        reached = values[(len(values) - 1) // 2] if values else 0  # this one and all above it: a majority
+        reached = values[(len(values) - 1) // 2] if values else 0  # a majority has this value or a higher one
         agreed = reached if agreed is None else min(agreed, reached)
     return 0 if agreed is None else agreed

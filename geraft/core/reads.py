@@ -1,4 +1,4 @@
-"""Linearizable reads without writing to the log (Raft dissertation 6.4): shared ReadIndex rounds, and leases."""
+"""Linearizable reads without log entries (Raft dissertation 6.4): shared ReadIndex rounds, and leases."""
 
 from __future__ import annotations
 
@@ -6,26 +6,25 @@ import math
 from typing import TYPE_CHECKING
 
 from geraft.core import replication, state_checks
-from geraft.core.effects import ReadConfirmed, ReadRefused, Reason
+from geraft.core.effects import ReadConfirmed, ReadRefused, RefusalReason
 from geraft.core.quorum import agreed_value, is_quorum
 
 if TYPE_CHECKING:
     from geraft.core.events import ReadRequested
     from geraft.core.leadership import Leadership
     from geraft.core.messages import HeartbeatReply
-    from geraft.core.progress import Progress
+    from geraft.core.progress import FollowerProgress
     from geraft.core.state import RaftState
 
 
 LEASES_WANTED_SECONDS = 10.0
-"""For so long after somebody asked for a lease the followers are asked for promises. While they are, a leader that dies
-is replaced later."""
+"""Followers are asked for leases for this long after a lease read. A dead leader is replaced later meanwhile."""
 
 
 def queue_read(raft: RaftState, leader: Leadership, request: ReadRequested) -> None:
-    """Confirm at once under a lease, else by the next round of heartbeats, which all reads waiting by then share.
+    """Confirm the read at once under a lease, else by the next heartbeat round, which all waiting reads share.
 
-    The first read under a lease in a while finds none: its round asks for the promises that others rest on.
+    The first lease read after a while finds no lease: its round asks the followers for leases.
     """
     if request.lease:
         leader.leases_wanted_until_seconds = raft.now + LEASES_WANTED_SECONDS
@@ -33,133 +32,135 @@ def queue_read(raft: RaftState, leader: Leadership, request: ReadRequested) -> N
             raft.emit(ReadConfirmed(tokens=(request.token,), read_index=raft.commit_index))
             return
     leader.reads_waiting.append(request.token)
-    go_on(raft, leader)
+    start_read_round(raft, leader)
 
 
-def go_on(raft: RaftState, leader: Leadership) -> None:
-    """Start a round for the reads that wait, unless one runs, or nothing of our term is committed yet (step 1).
+def start_read_round(raft: RaftState, leader: Leadership) -> None:
+    """Start a round for the waiting reads, unless one runs or no entry of our term is committed (6.4, step 1).
 
-    It goes to no more followers than a quorum takes, those that were the first to answer the last round that went to
-    everybody.
+    In quarantine none is started: the reads wait for the next leader.
+
+    The round goes to the followers that answered the last full round first: no more than a quorum needs.
     """
-    if not leader.reads_waiting or leader.reads_confirming or raft.commit_index < leader.noop_index:
+    if not leader.reads_waiting or leader.reads_confirming or raft.commit_index < leader.noop_index or raft.diverged:
         return
-    if leader.quickest:
-        replication.send_round(raft, leader, leader.quickest)
+    if leader.fastest_quorum:
+        replication.send_round(raft, leader, leader.fastest_quorum)
     else:
         replication.send_heartbeats(raft, leader)
     leader.reads_confirming.append((leader.round, tuple(leader.reads_waiting), raft.commit_index))
     leader.reads_waiting.clear()
-    confirm(raft, leader)  # we may be the only voter
+    confirm_reads(raft, leader)  # at once if we are the only voter
 
 
-def count_heartbeat_reply(raft: RaftState, leader: Leadership, reply: HeartbeatReply) -> None:
-    """The follower lives, and knew no later leader when it answered this round."""
+def handle_heartbeat_reply(raft: RaftState, leader: Leadership, reply: HeartbeatReply) -> None:
+    """Update the follower's progress. It knew no later leader when it answered this round."""
     progress = leader.progress.get(reply.sender)
     if progress is None or reply.round > leader.round:
         return
-    if reply.lacks and progress.match_index:
-        replication.begin_anew(raft, leader, reply.sender)
+    if reply.lacks_acknowledged and progress.match_index:
+        replication.restart_replication(raft, leader, reply.sender)
         return
     progress.heard_at_seconds = raft.now
     progress.applied_index = max(progress.applied_index, reply.last_applied)
     progress.priority = reply.priority
     progress.starved = reply.starved
-    raft.clock.measured(reply.sender, reply.elapsed_us)
-    raft.clock.wall_heard(reply.sender, reply.wall_us, raft.now)
+    raft.clock.record_elapsed(reply.sender, reply.elapsed_us)
+    raft.clock.record_wall_clock(reply.sender, reply.wall_us, raft.now)
     if reply.round > progress.acked_round:
         progress.acked_round = reply.round
-        if reply.round >= leader.race_round > 0:
-            _see_who_is_quick(raft, leader)
+        if reply.round >= leader.full_round > 0:
+            _update_fastest_quorum(raft, leader)
         _extend_lease(raft, leader, progress, reply)
-        confirm(raft, leader)
+        confirm_reads(raft, leader)
     replication.record_store_ids(raft, leader)
-    state_checks.count_reply(raft, leader, reply)
+    state_checks.handle_reply(raft, leader, reply)
 
 
-def _see_who_is_quick(raft: RaftState, leader: Leadership) -> None:
-    """Once a quorum has answered the last round that went to everybody, they are whom reads ask."""
-    voter_ids = raft.configuration.voter_ids - raft.forgetful
-    answered = [id for id, each in leader.progress.items() if each.acked_round >= leader.race_round and id in voter_ids]
+def _update_fastest_quorum(raft: RaftState, leader: Leadership) -> None:
+    """Once a quorum has answered the last full round, send read rounds to these followers only."""
+    voter_ids = raft.configuration.voter_ids - raft.members_with_lost_data
+    answered = [id for id, each in leader.progress.items() if each.acked_round >= leader.full_round and id in voter_ids]
     if is_quorum({raft.id, *answered}, raft.configuration.quorum_groups):
-        leader.quickest, leader.race_round = tuple(answered), 0
+        leader.fastest_quorum, leader.full_round = tuple(answered), 0
 
 
 def tick(raft: RaftState, leader: Leadership) -> None:
-    """Ask the other followers, too, when the quickest ones let a read wait for a fifth of a heartbeat interval."""
+    """Ask the remaining followers too if a read has waited for a fifth of a heartbeat interval."""
     if not leader.reads_confirming:
         return
-    confirm(raft, leader)  # whom it waited for may be no voter any more
-    if not leader.reads_confirming or not leader.quickest:
+    confirm_reads(raft, leader)  # the missing follower may no longer be a voter
+    if not leader.reads_confirming or not leader.fastest_quorum:
         return
     asked_at_seconds = leader.sent_at_seconds(leader.reads_confirming[0][0])
     if raft.now - asked_at_seconds >= raft.settings.heartbeat_interval_seconds / 5:
-        others = [id for id in leader.progress if id not in leader.quickest]
-        leader.quickest = ()
+        others = [id for id in leader.progress if id not in leader.fastest_quorum]
+        leader.fastest_quorum = ()
         replication.send_round(raft, leader, others)
 
 
-def disconnected(raft: RaftState, leader: Leadership) -> None:
-    """Some follower may not answer any more: find out anew who is quick, at once if a read waits."""
-    leader.quickest, leader.race_round = (), 0
+def peer_disconnected(raft: RaftState, leader: Leadership) -> None:
+    """Find the fastest followers anew, as a lost one may be among them; at once if a read is waiting."""
+    leader.fastest_quorum, leader.full_round = (), 0
     if leader.reads_confirming:
         replication.send_heartbeats(raft, leader)
 
 
-def confirm(raft: RaftState, leader: Leadership) -> None:
-    """Answer the reads whose round a quorum has repeated."""
+def confirm_reads(raft: RaftState, leader: Leadership) -> None:
+    """Confirm the reads whose round a quorum has answered."""
     if not leader.reads_confirming:
         return
     agreed = agreed_value(lambda id: _acked_round(raft, leader, id), raft.configuration.quorum_groups)
     while leader.reads_confirming and leader.reads_confirming[0][0] <= agreed:
         _, tokens, read_index = leader.reads_confirming.popleft()
         raft.emit(ReadConfirmed(tokens=tokens, read_index=read_index))
-    go_on(raft, leader)
+    start_read_round(raft, leader)
 
 
 def _acked_round(raft: RaftState, leader: Leadership, id: str) -> int:
     if id == raft.id:
         return leader.round
-    progress = replication.counted(raft, leader, id)
+    progress = replication.progress_for_quorum(raft, leader, id)
     return progress.acked_round if progress is not None else 0
 
 
-def _extend_lease(raft: RaftState, leader: Leadership, progress: Progress, reply: HeartbeatReply) -> None:
-    """The follower keeps silent from when it heard the round, which was not before it was sent.
+def _extend_lease(raft: RaftState, leader: Leadership, progress: FollowerProgress, reply: HeartbeatReply) -> None:
+    """Extend the lease granted by the follower, counted from when we sent the round.
 
-    By our clock its silence may be shorter by clock_drift_max. What counts is its own promise: its election timeout
-    may be another than ours while the cluster is being tuned.
+    The follower counts from when it received the round, which is later. Its clock may run faster by clock_drift_max.
+    Its reply names the length, as its election timeout may differ from ours while the cluster is being tuned.
     """
     settings = raft.settings
     silent_seconds = min(reply.silent_seconds, settings.election_timeout_seconds) * (1 - settings.clock_drift_max)
     silent_until_seconds = leader.sent_at_seconds(reply.round) + silent_seconds
-    progress.silent_until_seconds = max(progress.silent_until_seconds, silent_until_seconds)
+    progress.lease_until_seconds = max(progress.lease_until_seconds, silent_until_seconds)
 
 
 def holds_lease(raft: RaftState) -> bool:
-    """Whether we lead, and no other leader can exist yet."""
+    """Return whether we lead, and no other leader can exist yet."""
     leader = raft.leadership
     return leader is not None and raft.now < lease_until(raft, leader)
 
 
 def lease_until(raft: RaftState, leader: Leadership) -> float:
-    """Until when no other leader can exist: a quorum has promised to help nobody else. -inf if that can't be told.
+    """Return until when no other leader can exist, by the leases of a quorum; -inf if unknown.
 
-    It holds if clocks differ by no more than clock_drift_max in speed. An election that we asked for ourselves ends
-    every lease of our term. A leader that was removed has none: the last voter that is left needs nobody's vote, and
-    does not wait out a silence when it restarts.
+    Clocks may differ in speed by clock_drift_max. An election that we requested ourselves ends every lease of our term.
+    A removed leader has none: the last remaining voter needs no other vote, and respects no lease when it restarts. The
+    only voter has a lease with a limit too, as others may be added.
     """
-    if leader.lease_broken or raft.id not in raft.configuration.voter_ids:
+    if raft.diverged or leader.lease_broken or raft.id not in raft.configuration.voter_ids:
         return -math.inf
-    return agreed_value(lambda id: _silent_until(raft, leader, id), raft.configuration.quorum_groups)
+    return agreed_value(lambda id: lease_granted_until(raft, leader, id), raft.configuration.quorum_groups)
 
 
-def _silent_until(raft: RaftState, leader: Leadership, id: str) -> float:
+def lease_granted_until(raft: RaftState, leader: Leadership, id: str) -> float:
+    """Return the time, by our clock, until which the voter votes for no other server. We count like any other voter."""
     if id == raft.id:
-        return math.inf
-    progress = replication.counted(raft, leader, id)
-    return progress.silent_until_seconds if progress is not None else -math.inf
+        return raft.now + raft.lease_seconds
+    progress = replication.progress_for_quorum(raft, leader, id)
+    return progress.lease_until_seconds if progress is not None else -math.inf
 
 
 def refuse_read(raft: RaftState, request: ReadRequested) -> None:
-    raft.emit(ReadRefused(tokens=(request.token,), reason=Reason.NOT_LEADER))
+    raft.emit(ReadRefused(tokens=(request.token,), reason=RefusalReason.NOT_LEADER))

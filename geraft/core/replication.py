@@ -1,4 +1,4 @@
-"""The log on its way to the others, on both sides, and what that commits (Raft dissertation 3.5, 3.6.2, 10.2)."""
+"""Log replication, on the leader and on followers (Raft dissertation 3.5, 10.2)."""
 
 from __future__ import annotations
 
@@ -6,10 +6,17 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from geraft.core import roles
-from geraft.core.effects import LoadEntries, ProposalAccepted, ProposalRefused, Reason, TruncatedTo
+from geraft.core.effects import LoadEntries, LogTruncated, ProposalAccepted, ProposalRefused, RefusalReason
 from geraft.core.entries import EntryBatch, EntryId, EntryKind, total_bytes
-from geraft.core.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, OfferSnapshot, Told
-from geraft.core.progress import Progress, ReplicationState
+from geraft.core.messages import (
+    AcknowledgedState,
+    AppendEntries,
+    AppendEntriesReply,
+    Heartbeat,
+    HeartbeatReply,
+    OfferSnapshot,
+)
+from geraft.core.progress import FollowerProgress, ReplicationState
 from geraft.core.quiescence import heartbeat_pause_seconds
 from geraft.core.quorum import agreed_value, is_quorum
 
@@ -20,16 +27,17 @@ if TYPE_CHECKING:
 
 ROUNDS_REMEMBERED = 256
 
-# The leader's side ---------------------------------------------------------------------------------------------------
+# Leader --------------------------------------------------------------------------------------------------------------
 
 
 def append_proposal(raft: RaftState, leader: Leadership, proposal: Propose) -> None:
-    """Append the commands as one batch and send it while our own disk takes it (10.2.1)."""
-    if leader.transfer is not None:
-        raft.emit(ProposalRefused(token=proposal.token, reason=Reason.TRANSFERRING))
+    """Append the commands as one batch, and send it while our own disk writes it (10.2.1)."""
+    transfer = leader.transfer
+    if raft.diverged or (transfer is not None and raft.now >= transfer.not_before_seconds):
+        raft.emit(ProposalRefused(token=proposal.token, reason=RefusalReason.TRANSFERRING))
         return
     if leader.uncommitted_bytes > raft.settings.uncommitted_bytes_max:
-        raft.emit(ProposalRefused(token=proposal.token, reason=Reason.OVERLOADED))
+        raft.emit(ProposalRefused(token=proposal.token, reason=RefusalReason.OVERLOADED))
         return
     first_index = raft.append_own(proposal.kind, proposal.commands, trace=proposal.trace)
     raft.emit(
@@ -40,64 +48,67 @@ def append_proposal(raft: RaftState, leader: Leadership, proposal: Propose) -> N
 
 
 def refuse_proposal(raft: RaftState, proposal: Propose) -> None:
-    raft.emit(ProposalRefused(token=proposal.token, reason=Reason.NOT_LEADER))
+    raft.emit(ProposalRefused(token=proposal.token, reason=RefusalReason.NOT_LEADER))
 
 
 def tick(raft: RaftState, leader: Leadership) -> None:
-    """Send heartbeats and what may have been lost, or step down if no quorum answers any more (check-quorum, 6.2)."""
+    """Send heartbeats and repeat what may have been lost. Step down if no quorum answers (check-quorum, 6.2)."""
     settings = raft.settings
     if not hears_quorum(raft, leader):
         roles.become_follower(raft, raft.term, "")
         return
     if raft.now >= leader.heartbeat_at_seconds:
         send_heartbeats(raft, leader)
-    for id, progress in leader.progress.items():  # by a clock of its own: reads may put heartbeats off
+    for id, progress in leader.progress.items():  # by its own timer, as reads may delay the heartbeats
         silent = raft.now - progress.moved_at_seconds
         if progress.state is ReplicationState.PROBE and silent >= settings.heartbeat_interval_seconds:
             send_probe(raft, leader, id)
         elif progress.state is ReplicationState.SNAPSHOT:
-            remind(raft, leader, id)
+            repeat_offer(raft, leader, id)
         elif progress.inflight and silent >= 3 * settings.election_timeout_seconds:
-            progress.probe_from(progress.match_index + 1)
+            _probe_after_loss(progress)
             send_probe(raft, leader, id)
 
 
 def hears_quorum(raft: RaftState, leader: Leadership) -> bool:
-    """Whether a quorum was heard lately: we bear with them for as long as they bear with us before they campaign.
+    """Return whether a quorum has answered recently: we wait as long as followers wait before they campaign.
 
-    No follower suspects a leader earlier, so to give up sooner would only leave the cluster without one.
+    No follower suspects a leader earlier, so stepping down sooner would only leave the cluster without a leader.
     """
-    # A leader that is no longer a voter goes on until its removal is committed (4.2.2): it is not counted.
-    heard = heard_lately(raft, leader, raft.settings.acceptable_pause_seconds)
+    # A leader that is no longer a voter continues until its removal is committed (4.2.2), and is not counted.
+    heard = recently_heard(raft, leader, raft.settings.acceptable_pause_seconds)
     return is_quorum(heard, raft.configuration.quorum_groups)
 
 
-def heard_lately(raft: RaftState, leader: Leadership, patience_seconds: float = 0.0) -> set[str]:
-    """Who answered us within an election timeout, and that much more, and may be counted; and ourselves."""
+def recently_heard(raft: RaftState, leader: Leadership, patience_seconds: float = 0.0) -> set[str]:
+    """Return this server and the followers that have answered within an election timeout plus patience_seconds.
+
+    Members whose stores have lost acknowledged data are excluded.
+    """
     oldest = raft.now - raft.settings.election_timeout_seconds - patience_seconds
     heard = {id for id, progress in leader.progress.items() if progress.heard_at_seconds >= oldest}
     heard.add(raft.id)
-    return heard - raft.forgetful
+    return heard - raft.members_with_lost_data
 
 
-def counted(raft: RaftState, leader: Leadership, id: str) -> Progress | None:
-    """What we know of a follower, for a majority to rest on: nothing if its store has lost what it promised."""
-    return None if id in raft.forgetful else leader.progress.get(id)
+def progress_for_quorum(raft: RaftState, leader: Leadership, id: str) -> FollowerProgress | None:
+    """Return a follower's progress, for counting a majority; None if its store has lost acknowledged data."""
+    return None if id in raft.members_with_lost_data else leader.progress.get(id)
 
 
 def send_heartbeats(raft: RaftState, leader: Leadership) -> None:
-    """Start the next round with everybody. Who answers it first is asked for the reads that follow."""
+    """Start the next round with all followers. Those that answer first confirm the reads that follow."""
     leader.heartbeat_at_seconds = raft.now + heartbeat_pause_seconds(raft)
     send_round(raft, leader, leader.progress)
-    leader.race_round = leader.round
+    leader.full_round = leader.round
 
 
 def send_round(raft: RaftState, leader: Leadership, ids: Iterable[str]) -> None:
-    """Start the next round: its number confirms leadership when a quorum repeats it (6.4)."""
+    """Start the next round. Its number confirms our leadership once a quorum repeats it (6.4)."""
     leader.round += 1
     leader.rounds_sent.append((leader.round, raft.now))
     elapsed_us = raft.clock.elapsed_us(raft.now, raft.configuration)
-    promise_seconds = raft.lease_seconds if raft.wants_promises else 0.0
+    lease_seconds = raft.lease_seconds if raft.wants_lease else 0.0
     if len(leader.rounds_sent) > ROUNDS_REMEMBERED:
         leader.rounds_sent.popleft()
     for id in ids:
@@ -110,27 +121,29 @@ def send_round(raft: RaftState, leader: Leadership, ids: Iterable[str]) -> None:
                 term=raft.term,
                 commit_index=min(raft.commit_index, progress.match_index),
                 round=leader.round,
-                told=told_by(raft, leader, id, progress),
+                acknowledged=acknowledged_by(raft, leader, id, progress),
                 elapsed_us=elapsed_us,
-                promise_seconds=promise_seconds,
+                lease_seconds=lease_seconds,
             ),
         )
 
 
-def told_by(raft: RaftState, leader: Leadership, id: str, progress: Progress) -> Told | None:
-    """What the follower has told us in our term; None if nothing."""
+def acknowledged_by(
+    raft: RaftState, leader: Leadership, id: str, progress: FollowerProgress
+) -> AcknowledgedState | None:
+    """Return what the follower has acknowledged in our term; None if nothing."""
     match_index = progress.match_index
     if not (match_index or progress.acked_round or id in leader.elected_by):
         return None
     entry = EntryId(raft.log.term_at(match_index) or 0, match_index)
-    return Told(raft.store_ids.get(id, ""), entry, raft.log.votes_since(raft.commit_index, id))
+    return AcknowledgedState(raft.store_ids.get(id, ""), entry, raft.log.votes_since(raft.commit_index, id))
 
 
-def begin_anew(raft: RaftState, leader: Leadership, id: str) -> None:
-    """The follower lacks what it had acknowledged: find out what it holds, as if we had never heard it."""
-    if id not in raft.forgetful:
-        raft.alarm(f"{id} has lost entries that it had acknowledged; it does not vote, so it just gets them again")
-    leader.progress[id] = Progress(next_index=raft.log.last_entry.index + 1, now_seconds=raft.now)
+def restart_replication(raft: RaftState, leader: Leadership, id: str) -> None:
+    """Probe a follower that has lost acknowledged entries, as if we had never heard from it."""
+    if id not in raft.members_with_lost_data:
+        raft.alarm(f"{id} has lost entries that it had acknowledged; it does not vote, so it receives them again")
+    leader.progress[id] = FollowerProgress(next_index=raft.log.last_entry.index + 1, now_seconds=raft.now)
     send_probe(raft, leader, id)
 
 
@@ -138,11 +151,11 @@ def send_probe(raft: RaftState, leader: Leadership, id: str) -> None:
     """Ask whether the follower's log agrees with ours before its next_index."""
     progress = leader.progress[id]
     if progress.next_index <= raft.log.base.index:
-        offer(raft, leader, id)
+        offer_snapshot(raft, leader, id)
         return
     prev = _prev_of(raft, progress.next_index)
     progress.moved_at_seconds = raft.now
-    raft.send(id, _append_message(raft, progress, prev, (), told_by(raft, leader, id, progress)))
+    raft.send(id, _append_message(raft, progress, prev, (), acknowledged_by(raft, leader, id, progress)))
 
 
 def _prev_of(raft: RaftState, next_index: int) -> EntryId:
@@ -152,7 +165,11 @@ def _prev_of(raft: RaftState, next_index: int) -> EntryId:
 
 
 def _append_message(
-    raft: RaftState, progress: Progress, prev: EntryId, batches: tuple[EntryBatch, ...], told: Told | None = None
+    raft: RaftState,
+    progress: FollowerProgress,
+    prev: EntryId,
+    batches: tuple[EntryBatch, ...],
+    acknowledged: AcknowledgedState | None = None,
 ) -> AppendEntries:
     return AppendEntries(
         sender=raft.id,
@@ -162,17 +179,17 @@ def _append_message(
         batches=batches,
         commit_index=raft.commit_index,
         attempt=progress.attempt,
-        told=told,
+        acknowledged=acknowledged,
     )
 
 
 def send_entries(raft: RaftState, leader: Leadership, id: str) -> None:
-    """Send what the follower lacks, as far as its window is open; the next batch does not wait for the last ack."""
+    """Send the entries that the follower lacks, as far as its window allows, without waiting for earlier replies."""
     progress = leader.progress[id]
     settings = raft.settings
     last_index = raft.log.last_entry.index
     if progress.state is ReplicationState.PIPELINE and progress.next_index <= raft.log.base.index:
-        offer(raft, leader, id)
+        offer_snapshot(raft, leader, id)
     while (
         progress.state is ReplicationState.PIPELINE
         and progress.next_index <= last_index
@@ -194,7 +211,7 @@ def send_entries(raft: RaftState, leader: Leadership, id: str) -> None:
         _send_batches(raft, leader, id, progress, batches)
 
 
-def _window_open(raft: RaftState, progress: Progress) -> bool:
+def _window_open(raft: RaftState, progress: FollowerProgress) -> bool:
     return (
         len(progress.inflight) < raft.settings.inflight_messages_max
         and progress.inflight_bytes < raft.settings.inflight_bytes_max
@@ -202,7 +219,7 @@ def _window_open(raft: RaftState, progress: Progress) -> bool:
 
 
 def _send_batches(
-    raft: RaftState, leader: Leadership, id: str, progress: Progress, batches: tuple[EntryBatch, ...]
+    raft: RaftState, leader: Leadership, id: str, progress: FollowerProgress, batches: tuple[EntryBatch, ...]
 ) -> None:
     prev = _prev_of(raft, progress.next_index)
     progress.sent(batches[-1].last_index, total_bytes(batches), raft.now)
@@ -210,13 +227,13 @@ def _send_batches(
 
 
 def send_loaded(raft: RaftState, leader: Leadership, loaded: EntriesLoaded) -> None:
-    """Go on for a follower that lags behind what memory holds."""
+    """Send entries that the store has read for a follower that lags behind the cache."""
     progress = leader.progress.get(loaded.peer)
     if progress is None or progress.state is not ReplicationState.LOAD or loaded.first_index != progress.loading_index:
-        return  # asked for by an earlier attempt: what this one waits for is still to come
+        return  # for an earlier attempt; the entries for this one are still being read
     progress.state = ReplicationState.PIPELINE
     batches = loaded.batches
-    if progress.next_index == loaded.first_index:  # else it has acknowledged some of them since
+    if progress.next_index == loaded.first_index:  # else the follower has acknowledged some of them meanwhile
         usable = (
             loaded.first_index > raft.log.base.index
             and batches
@@ -224,13 +241,13 @@ def send_loaded(raft: RaftState, leader: Leadership, loaded: EntriesLoaded) -> N
         )
         if not usable:
             progress.probe_from(progress.match_index + 1)
-            return  # the next tick asks again
+            return  # the next tick sends another probe
         _send_batches(raft, leader, loaded.peer, progress, batches)
     send_entries(raft, leader, loaded.peer)
 
 
-def note_append_reply(raft: RaftState, leader: Leadership, reply: AppendEntriesReply) -> Progress | None:
-    """What we know of the follower now, if it holds what we asked about; else None."""
+def note_append_reply(raft: RaftState, leader: Leadership, reply: AppendEntriesReply) -> FollowerProgress | None:
+    """Update the follower's progress. Return it if the follower holds the entries in question, else None."""
     progress = leader.progress.get(reply.sender)
     if progress is None:
         return None
@@ -246,33 +263,33 @@ def note_append_reply(raft: RaftState, leader: Leadership, reply: AppendEntriesR
         progress.offered = None
     if progress.state is ReplicationState.SNAPSHOT:
         if progress.match_index < raft.log.base.index:
-            return None  # of a message before the offer
+            return None  # for a message sent before the offer
         progress.state = ReplicationState.PIPELINE
         progress.next_index = progress.match_index + 1
     elif progress.state is ReplicationState.PROBE:
         if reply.match_index + 1 < progress.next_index:
-            return None  # of an earlier message: the probe's own answer is still to come
+            return None  # for an earlier message; the reply to the probe is still to come
         progress.state = ReplicationState.PIPELINE
         progress.next_index = progress.match_index + 1
     return progress
 
 
 def _find_common(
-    raft: RaftState, leader: Leadership, progress: Progress, reply: AppendEntriesReply, rejected: EntryId
+    raft: RaftState, leader: Leadership, progress: FollowerProgress, reply: AppendEntriesReply, rejected: EntryId
 ) -> None:
-    """The follower lacks `rejected`: go back to the last entry of ours that may be its own, a term at a time.
+    """Continue from the last entry that both logs may share, as the follower lacks `rejected`. Skips a term at a time.
 
-    If it is its own, so is all before it (3.5), and all after it leaves again at once. One lost message costs one round
-    trip so: the others of its attempt, which are all rejected too, change nothing any more.
+    If the follower holds that entry, it holds all before it (3.5), so all entries after it are sent at once. A lost
+    message therefore costs one round trip: the rejections of the others in its attempt change nothing.
     """
     if progress.state is ReplicationState.SNAPSHOT:
-        offer_refused(raft, leader, reply.sender, rejected)
+        note_offer_refused(raft, leader, reply.sender, rejected)
         return
-    if reply.attempt != progress.attempt:
+    if reply.attempt not in (progress.attempt, 0):
         return
     if rejected.index <= progress.match_index:
         progress.probe_from(progress.match_index + 1)
-        return  # it contradicts itself, or its answers changed places: the next tick asks again
+        return  # the reply is contradictory or out of order; the next tick sends another probe
     common = raft.log.last_possible_match(reply.hint)
     progress.probe_from(min(common.index + 1, rejected.index))
     if common == reply.hint and common != raft.log.last_entry:
@@ -283,90 +300,107 @@ def _find_common(
 
 
 def agreed_index(raft: RaftState, leader: Leadership, own_index: int) -> int:
-    """The last index that a quorum holds, if we hold everything up to own_index."""
+    """Return the last index that a quorum holds, given that we hold all entries up to own_index."""
 
     def match_index(id: str) -> int:
         if id == raft.id:
             return own_index
         known = progress.get(id)
-        return known.match_index if known is not None and id not in forgetful else 0
+        return known.match_index if known is not None and id not in lossy else 0
 
-    progress, forgetful = leader.progress, raft.forgetful
+    progress, lossy = leader.progress, raft.members_with_lost_data
     return int(agreed_value(match_index, raft.configuration.quorum_groups))
 
 
 def record_store_ids(raft: RaftState, leader: Leadership) -> None:
-    """Put the identities of the members' stores into the configuration, as soon as they are known.
+    """Append a configuration with the members' store identities, as soon as they are known.
 
-    Replicated so, a member whose state was lost is told from the one it was, by everyone and after every restart.
-    No voter comes or goes by it, so any quorum before and after meet.
+    Being replicated, they let every server recognise a member that lost its state, also after restarts. The voters stay
+    the same, so all quorums before and after meet.
     """
     configuration = raft.configuration
     if not configuration.unidentified_ids & raft.store_ids.keys():
         return
     if raft.commit_index < max(leader.noop_index, raft.log.configuration_index) or leader.transfer is not None:
-        return  # a target of a transfer that we append after would no longer hold all we do
+        return  # during a transfer, the target would lack the entry
     if raft.id not in configuration.voter_ids:
-        return  # we hand over in a moment
+        return  # we are about to hand over
     raft.append_own(EntryKind.CONFIGURATION, (b"",), configuration.with_store_ids(raft.store_ids))
     for id in leader.progress:
         send_entries(raft, leader, id)
 
 
 def peer_connected(raft: RaftState, leader: Leadership, id: str) -> None:
-    """What was in flight on the old stream may be lost: ask from where on."""
+    """Probe the follower again: messages in flight on the old stream may be lost."""
     if peer_disconnected(leader, id):
         send_probe(raft, leader, id)
 
 
 def peer_disconnected(leader: Leadership, id: str) -> bool:
-    """Nothing that is in flight will be answered. Whether it is one of our followers."""
+    """Give up all messages in flight. Return whether the peer is one of our followers."""
     progress = leader.progress.get(id)
     if progress is None:
         return False
-    progress.probe_from(progress.match_index + 1 if progress.match_index else progress.next_index)
+    _probe_after_loss(progress)
     return True
 
 
-def offer(raft: RaftState, leader: Leadership, id: str) -> None:
-    """The follower's next entry is gone here: offer a snapshot instead, the same one until it is fetched or refused."""
+def _probe_after_loss(progress: FollowerProgress) -> None:
+    """Probe the follower again, as the messages in flight are lost.
+
+    A follower that has not replied yet is probed from next_index, as our log may no longer hold the first entries.
+    """
+    progress.probe_from(progress.match_index + 1 if progress.match_index else progress.next_index)
+
+
+def offer_snapshot(raft: RaftState, leader: Leadership, id: str) -> None:
+    """Offer a snapshot, as our log no longer holds the follower's next entry.
+
+    Offer the same one until it is fetched or refused.
+
+    In quarantine offer none: every snapshot may contain the wrong state, which may be older than its detection.
+    """
     progress = leader.progress[id]
+    if raft.diverged:
+        progress.probe_from(progress.next_index)
+        progress.moved_at_seconds = raft.now
+        return
     snapshot = progress.offered
     if snapshot is None or snapshot.index < raft.log.base.index:
         snapshot = raft.snapshot
     if snapshot is None or snapshot.index < raft.log.base.index:
         snapshot = raft.damaged
     assert snapshot is not None and snapshot.index >= raft.log.base.index, "a log is cut behind a snapshot only"
-    progress.await_install(snapshot, raft.now)
-    told = told_by(raft, leader, id, progress)
-    raft.send(id, raft.message(OfferSnapshot, last_entry=snapshot.last_entry, told=told))
+    progress.await_snapshot_install(snapshot, raft.now)
+    acknowledged = acknowledged_by(raft, leader, id, progress)
+    raft.send(id, raft.message(OfferSnapshot, last_entry=snapshot.last_entry, acknowledged=acknowledged))
 
 
-def offer_refused(raft: RaftState, leader: Leadership, id: str, refused: EntryId) -> None:
-    """The follower could not get the snapshot: the next tick offers the newest one, which may be another by now."""
+def note_offer_refused(raft: RaftState, leader: Leadership, id: str, refused: EntryId) -> None:
+    """Forget the offered snapshot, which the follower could not fetch. The next tick offers the newest one."""
     progress = leader.progress[id]
     if progress.offered is not None and progress.offered.last_entry == refused:
         progress.offered = None
         progress.moved_at_seconds = raft.now
 
 
-def remind(raft: RaftState, leader: Leadership, id: str) -> None:
-    """Offer the snapshot again after a while: the offer may have been lost."""
+def repeat_offer(raft: RaftState, leader: Leadership, id: str) -> None:
+    """Offer the snapshot again after a pause, as the offer may have been lost."""
     progress = leader.progress[id]
     settings = raft.settings
     pause = settings.heartbeat_interval_seconds if progress.offered is None else settings.election_timeout_seconds
     if raft.now - progress.moved_at_seconds >= pause:
-        offer(raft, leader, id)
+        offer_snapshot(raft, leader, id)
 
 
-# The follower's side -------------------------------------------------------------------------------------------------
+# Follower ------------------------------------------------------------------------------------------------------------
 
 
 def answer_append(raft: RaftState, request: AppendEntries) -> None:
-    """Take the entries if ours agree before them; drop what conflicts, never anything committed (3.5)."""
+    """Append the entries if the logs agree before them. Remove conflicting entries, but never committed ones (3.5)."""
     roles.hear_leader(raft, request.sender)
-    if lacks_what_it_told(raft, request.told):
-        return  # the leader begins anew once the answer to a heartbeat tells it so
+    if detect_lost_entries(raft, request.acknowledged):
+        return  # the leader probes again once a heartbeat reply reports the loss
     log = raft.log
     prev = request.prev
     if prev.index > log.base.index and log.term_at(prev.index) != prev.term:
@@ -376,24 +410,24 @@ def answer_append(raft: RaftState, request: AppendEntries) -> None:
     if _contradicts_base(raft, request):
         raft.alarm(
             f"{request.sender} sent entries that conflict with {log.base.term}.{log.base.index}, which is committed and"
-            " part of a snapshot here; refused: this cluster's logs differ where they never may"
+            " part of a snapshot here; refused: this cluster's logs differ in committed entries"
         )
         return
     verified = prev.index
     for batch in request.batches:
         verified = batch.last_index
         if verified <= log.base.index:
-            continue  # part of a snapshot by now
+            continue  # already part of a snapshot
         if batch.first_index <= log.base.index:
             batch = batch.slice(log.base.index + 1, verified)
         if batch.first_index <= log.last_entry.index:
             first_new = log.first_conflict(batch)
             if first_new > verified:
-                continue  # we have all of it
+                continue  # we hold all of it
             if first_new <= raft.commit_index:
                 raft.alarm(
                     f"{request.sender} sent an entry {batch.term}.{first_new} that conflicts with a committed one;"
-                    " refused: this cluster's logs differ where they never may"
+                    " refused: this cluster's logs differ in committed entries"
                 )
                 return
             if first_new <= log.last_entry.index:
@@ -405,7 +439,10 @@ def answer_append(raft: RaftState, request: AppendEntries) -> None:
 
 
 def _contradicts_base(raft: RaftState, request: AppendEntries) -> bool:
-    """Whether the message has another entry where our log begins: it is committed, so no leader can."""
+    """Return whether the request has another entry at our log's base.
+
+    That one is committed, so no valid leader sends it.
+    """
     base = raft.log.base
     if request.prev.index >= base.index:
         return request.prev.index == base.index and request.prev.term != base.term
@@ -418,68 +455,65 @@ def _truncate_to(raft: RaftState, index: int) -> None:
     configuration_index = raft.log.configuration_index
     raft.log.truncate_to(index)
     raft.durable_index = min(raft.durable_index, index)
-    raft.persists_count_from = raft.next_persist
-    raft.emit(TruncatedTo(last=raft.log.last_entry))
+    raft.first_valid_persist = raft.next_persist
+    raft.emit(LogTruncated(last=raft.log.last_entry))
     if raft.log.configuration_index != configuration_index:
         raft.configuration_changed()  # rolled back with its entry (4.1)
 
 
 def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
-    """Its commit index is at most what we acknowledged in this term, so our log agrees with the leader's up to it.
+    """Answer the leader, and adopt its commit index: it covers only entries that we have acknowledged in this term.
 
-    Unless we started since over an older copy of our store, or the disk lost its end.
+    The index is ignored if our store has lost any of them, after a restore of an older copy or a disk failure.
     """
     roles.hear_leader(raft, request.sender)
-    told = request.told
-    lacks = lacks_what_it_told(raft, told)
-    if told is None or (told.entry.term and not lacks):
+    acknowledged = request.acknowledged
+    lacks_acknowledged = detect_lost_entries(raft, acknowledged)
+    if acknowledged is None or (acknowledged.entry.term and not lacks_acknowledged):
         raft.commit_to(request.commit_index)
-    if raft.clock.runs_too_fast(request.term, request.elapsed_us, raft.now):
+    if raft.clock.has_leapt(request.term, request.elapsed_us, raft.now):
         raft.alarm(
-            f"the time that {request.sender} tells has leapt ahead of our own clock: what expires by it may do so too"
-            " early. Look at the clocks of both machines"
+            f"the log time of {request.sender} has leapt ahead of our own clock: leases and deadlines of the app may"
+            " expire too early. Check the clocks of both machines"
         )
     reply = raft.message(
         HeartbeatReply,
         round=request.round,
         last_applied=raft.last_applied,
-        silent_seconds=raft.promise_silence(request.promise_seconds),
+        silent_seconds=raft.grant_lease(request.lease_seconds),
         priority=raft.settings.leader_priority,
-        lacks=lacks,
-        elapsed_us=raft.clock.hear(request.term, request.elapsed_us, raft.now),
+        lacks_acknowledged=lacks_acknowledged,
+        elapsed_us=raft.clock.follow_leader(request.term, request.elapsed_us, raft.now),
         wall_us=raft.clock.wall_now_us(raft.now),
         starved=raft.starved_since_seconds is not None or raft.diverged,
         state_hashes=raft.state_hashes,
-        state_wanted_from=raft.last_applied + 1 if raft.renews_state else 0,
+        state_wanted_from=raft.last_applied + 1 if raft.wants_replacement_state else 0,
     )
-    if lacks:
-        raft.send_when_durable(request.sender, reply)  # the leader forgets by it what we had told
+    if lacks_acknowledged:
+        raft.send_when_durable(request.sender, reply)  # the leader restarts replication with this reply
     else:
         raft.reply(request.sender, reply)
 
 
-def lacks_what_it_told(raft: RaftState, told: Told | None) -> bool:
-    """Whether our store has lost what the leader heard of us; a voter's never votes again then.
+def detect_lost_entries(raft: RaftState, acknowledged: AcknowledgedState | None) -> bool:
+    """Return whether our store lacks entries that the leader knows as acknowledged; then disable a voter's vote.
 
-    What we acknowledged in a term is never dropped in it, however late the message comes: so if we lack it now, it was
-    lost.
+    Entries acknowledged in a term are never removed in that term, however late the message arrives: if we lack one, it
+    was lost.
     """
-    if told is None or told.store_id != raft.store_id or holds(raft, told.entry):
+    if acknowledged is None or acknowledged.store_id != raft.store_id or holds_acknowledged(raft, acknowledged.entry):
         return False
-    if told.counted:
-        raft.never_vote_again(f"entry {told.entry.index}")
+    if acknowledged.counted:
+        raft.disable_voting(f"entry {acknowledged.entry.index}")
     return True
 
 
-def holds(raft: RaftState, entry: EntryId) -> bool:
-    """Whether our log has what a leader heard of us; of term 0 if the leader has cut it off meanwhile."""
+def holds_acknowledged(raft: RaftState, entry: EntryId) -> bool:
+    """Return whether our log holds the entry. Its term is 0 if the leader's log no longer holds it."""
     return raft.agrees(entry) if entry.term else entry.index <= raft.log.last_entry.index
 
 
-def lost_term(raft: RaftState, told: Told) -> None:
-    """A leader heard us in its term, which we enter only now: whatever we did in it is forgotten, a vote perhaps."""
-    if told.store_id == raft.store_id and told.counted:
-        raft.never_vote_again(f"term {raft.term}")
-
-
-# Both sides ----------------------------------------------------------------------------------------------------------
+def detect_lost_term(raft: RaftState, acknowledged: AcknowledgedState) -> None:
+    """Disable voting if the leader heard from us in its term, which we only now enter: we may have voted in it."""
+    if acknowledged.store_id == raft.store_id and acknowledged.counted:
+        raft.disable_voting(f"term {raft.term}")

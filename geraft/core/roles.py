@@ -1,4 +1,4 @@
-"""Entering a role: what a server forgets, and what it begins with.
+"""Role changes: the state that a server drops and sets when it enters a role.
 
 Source: Raft dissertation 3.4, figure 3.1.
 """
@@ -12,7 +12,7 @@ from geraft.core.state import RaftState
 
 
 def become_follower(raft: RaftState, term: int, leader_id: str) -> None:
-    """Follow leader_id ("" if unknown) in term, which is at least ours."""
+    """Follow leader_id ("" if unknown) in `term`, which is at least ours."""
     assert term >= raft.term, "a term never falls"
     leadership, raft.leadership = raft.leadership, None
     old_term = raft.term
@@ -20,15 +20,17 @@ def become_follower(raft: RaftState, term: int, leader_id: str) -> None:
         raft.enter_term(term)
     raft.change_role(Role.FOLLOWER)
     if leadership is not None:
+        # Work under the exclusive lease may continue until then, so we help no other server to lead earlier.
+        raft.granted_until_seconds = max(raft.granted_until_seconds, leadership.guaranteed_until_seconds)
         for effect in leadership.ended(by_later_term=term > old_term):
             raft.emit(effect)
         raft.detector.restart(raft.now)
-        raft.tell_peers()
+        raft.update_peers()
     follow(raft, leader_id)
 
 
 def follow(raft: RaftState, leader_id: str) -> None:
-    """Know leader_id as the leader of our term; "" for none known."""
+    """Set the leader of our term; "" if none is known."""
     if leader_id == raft.leader_id:
         return
     raft.leader_id = leader_id
@@ -38,19 +40,19 @@ def follow(raft: RaftState, leader_id: str) -> None:
         raft.detector.restart(raft.now)
         raft.campaign_at_seconds = None
     if leader_id and raft.fetching is not None and raft.fetching.leader != leader_id:
-        raft.cancel_fetch()  # only from the leader we know
+        raft.cancel_fetch()  # snapshots are fetched from the present leader only
     raft.emit(LeaderChanged(leader=leader_id, term=raft.term))
-    raft.tell_peers()
+    raft.update_peers()
 
 
 def become_pre_candidate(raft: RaftState) -> None:
-    """Ask whether an election could be won before disturbing anyone with a new term (9.6)."""
+    """Ask whether an election could be won before disturbing the cluster with a new term (9.6)."""
     raft.change_role(Role.PRE_CANDIDATE)
     follow(raft, "")
 
 
 def become_candidate(raft: RaftState, *, forced_by: str = "") -> None:
-    """Enter the next term and ask for votes (3.4). forced_by: the leader, if it asked us to (3.10)."""
+    """Enter the next term and request votes (3.4). forced_by: the leader, if it requested the election (3.10)."""
     raft.enter_term(raft.term + 1)
     raft.change_role(Role.CANDIDATE)
     raft.forced_by = forced_by
@@ -59,7 +61,7 @@ def become_candidate(raft: RaftState, *, forced_by: str = "") -> None:
 
 
 def become_leader(raft: RaftState) -> Leadership:
-    """Lead our term: a no-op of its own commits whatever earlier terms left (3.6.2, 6.4)."""
+    """Lead our term. A no-op in it commits all entries of earlier terms (3.6.2, 6.4)."""
     assert raft.role is Role.CANDIDATE, "only a candidate wins an election"
     leader = raft.leadership = Leadership(
         term=raft.term,
@@ -68,7 +70,7 @@ def become_leader(raft: RaftState) -> Leadership:
         next_index=raft.log.last_entry.index + 1,
         now_seconds=raft.now,
     )
-    raft.clock.lead(raft.now)
+    raft.clock.start_leading(raft.now)
     raft.change_role(Role.LEADER)
     follow(raft, raft.id)
     raft.append_own(EntryKind.NOOP, (b"",))
@@ -76,11 +78,11 @@ def become_leader(raft: RaftState) -> Leadership:
 
 
 def hear_leader(raft: RaftState, leader_id: str) -> None:
-    """The leader of our term lives: follow it, even as a candidate (3.4)."""
+    """Record a sign of life of the leader of our term, and follow it, even as a candidate (3.4)."""
     if raft.role is not Role.FOLLOWER:
         become_follower(raft, raft.term, leader_id)
     else:
         follow(raft, leader_id)
     raft.detector.heard(raft.now)
-    raft.heard_until_seconds = raft.now + raft.settings.election_timeout_seconds
+    raft.leader_alive_until_seconds = raft.now + raft.settings.election_timeout_seconds
     raft.campaign_at_seconds = None

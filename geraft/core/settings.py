@@ -1,4 +1,4 @@
-"""Settings: what of a node's Config the core uses."""
+"""Settings: the part of a node's Config that the Raft core uses."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """Times and limits, under the names and with the meanings that they have in a node's Config."""
+    """Times and limits, with the names and meanings of a node's Config."""
 
     heartbeat_interval_seconds: float = 0.1
     election_timeout_seconds: float = 1.0
@@ -28,7 +28,7 @@ class Settings:
 
     @property
     def detector(self) -> dict[str, float]:
-        """The arguments of FailureDetector that say when a silent leader is suspected."""
+        """Arguments of FailureDetector that decide when a silent leader is suspected."""
         return {
             "expected_seconds": self.heartbeat_interval_seconds,
             "deviation_min_seconds": self.phi_deviation_min_seconds,

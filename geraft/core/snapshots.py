@@ -1,4 +1,4 @@
-"""What a server knows of a snapshot: the record beside the log, not the app's bytes (Raft dissertation 5.1)."""
+"""The record of a snapshot beside the log; the app keeps the snapshot's bytes (Raft dissertation 5.1)."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ from geraft.core.membership import Configuration
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """The app's state after last_entry, and what else a server needs to go on from there.
+    """The app's state after last_entry, with all else that a server needs to continue from there.
 
-    configuration: the one in force at last_entry; configuration_index: of its entry. size_bytes, checksum: of the
-    app's bytes (CRC-32), which the app keeps. sessions: the encoded session table at last_entry; only the applier
-    knows what it says.
+    configuration: the one in force at last_entry; configuration_index: the index of its entry. size_bytes, checksum: of
+    the app's bytes (CRC-32). sessions: the encoded session table at last_entry, which only the applier decodes.
     """
 
     last_entry: EntryId
@@ -31,7 +30,7 @@ class Snapshot:
 
 
 class Fetch(NamedTuple):
-    """The snapshot that is being fetched, and from whom."""
+    """The snapshot that is being fetched, and the leader that provides it."""
 
     leader: str
     last_entry: EntryId

@@ -1,7 +1,7 @@
-"""One server's Raft state, and what a step puts out: the ground that every topic stands on.
+"""RaftState: the state of one server, and the effects of the current step. All topics of the core build on it.
 
-Whatever changes the log, the vote or the term is written by the Persist that the step ends with, and what must not
-leave before that rides inside it.
+Each step ends with at most one Persist. It writes every change of the log, the vote and the term, and carries the
+messages that must not leave before these are durable.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from geraft.core.effects import (
     Effect,
     PeersChanged,
     Persist,
-    Removed,
+    RemovedFromCluster,
     Role,
     RoleChanged,
     Send,
@@ -27,7 +27,7 @@ from geraft.core.effects import (
 from geraft.core.entries import (
     INDEX_MAX,
     NO_TIME,
-    NO_VOTE,
+    VOTING_DISABLED,
     Ballot,
     EntryBatch,
     EntryId,
@@ -41,29 +41,33 @@ from geraft.core.failure_detector import FailureDetector
 from geraft.core.leadership import Leadership
 from geraft.core.log import Log
 from geraft.core.log_time import LogClock
-from geraft.core.membership import Configuration, advice_for_forgetful
+from geraft.core.membership import Configuration, advice_after_data_loss
 from geraft.core.messages import AppendEntriesReply, PeerMessage
-from geraft.core.progress import Progress
+from geraft.core.progress import FollowerProgress
 from geraft.core.settings import Settings
 from geraft.core.snapshots import Fetch, Snapshot
-from geraft.core.value import passed_on
 
 if TYPE_CHECKING:
     import random
 
-GONE_MAX = 2
-"""So often within ten election timeouts we believe that the process of one server has ended. Then something is wrong
-with it, or with the evidence, and its silence alone counts."""
+EXITS_MAX = 2
+"""Reports that one server's process has ended are believed this often within ten election timeouts.
+
+After that the server or the evidence is faulty, and only its silence counts.
+"""
 LEASE_HEARTBEATS = 10
-"""Silence is promised for so many heartbeats at most: each one renews it, and a server that restarts has to keep it."""
+"""The longest lease a follower grants, in heartbeat intervals.
+
+Each heartbeat renews it, and a restart has to respect it.
+"""
 
 
 class RaftState:
-    """A server's term, vote, log and indexes, and all else that it remembers from one step to the next.
+    """A server's term, vote, log and indexes, and all other state that it keeps between steps.
 
-    id, store_id: who we are. ballot, log: as the store holds them. snapshots: those of its catalogue, ascending; the
-    app's state is that of the last one, or of applied_index if that is later. now_seconds: of the clock that Tick
-    tells. log_time: of the last entry.
+    id, store_id: of this server. ballot, log: as the store holds them. snapshots: those in its catalogue, ascending;
+    the app's state is that of the last one, or of applied_index if that is later. now_seconds: by the clock of Tick.
+    log_time: of the last entry.
     """
 
     def __init__(
@@ -87,13 +91,14 @@ class RaftState:
         self.now = now_seconds
         self.clock = LogClock(id=id, latest=log_time, settings=settings)
 
-        # Durable state, as it is in memory; what of it is on disk is told by the numbers below.
-        self.term = max(ballot.term, log.last_entry.term)  # a bootstrapped log starts in a term nobody voted in
-        self.voted_for = ballot.voted_for if ballot.term == self.term or ballot.voted_for == NO_VOTE else ""
+        # Durable state as it is in memory. The durable_ fields say how much of it is on disk.
+        self.term = max(ballot.term, log.last_entry.term)  # a bootstrapped log starts in a term without votes
+        self.voted_for = ballot.voted_for if ballot.term == self.term or ballot.voted_for == VOTING_DISABLED else ""
         self.log = log
         self.durable_term = self.term
         self.durable_index = log.last_entry.index
-        self.persists_count_from = 0  # the first Persist after the last truncation: what earlier ones wrote may be gone
+        # the first Persist after the last truncation: entries written by earlier ones may be gone
+        self.first_valid_persist = 0
 
         # Volatile state of every server.
         self.role = Role.FOLLOWER
@@ -101,116 +106,123 @@ class RaftState:
         applied = max(applied_index, snapshots[-1].index if snapshots else 0)
         assert log.base.index <= applied <= log.last_entry.index, "the log continues the state of the app"
         self.commit_index = self.last_applied = self.handed_to_app = applied
-        self.applying: deque[tuple[int, int]] = deque()  # (last index, bytes) of each Apply not yet answered
+        self.applying: deque[tuple[int, int]] = deque()  # (last index, bytes) of each unanswered Apply
         self.applying_bytes = 0
         self.connected: set[str] = set()
-        self.store_ids: dict[str, str] = {id: store_id}  # the store each member was first heard from
-        self.forgetful: set[str] = set()  # other members whose stores have lost what they promised
-        self.removed_at = 0  # index of the last committed configuration known not to name us
+        self.store_ids: dict[str, str] = {id: store_id}  # by member: id of the store from which its first message came
+        # other members whose stores have lost votes or entries that they had acknowledged
+        self.members_with_lost_data: set[str] = set()
+        self.removed_at = 0  # index of the last committed configuration known not to contain us
         members = log.configuration.members
-        self.addresses = {peer: members[peer].address for peer in members if peer != id}  # whom we need connections to
-        self.snapshots = list(snapshots[-2:])  # the two newest that are durably recorded and can be read
-        self.damaged: Snapshot | None = None  # the newest that was recorded, as long as it can't be read
-        self.compacting = 0  # up to where the store is cutting the log just now
-        self.needed_after = INDEX_MAX  # feeds need the entries behind this one
-        self.needed_entries_max = 0  # of which so many are kept for them
-        self.compacted_in_vain = 0  # up to there no whole batch ends that could be cut off
-        self.compact_to = log.base.index  # how far the cutting goes that was begun
+        # peers that we need connections to
+        self.addresses = {peer: members[peer].address for peer in members if peer != id}
+        self.snapshots = list(snapshots[-2:])  # the two newest that are recorded and readable
+        self.damaged: Snapshot | None = None  # the newest recorded one while it is unreadable
+        self.compacting = 0  # up to where the store is cutting the log now; 0 if it is not
+        self.feeds_need_after = INDEX_MAX  # feeds need the entries after this one
+        self.feed_entries_max = 0  # but at most this many
+        self.futile_cut_index = 0  # no whole batch ends up to there, so a cut frees nothing
+        self.compact_to = log.base.index  # target of the cut that is under way in steps
         self.fetching: Fetch | None = None
-        self.arrived: Snapshot | None = None  # fetched, and waiting until the app has applied what it was handed
-        self.hashes_state = False  # whether the app can make a hash of its state
-        self.checked_at = 0  # the last entry of our log that asks for one, 0 if there was none since we began
-        self.state_hashes: tuple[StateHash, ...] = ()  # what the app has made of its state at the last checks
-        self.diverged = False  # the app's state is not that of a majority: it gets no more entries
-        self.renews_state = False  # it shall get the state of another server
-        self.installed_at = 0  # the snapshot that the app was given last
+        self.fetched_snapshot: Snapshot | None = None  # installed once the app has applied its entries
+        self.hashes_state = False  # whether the app can compute a hash of its state
+        self.last_check_index = 0  # the last entry with a state check; 0 if there was none since the start
+        self.state_hashes: tuple[StateHash, ...] = ()  # of the last state checks
+        self.diverged = False  # the app's state differs from that of a majority, so it receives no entries
+        self.wants_replacement_state = False  # it is to be replaced by the state of another server
+        self.installed_index = 0  # index of the snapshot installed last
 
-        # Of followers and candidates.
+        # State of followers and candidates.
         self.detector = FailureDetector(**settings.detector, now_seconds=now_seconds)
-        # We vote for nobody and do not campaign until both have passed. The first is of a leader that we heard, or may
-        # have heard before a restart: it shall not be disturbed. The second is promised, and a lease may rest on it.
-        self.heard_until_seconds = now_seconds + (settings.election_timeout_seconds if ballot.term > 0 else 0)
-        self.last_leader_id = ""  # who led when we last knew a leader, unless we have voted for another one since
-        self.campaign = 0  # the number of our latest one
-        self.campaign_before_end = 0  # the same when we learned that the leader's process had ended
-        self.gone_lately: deque[tuple[str, float]] = deque(maxlen=GONE_MAX)  # whose process had ended, and when
-        self.promised_until_seconds = now_seconds + ballot.silent_seconds
-        self.promise_due_seconds = 0.0  # promised since the last tick: the next one tells when that ends
-        # (number of its Persist, Ballot.silent_seconds), of what the disk has and what is on its way there: what a
-        # restart may find.
-        self.silences: deque[tuple[int, float]] = deque([(0, ballot.silent_seconds)])
+        # We neither vote nor campaign before both times have passed. The first protects a leader that we heard, or may
+        # have heard before a restart, from needless elections. The second is a granted lease, on which the leader's
+        # reads may rest.
+        self.leader_alive_until_seconds = now_seconds + (settings.election_timeout_seconds if ballot.term > 0 else 0)
+        self.last_leader_id = ""  # the last known leader; "" once we have voted for another server
+        self.campaign = 0  # number of our latest campaign
+        self.campaign_at_exit = 0  # its value when we learned that the leader's process had ended
+        # servers whose process had ended, and when
+        self.recent_exits: deque[tuple[str, float]] = deque(maxlen=EXITS_MAX)
+        self.granted_until_seconds = now_seconds + ballot.silent_seconds
+        self.pending_grant_seconds = 0.0  # lease granted since the last tick; the next tick sets its end
+        # (number of the Persist, Ballot.silent_seconds) of the durable ballot and of those being written: a restart may
+        # find any of them.
+        self.restart_silences: deque[tuple[int, float]] = deque([(0, ballot.silent_seconds)])
         self.campaign_at_seconds: float | None = None
-        self.votes: set[str] = set()  # for us, in the campaign that runs
-        self.forced_by = ""  # the leader that asked us to stand for election, as long as we do
+        self.votes: set[str] = set()  # voters that have voted for us in this campaign
+        self.forced_by = ""  # during an election that the leader requested: that leader
 
-        # Of this process, as Circumstances tells.
+        # State of this process, from ProcessHealth.
         self.starved_since_seconds: float | None = None
-        self.leader_works = False
+        self.needs_exclusive_lease = False
 
-        # Of leaders.
+        # State of leaders.
         self.leadership: Leadership | None = None
-        # Not earlier do we hand over again to a voter that shall rather lead than we. That outlives our leadership: who
-        # fails as soon as it leads would else be handed it again and again.
+        # The earliest next transfer to a preferred voter. It outlives our leadership: a voter that fails whenever it
+        # leads would otherwise be handed leadership again and again.
         self.transfer_again_at_seconds = 0.0
 
-        # Of the step that runs.
+        # State of the current step.
         self._effects: list[Effect] = []
         self._unsaved_ballot = False
         self._unsaved_reset: Snapshot | None = None
         self._unsaved_batches: list[EntryBatch] = []
-        self._then: list[Send] = []
+        self._sends_after_persist: list[Send] = []
         self._persists_sent = 0
         self._persists_done = 0
 
         if log.configuration.voter_ids == {id} or ballot.term == 0:
-            # Nobody else's leader can be disturbed: no need to wait out a silence first.
+            # There is no other leader to disturb, so campaign without waiting for a silence.
             self.campaign_at_seconds = now_seconds + rng.uniform(0, settings.heartbeat_interval_seconds)
 
-    # What others ask --------------------------------------------------------------------------------------------------
+    # Queries ----------------------------------------------------------------------------------------------------------
 
-    def progress_of(self, id: str) -> Progress | None:
-        """What we know of a follower of ours; None if we don't lead it."""
+    def progress_of(self, id: str) -> FollowerProgress | None:
+        """Return the progress of a follower; None if we do not lead it."""
         leader = self.leadership
         return leader.progress.get(id) if leader is not None else None
 
     @property
     def is_transferring(self) -> bool:
-        """Whether we are handing leadership over."""
+        """Whether a leadership transfer is under way."""
         leader = self.leadership
         return leader is not None and leader.transfer is not None
 
     @property
     def uncommitted_bytes(self) -> int:
-        """How much that we took as the leader still waits for a majority."""
+        """Bytes appended by this leader that are not committed yet."""
         leader = self.leadership
         return leader.uncommitted_bytes if leader is not None else 0
 
     @property
     def is_changing_members(self) -> bool:
-        """Whether a change of the membership that we were asked for is under way."""
+        """Whether a requested membership change is under way."""
         leader = self.leadership
         return leader is not None and leader.change is not None
 
     @property
     def snapshot(self) -> Snapshot | None:
-        """The newest that others can be given."""
+        """The newest readable snapshot, which followers can be offered."""
         return self.snapshots[-1] if self.snapshots else None
 
-    configuration: Configuration = passed_on("log.configuration")
+    @property
+    def configuration(self) -> Configuration:
+        """The configuration in force."""
+        return self.log.configuration
 
     @property
     def peer_ids(self) -> list[str]:
-        """Everyone but us who gets the log."""
+        """All members but this server."""
         return [id for id in self.log.configuration.members if id != self.id]
 
     @property
     def next_persist(self) -> int:
-        """The number of the Persist effect that this step ends with, if it needs one."""
+        """Number of the Persist effect that ends this step, if it needs one."""
         return self._persists_sent + 1
 
     @property
     def is_durable(self) -> bool:
-        """Whether the disk has all that we know."""
+        """Whether the disk holds the whole log, the vote and the term."""
         return (
             self.durable_term == self.term
             and self.durable_index == self.log.last_entry.index
@@ -219,61 +231,64 @@ class RaftState:
 
     @property
     def longest_step_seconds(self) -> float:
-        """Time that passes between two ticks; whatever is longer is taken for a pause of our own."""
+        """The longest normal time between two ticks. A longer one counts as a pause of this process."""
         return min(self.settings.acceptable_pause_seconds, self.settings.election_timeout_seconds / 2)
 
     @property
-    def forgot(self) -> bool:
-        """Whether our store has lost something that we had promised: then nobody counts on us, nor do we vote."""
-        return self.voted_for == NO_VOTE
+    def lost_data(self) -> bool:
+        """Whether our store has lost votes or entries that it had acknowledged.
+
+        Then we never vote, and no majority includes us.
+        """
+        return self.voted_for == VOTING_DISABLED
 
     @property
-    def is_silent(self) -> bool:
-        """Whether we help nobody to lead: we heard a leader lately, or have promised it our silence."""
-        until = max(self.heard_until_seconds, self.promised_until_seconds)
-        return self.promise_due_seconds > 0 or self.now < until
+    def withholds_votes(self) -> bool:
+        """Whether we refuse votes and do not campaign: we heard a leader recently, or have granted it a lease."""
+        until = max(self.leader_alive_until_seconds, self.granted_until_seconds)
+        return self.pending_grant_seconds > 0 or self.now < until
 
     @property
-    def wants_promises(self) -> bool:
-        """Whether we lead, and somebody counts on that nobody else does: reads under leases, or work for the leader."""
+    def wants_lease(self) -> bool:
+        """Whether we lead and need leases from followers, for lease reads or for work that only the leader may do."""
         leader = self.leadership
-        return leader is not None and (self.leader_works or self.now < leader.leases_wanted_until_seconds)
+        return leader is not None and (self.needs_exclusive_lease or self.now < leader.leases_wanted_until_seconds)
 
     @property
     def is_removed(self) -> bool:
-        """Whether we know that we are no member any more; a later configuration may let us in again."""
+        """Whether we know that we are no longer a member. A later configuration may contain us again."""
         return self.removed_at >= self.log.configuration_index > 0
 
     def agrees(self, entry: EntryId) -> bool:
-        """Whether our log is the leader's up to a committed entry."""
+        """Return whether our log equals the leader's up to this committed entry."""
         return entry.index <= self.commit_index or self.log.term_at(entry.index) == entry.term
 
-    # Promises of silence ----------------------------------------------------------------------------------------------
+    # Leases granted to the leader -------------------------------------------------------------------------------------
 
     @property
     def lease_seconds(self) -> float:
-        """The silence that we would promise now."""
+        """The longest lease that we grant under the present settings."""
         settings = self.settings
         return min(settings.election_timeout_seconds, LEASE_HEARTBEATS * settings.heartbeat_interval_seconds)
 
-    def promise_silence(self, seconds_max: float | None) -> float:
-        """Be silent from now on for the seconds given, which are no more than a restart would keep.
+    def grant_lease(self, seconds_max: float | None) -> float:
+        """Grant the leader a lease, and return its length: no more than a restart would respect.
 
-        It ends so long after the next tick: the last one was before this moment. seconds_max: what the leader wants;
-        None for as much as we give.
+        While it lasts, we neither vote for another server nor campaign. Its end is counted from the next tick, as the
+        last tick was before this moment. seconds_max: as long as the leader asks for; None for as long as we grant.
         """
         wanted = self.lease_seconds if seconds_max is None else min(seconds_max, self.lease_seconds)
-        if self.silences[-1][1] < wanted:
-            self._unsaved_ballot = True  # once the disk has it, we can promise more
-        promised = min(wanted, min(seconds for _, seconds in self.silences))
-        self.promise_due_seconds = max(self.promise_due_seconds, promised)
-        return promised
+        if self.restart_silences[-1][1] < wanted:
+            self._unsaved_ballot = True  # once this is durable, we can grant more
+        granted = min(wanted, min(seconds for _, seconds in self.restart_silences))
+        self.pending_grant_seconds = max(self.pending_grant_seconds, granted)
+        return granted
 
-    # What a step puts out ---------------------------------------------------------------------------------------------
+    # Effects of the current step --------------------------------------------------------------------------------------
 
     def message(self, kind: type[Any], **fields: Any) -> Any:
-        """A message of ours in our term."""
-        return kind(sender=self.id, sender_store=self.store_id, term=self.term, forgot=self.forgot, **fields)
+        """Return a message from this server in its current term."""
+        return kind(sender=self.id, sender_store=self.store_id, term=self.term, lost_data=self.lost_data, **fields)
 
     def append_reply(
         self,
@@ -290,19 +305,19 @@ class RaftState:
             rejected=rejected,
             hint=hint,
             attempt=attempt,
-            forgot=self.forgot,
+            lost_data=self.lost_data,
         )
 
     @property
     def _has_unsaved(self) -> bool:
         """Whether this step ends with a Persist."""
-        return bool(self._unsaved_batches or self._then or self._unsaved_ballot or self._unsaved_reset)
+        return bool(self._unsaved_batches or self._sends_after_persist or self._unsaved_ballot or self._unsaved_reset)
 
     def emit(self, effect: Effect) -> None:
         self._effects.append(effect)
 
     def alarm(self, sentence: str) -> None:
-        """Something that must not happen did, and was refused."""
+        """Report an event that is impossible in a sound cluster, and was refused."""
         self.emit(Alarm(sentence=sentence))
 
     def send(self, to: str, message: PeerMessage) -> None:
@@ -310,81 +325,81 @@ class RaftState:
         self._effects.append(Send(to=to, message=message))
 
     def reply(self, to: str, message: PeerMessage) -> None:
-        """Send what depends on our term alone: at once if the disk has it, else behind it (3.8)."""
+        """Send a message that depends on our term only: at once if that is durable, else after the Persist (3.8)."""
         if self.durable_term == self.term:
             self.send(to, message)
         else:
-            self._then.append(Send(to=to, message=message))
+            self._sends_after_persist.append(Send(to=to, message=message))
 
     def send_when_durable(self, to: str, message: PeerMessage) -> None:
-        """Send what depends on our vote or our log: once everything handed to the disk so far is there (3.8)."""
+        """Send a message that depends on our vote or log: once all earlier Persists are durable (3.8)."""
         if self._has_unsaved or self._persists_sent > self._persists_done:
-            self._then.append(Send(to=to, message=message))
+            self._sends_after_persist.append(Send(to=to, message=message))
         else:
             self.send(to, message)
 
     def finish_step(self) -> list[Effect]:
-        """What the step that ends here has led to. Whatever of it is to be durable goes into one Persist."""
+        """Return the effects of this step. All its durable changes go into one Persist."""
         if self._has_unsaved:
             self._persists_sent += 1
             self._effects.append(
                 Persist(
                     sequence=self._persists_sent,
-                    ballot=self._next_ballot() if self._unsaved_ballot else None,
+                    ballot=self._new_ballot() if self._unsaved_ballot else None,
                     batches=tuple(self._unsaved_batches),
-                    then=tuple(self._then),
+                    then=tuple(self._sends_after_persist),
                     reset=self._unsaved_reset,
                 )
             )
             self._unsaved_ballot = False
             self._unsaved_reset = None
             self._unsaved_batches.clear()
-            self._then.clear()
+            self._sends_after_persist.clear()
         return self._effects
 
-    def _next_ballot(self) -> Ballot:
-        silent_seconds = max(self.lease_seconds, self.promise_due_seconds, self.promised_until_seconds - self.now)
-        self.silences.append((self._persists_sent, silent_seconds))
+    def _new_ballot(self) -> Ballot:
+        silent_seconds = max(self.lease_seconds, self.pending_grant_seconds, self.granted_until_seconds - self.now)
+        self.restart_silences.append((self._persists_sent, silent_seconds))
         return Ballot(self.term, self.voted_for, silent_seconds)
 
     # Term, vote and log -----------------------------------------------------------------------------------------------
 
     def enter_term(self, term: int) -> None:
-        """Go on in a later term, in which we have voted for nobody yet."""
+        """Enter a later term, in which we have not voted yet."""
         assert term > self.term, "a term never falls"
         self.term = term
-        self.voted_for = NO_VOTE if self.forgot else ""
+        self.voted_for = VOTING_DISABLED if self.lost_data else ""
         self._unsaved_ballot = True
 
     def vote_for(self, candidate: str) -> None:
         self.voted_for = candidate
         self._unsaved_ballot = True
 
-    def never_vote_again(self, what_is_lost: str) -> None:
-        """Our store lacks what the leader of our term heard from us, so there may be more that it lacks."""
-        if not self.forgot:
-            self.vote_for(NO_VOTE)
+    def disable_voting(self, what_is_lost: str) -> None:
+        """Never vote again: our store lacks data that the leader has received from us, so it may lack more."""
+        if not self.lost_data:
+            self.vote_for(VOTING_DISABLED)
             self.alarm(
                 f"the store of {self.id} has lost {what_is_lost}, which it had acknowledged: an older copy of it was"
-                f" put back, or the disk lost what it had synced. No majority may rest on it any more:"
-                f" {advice_for_forgetful(self.id)}"
+                f" restored, or the disk lost synced data. No majority may include this server any more:"
+                f" {advice_after_data_loss(self.id)}"
             )
 
     def reset_to(self, snapshot: Snapshot) -> None:
-        """Let the log on the disk give way to the snapshot; nothing written before counts as durable any more."""
+        """Replace the log on disk with the snapshot. Nothing written before counts as durable any more."""
         assert not self._unsaved_batches, "a log is replaced by an event of its own"
         self._unsaved_reset = snapshot
-        self.persists_count_from = self.next_persist
+        self.first_valid_persist = self.next_persist
 
     def append(self, batch: EntryBatch) -> None:
-        """Put the batch into the log and on its way to the disk; a configuration in it is in force from now on."""
+        """Append the batch to the log and to this step's Persist. A configuration in it is in force from now on."""
         self.log.append(batch)
-        self.clock.known(batch.time)
+        self.clock.advance_to(batch.time)
         self._unsaved_batches.append(batch)
         if batch.configuration is not None:
             self.configuration_changed()
         if batch.check is not None:
-            self.checked_at = batch.first_index
+            self.last_check_index = batch.first_index
 
     def append_own(
         self,
@@ -394,7 +409,7 @@ class RaftState:
         trace: bytes = b"",
         check: StateCheck | None = None,
     ) -> int:
-        """Append entries of the term that we lead; the index of the first."""
+        """Append entries in the term that we lead. Return the index of the first."""
         first_index = self.log.last_entry.index + 1
         batch = EntryBatch(
             term=self.term,
@@ -411,35 +426,35 @@ class RaftState:
             leader.appended(batch.last_index, batch.size_bytes)
             interval_seconds = self.settings.heartbeat_interval_seconds
             if leader.heartbeat_at_seconds > self.now + interval_seconds:
-                # We were idle, and will soon have to tell that this is committed.
+                # We were idle. The followers need to learn soon that this entry is committed.
                 leader.heartbeat_at_seconds = self.now + interval_seconds / 2
         return first_index
 
     def configuration_changed(self) -> None:
-        """The configuration in force is another one now: by an append, or rolled back by a truncation."""
+        """Adopt the configuration now in force, after an append or after a truncation that rolled one back."""
         configuration = self.log.configuration
         self.emit(ConfigurationChanged(configuration=configuration, index=self.log.configuration_index))
         for id, store_id in list(self.store_ids.items()):
             member = configuration.members.get(id)
             if id != self.id and (member is None or member.store_id not in ("", store_id)):
-                del self.store_ids[id]  # one who left may be added again with another store
-                self.forgetful.discard(id)
+                del self.store_ids[id]  # a removed member may be added again with another store
+                self.members_with_lost_data.discard(id)
                 self.votes.discard(id)
                 if self.leadership is not None:
                     self.leadership.elected_by.discard(id)
         if self.leadership is not None:
             next_index = self.log.last_entry.index + 1
             self.leadership.configuration_changed(self.peer_ids, next_index=next_index, now_seconds=self.now)
-        self.tell_peers()
+        self.update_peers()
 
-    def tell_peers(self) -> None:
-        """Say whom we need connections to, if that has changed."""
+    def update_peers(self) -> None:
+        """Emit PeersChanged if the set of peers that we need connections to has changed."""
         leader = self.leadership
         addresses = {id: member.address for id, member in self.configuration.members.items() if id != self.id}
         for id in leader.departing if leader is not None else ():
             addresses.setdefault(id, self.addresses.get(id, ""))
         for id in (self.leader_id, self.forced_by):
-            # Also a leader that is being removed: it gets our callers' calls, and shall know whom it handed over to.
+            # Also a leader that is being removed: we forward calls to it, and it needs to learn who takes over.
             if id != self.id and self.addresses.get(id):
                 addresses.setdefault(id, self.addresses[id])
         if addresses != self.addresses:
@@ -451,7 +466,7 @@ class RaftState:
         self.campaign_at_seconds = None
         if self.forced_by:
             self.forced_by = ""
-            self.tell_peers()
+            self.update_peers()
         if new is not self.role:
             old, self.role = self.role, new
             self.emit(RoleChanged(old=old, new=new, term=self.term))
@@ -459,7 +474,7 @@ class RaftState:
     # What is committed ------------------------------------------------------------------------------------------------
 
     def commit_to(self, index: int) -> None:
-        """Everything up to index is committed. Never falls, never passes the end of the log."""
+        """Set the commit index. It never falls, and never passes the end of the log."""
         index = min(index, self.log.last_entry.index)
         if index <= self.commit_index:
             return
@@ -474,33 +489,36 @@ class RaftState:
         self.hand_to_app()
 
     def _configuration_committed(self, before: int) -> None:
-        """The commit index has passed `before`: perhaps we are out now, or those who left know all they need."""
+        """Handle the commit of the latest configuration, if the commit index has passed it since `before`.
+
+        We may be removed by it. Members that it removed receive heartbeats for a while longer.
+        """
         index = self.log.configuration_index
         if not before < index <= self.commit_index:
             return
         if self.id not in self.configuration.members and self._was_member():
             self.note_removal(index)
         if self.leadership is not None:
-            for id in self.leadership.departing:  # the heartbeats of a while tell them of the commitment
+            for id in self.leadership.departing:  # heartbeats until then tell them of the commitment
                 self.leadership.departing[id] = self.now + self.settings.election_timeout_seconds
 
     def _was_member(self) -> bool:
-        """Whether we have been one: who catches up also meets the configurations of before its time."""
+        """Return whether a configuration has contained us: new members also receive earlier configurations."""
         named = [configuration.members.get(self.id) for _, configuration in self.log.configurations]
         return any(member is not None and member.store_id in ("", self.store_id) for member in named)
 
     def note_removal(self, index: int) -> None:
-        """The committed configuration at index does not name us."""
+        """Record that the committed configuration at index does not contain us."""
         if index > self.removed_at and index >= self.log.configuration_index > 0:
             self.removed_at = index
-            self.emit(Removed(index=index))
+            self.emit(RemovedFromCluster(index=index))
             if self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
                 self.change_role(Role.FOLLOWER)
 
     def hand_to_app(self) -> None:
-        """Give the app's thread what is committed, a bounded amount at a time."""
-        if self.arrived is not None or self.diverged:
-            return  # a snapshot waits for the app to come to an end, or is to come; the rest is part of it
+        """Emit Apply effects for committed entries, a bounded amount at a time."""
+        if self.fetched_snapshot is not None or self.diverged:
+            return  # a snapshot is to be installed first, and includes the other entries
         bytes_max = self.settings.apply_bytes_max
         while self.handed_to_app < self.commit_index and (not self.applying or self.applying_bytes < bytes_max):
             first_index = self.handed_to_app + 1
@@ -516,8 +534,13 @@ class RaftState:
             self.applying.append((last_index, size_bytes))
             self.applying_bytes += size_bytes
             self.emit(Apply(first_index=first_index, last_index=last_index, batches=batches))
+            self.evict_cached_entries()
+
+    def evict_cached_entries(self) -> None:
+        """Keep the cache of the log within its limit."""
+        self.log.evict(self.durable_index, self.settings.cache_bytes_max, self.handed_to_app)
 
     def cancel_fetch(self) -> None:
-        """Another server leads, or the log has come further: the fetch is of no use any more."""
+        """Cancel the snapshot fetch, as another server leads or the log has passed the snapshot."""
         self.fetching = None
         self.emit(CancelFetch())

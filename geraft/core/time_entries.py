@@ -1,4 +1,4 @@
-"""Entries without a command, by which the app hears the time though nobody writes: something is due to expire."""
+"""No-op entries that advance log time while no client writes: for deadlines of the app, and to correct the calendar."""
 
 from __future__ import annotations
 
@@ -6,33 +6,40 @@ from typing import TYPE_CHECKING
 
 from geraft.core import replication
 from geraft.core.entries import EntryKind
-from geraft.core.log_time import BEHIND_US
+from geraft.core.log_time import CLOCK_BEHIND_US
 
 if TYPE_CHECKING:
-    from geraft.core.events import DeadlineTold
+    from geraft.core.events import DeadlineUpdated
     from geraft.core.leadership import Leadership
     from geraft.core.state import RaftState
 
 
-def note_deadline(raft: RaftState, told: DeadlineTold) -> None:
-    """The app says when it wants to hear of the time again: every server knows it, as any of them may lead next."""
-    raft.clock.known(told.time)
-    raft.clock.due_us = told.due_us
+def update_deadline(raft: RaftState, updated: DeadlineUpdated) -> None:
+    """Store the log time at which the app's next deadline is due. Every server does, as any of them may lead next."""
+    raft.clock.advance_to(updated.time)
+    raft.clock.due_us = updated.due_us
 
 
 def tick(raft: RaftState, leader: Leadership) -> None:
-    """Append an entry if the time is due, at most one a heartbeat."""
+    """Append a no-op entry if a deadline is due or the calendar must step back, at most one per heartbeat."""
     clock = raft.clock
-    if clock.wall_behind_us > BEHIND_US and not leader.told_of_wall_clock:
-        leader.told_of_wall_clock = True
+    returns = clock.must_step_back(raft.now, raft.configuration)
+    ahead_us = clock.ahead_us(raft.now)
+    if ahead_us > CLOCK_BEHIND_US and not clock.may_step_back and not leader.warned_of_wall_clock:
+        leader.warned_of_wall_clock = True
         raft.alarm(
-            f"the wall clock of {raft.id}, or those of a majority, are {clock.wall_behind_us // 1_000_000} s behind the"
-            " log: date and time stand still for the app until they have caught up. Set them right"
+            f"the wall clock of {raft.id}, or those of a majority, are {ahead_us / 1e6:.0f} s behind the log: the app's"
+            " date and time stand still until they catch up. Correct the clocks, or upgrade all members"
         )
-    if raft.now < leader.tick_again_at_seconds or leader.transfer is not None:
+    if raft.now < leader.next_time_entry_at_seconds or leader.transfer is not None:
         return
-    if clock.is_due(raft.now, raft.configuration):
-        leader.tick_again_at_seconds = raft.now + raft.settings.heartbeat_interval_seconds
+    if returns:
+        raft.alarm(
+            f"date and time of the cluster go back by {ahead_us / 1e6:.0f} s, to the wall clocks of a majority: these"
+            " were ahead before, or are wrong now"
+        )
+    if returns or clock.is_due(raft.now, raft.configuration):
+        leader.next_time_entry_at_seconds = raft.now + raft.settings.heartbeat_interval_seconds
         raft.append_own(EntryKind.NOOP, (b"",))
         for id in leader.progress:
             replication.send_entries(raft, leader, id)

@@ -1,13 +1,12 @@
-"""Handing leadership over (Raft dissertation 3.10): stop writes, bring the target up to date, let it campaign."""
+"""Leadership transfer (Raft dissertation 3.10): refuse writes, update the target, let it start an election."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from geraft.core import election, replication, roles
-from geraft.core import exclusive_lease as sole_leader
-from geraft.core.effects import Reason, TransferEnded
-from geraft.core.leadership import Leadership, Transfer
+from geraft.core import election, exclusive_lease, replication, roles
+from geraft.core.effects import RefusalReason, TransferEnded
+from geraft.core.leadership import Leadership, LeadershipTransfer
 from geraft.core.messages import TimeoutNow
 
 if TYPE_CHECKING:
@@ -15,8 +14,8 @@ if TYPE_CHECKING:
     from geraft.core.state import RaftState
 
 
-QUIET_TIMEOUTS = 10
-"""A leader hands over to a voter of higher priority once in so many election timeouts at most."""
+PREFERENCE_PAUSE_TIMEOUTS = 10
+"""The shortest time between two transfers to a preferred voter, in election timeouts."""
 
 
 def start(raft: RaftState, leader: Leadership, request: TransferRequested) -> None:
@@ -24,26 +23,24 @@ def start(raft: RaftState, leader: Leadership, request: TransferRequested) -> No
     if target == raft.id and leader.transfer is None:
         raft.emit(TransferEnded(token=request.token, reason=None, target=target))
         return
-    able = raft.configuration.incoming_ids - raft.forgetful
+    able = raft.configuration.incoming_ids - raft.members_with_lost_data
     if leader.transfer is not None or target not in leader.progress or target not in able:
-        reason = Reason.TRANSFERRING if leader.transfer is not None else Reason.NO_TARGET
+        reason = RefusalReason.TRANSFERRING if leader.transfer is not None else RefusalReason.NO_TARGET
         raft.emit(TransferEnded(token=request.token, reason=reason, target=target))
         return
     _begin(raft, leader, request.token, target)
 
 
 def _begin(raft: RaftState, leader: Leadership, token: int, target: str) -> None:
-    not_before_seconds = sole_leader.earliest_successor(raft, leader)
+    not_before_seconds = exclusive_lease.successor_allowed_at_seconds(raft, leader)
     deadline_seconds = not_before_seconds + raft.settings.election_timeout_seconds
-    leader.transfer = Transfer(token, target, deadline_seconds, not_before_seconds)
-    caught_up(raft, leader)
+    leader.transfer = LeadershipTransfer(token, target, deadline_seconds, not_before_seconds)
+    request_election_when_ready(raft, leader)
 
 
-def leave(raft: RaftState, leader: Leadership) -> None:
-    """We lead and must not: we are no voter any more, which is committed (4.2.2), or our state is wrong.
-
-    Hand over to who is most caught up.
-    """
+def hand_over_after_removal(raft: RaftState, leader: Leadership) -> None:
+    """Transfer to the most up-to-date voter, because the change that removed us from the voters is committed
+    (4.2.2)."""
     target = _best_target(raft, leader)
     if target:
         _begin(raft, leader, 0, target)
@@ -51,12 +48,31 @@ def leave(raft: RaftState, leader: Leadership) -> None:
         roles.become_follower(raft, raft.term, "")
 
 
-def _best_target(raft: RaftState, leader: Leadership, applied_index: int = 0) -> str:
-    """The voter that holds most of the log, among those heard within an election timeout whose app came so far.
+def hand_over_diverged(raft: RaftState, leader: Leadership) -> None:
+    """Transfer to the first voter that holds our whole log, as our state is wrong.
 
-    One whose process stands still again and again, or whose app has much to catch up with, only if there is no other.
+    A voter that should not lead either, because it stalls or is in quarantine, is chosen only after an election
+    timeout.
     """
-    heard = replication.heard_lately(raft, leader)
+    heard, last_index = replication.recently_heard(raft, leader), raft.log.last_entry.index
+    able = [
+        (not progress.starved, progress.priority, progress.applied_index, id)
+        for id, progress in leader.progress.items()
+        if id in heard and id in raft.configuration.incoming_ids and progress.match_index == last_index
+    ]
+    if not able:
+        return
+    best = max(able)
+    if best[0] or raft.now - leader.began_at_seconds >= raft.settings.election_timeout_seconds:
+        _begin(raft, leader, 0, best[3])
+
+
+def _best_target(raft: RaftState, leader: Leadership, applied_index: int = 0) -> str:
+    """Return the voter with the most complete log, among those heard recently whose app has applied applied_index.
+
+    A voter whose process stalls, or whose app lags far behind, is chosen only if there is no other.
+    """
+    heard = replication.recently_heard(raft, leader)
     candidates = [
         (not progress.starved, progress.is_ready(raft.commit_index), progress.match_index, progress.priority, id)
         for id, progress in leader.progress.items()
@@ -65,10 +81,10 @@ def _best_target(raft: RaftState, leader: Leadership, applied_index: int = 0) ->
     return max(candidates)[4] if candidates else ""
 
 
-def caught_up(raft: RaftState, leader: Leadership) -> None:
-    """Tell the target to campaign once it holds all we do, and all of it is committed.
+def request_election_when_ready(raft: RaftState, leader: Leadership) -> None:
+    """Ask the target to start an election once it holds our whole log, and all of that is committed.
 
-    The second is for our callers' sake: what is not committed when we step down ends as unknown.
+    Entries that are not committed when we step down would end with an unknown outcome for our callers.
     """
     transfer = leader.transfer
     if transfer is None or transfer.asked or raft.now < transfer.not_before_seconds:
@@ -76,41 +92,50 @@ def caught_up(raft: RaftState, leader: Leadership) -> None:
     progress = leader.progress.get(transfer.target)
     if progress is not None and progress.match_index == raft.log.last_entry.index == raft.commit_index:
         transfer.asked = True
-        leader.lease_broken = True  # the target is excused from waiting out our silence
+        leader.lease_broken = True  # the target may be elected before the granted leases end
         raft.send(transfer.target, raft.message(TimeoutNow))
+
+
+def peer_connected(raft: RaftState, leader: Leadership, id: str) -> None:
+    """Repeat the request to the target: the first may be lost with the old connection, and writes wait for it."""
+    transfer = leader.transfer
+    if transfer is not None and transfer.asked and transfer.target == id:
+        raft.send(id, raft.message(TimeoutNow))
 
 
 def tick(raft: RaftState, leader: Leadership) -> None:
     transfer = leader.transfer
     if transfer is None:
-        if leader.lease_broken and raft.leader_works:
-            _lead_anew(raft)
+        if raft.diverged:
+            hand_over_diverged(raft, leader)
+        elif leader.lease_broken and raft.needs_exclusive_lease:
+            _start_new_term(raft)
         else:
-            _prefer(raft, leader)
+            _hand_over_to_preferred(raft, leader)
     elif raft.now >= transfer.deadline_seconds:
         leader.transfer = None
-        _tell(raft, transfer, Reason.UNANSWERED if transfer.asked else Reason.TIMED_OUT)
-        if raft.id not in raft.configuration.voter_ids or raft.diverged:
+        _report(raft, transfer, RefusalReason.UNANSWERED if transfer.asked else RefusalReason.TIMED_OUT)
+        if raft.id not in raft.configuration.voter_ids:
             roles.become_follower(raft, raft.term, "")
     else:
-        caught_up(raft, leader)
+        request_election_when_ready(raft, leader)
 
 
-def _lead_anew(raft: RaftState) -> None:
-    """Have ourselves elected for another term: who was asked to campaign in this one may do so as long as it lasts.
+def _start_new_term(raft: RaftState) -> None:
+    """Start an election for another term of our own, as an earlier target may still campaign in this one.
 
-    So we could never again be sure to be the only leader in it. Nobody is disturbed: all that we took is committed.
+    So the exclusive lease could never be regained in this term. No call fails: all our entries are committed.
     """
     roles.become_follower(raft, raft.term, "")
     if election.may_campaign(raft):
         election.start_vote(raft, forced_by=raft.id)
 
 
-def _prefer(raft: RaftState, leader: Leadership) -> None:
-    """Hand over to a voter that shall rather lead than we, once it holds all we do, and its app has nearly all of it.
+def _hand_over_to_preferred(raft: RaftState, leader: Leadership) -> None:
+    """Transfer to a preferred voter once it holds all our entries, and its app nearly all.
 
-    That is one of a higher priority, and anyone while this process stands still again and again. The others may do so
-    as well, on the same machine for example: they have an election timeout to say so.
+    A voter of a higher priority is preferred, and any voter while this process stalls again and again. The others may
+    stall too, on the same machine for example: they have an election timeout to report it.
     """
     settings = raft.settings
     since = raft.starved_since_seconds
@@ -120,7 +145,7 @@ def _prefer(raft: RaftState, leader: Leadership) -> None:
         return
     if raft.now < raft.transfer_again_at_seconds or leader.change is not None or raft.commit_index < leader.noop_index:
         return
-    heard = replication.heard_lately(raft, leader)
+    heard = replication.recently_heard(raft, leader)
     rivals = [
         (progress.priority, id)
         for id, progress in leader.progress.items()
@@ -132,13 +157,13 @@ def _prefer(raft: RaftState, leader: Leadership) -> None:
         and progress.is_ready(raft.commit_index)
     ]
     if rivals:
-        raft.transfer_again_at_seconds = raft.now + QUIET_TIMEOUTS * raft.settings.election_timeout_seconds
+        raft.transfer_again_at_seconds = raft.now + PREFERENCE_PAUSE_TIMEOUTS * raft.settings.election_timeout_seconds
         _begin(raft, leader, 0, max(rivals)[1])
 
 
-def _tell(raft: RaftState, transfer: Transfer, reason: Reason | None) -> None:
+def _report(raft: RaftState, transfer: LeadershipTransfer, reason: RefusalReason | None) -> None:
     raft.emit(TransferEnded(token=transfer.token, reason=reason, target=transfer.target))
 
 
 def refuse(raft: RaftState, request: TransferRequested) -> None:
-    raft.emit(TransferEnded(token=request.token, reason=Reason.NOT_LEADER, target=request.target))
+    raft.emit(TransferEnded(token=request.token, reason=RefusalReason.NOT_LEADER, target=request.target))

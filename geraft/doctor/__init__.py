@@ -1,12 +1,15 @@
-"""What is wrong with a machine or a cluster, and what to do about it. `geraft doctor` prints it.
+"""Diagnosis of a machine and a cluster for `geraft doctor`: each problem with advice.
 
-findings    Finding, what all of these give
-disk        the directory of a node: speed, kind, room, rights
-machine     what else a node needs of its machine
-certificate what a node shows to others, where all is encrypted
-addresses   the members' names and addresses, before there is a cluster
+Most modules have two functions: probe() collects facts and returns a report, check() yields the findings in it.
+
+findings    Finding: one problem, and what to do about it
+disk        the data directory of a node: speed of syncs, file system, free space, permissions
+machine     limits, clock and SQLite library of this machine
+certificate the credentials of a node or client
+addresses   names and addresses of the members, also before there is a cluster
 application a program that will run a node: what gevent or a fork would break
-cluster     a running cluster, by what its members say of themselves
+cluster     a running cluster, by the status of its members
+clocks      wall clocks of the members, and the date and time that apps get
 """
 
 from geraft.doctor.findings import Finding

@@ -1,4 +1,4 @@
-"""The members' names and addresses: what the system makes of them, who can be reached, and whether it makes sense."""
+"""Names and addresses of the members: what they resolve to on this machine, and whether their ports are reachable."""
 
 from __future__ import annotations
 
@@ -11,35 +11,36 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
-from geraft.doctor.findings import Finding, in_words
+from geraft.doctor.findings import Finding, with_unit
 from geraft.names import split_address
 
 SLOW_SECONDS = 1.0
 CONNECT_SECONDS = 3.0
-NOBODY_YET = frozenset({errno.ECONNREFUSED})
-"""A machine says so whose node is not started yet."""
+NOT_STARTED = frozenset({errno.ECONNREFUSED})
+"""Errors of a connection to a reachable machine whose node does not run yet."""
 
 
-class Resolved(NamedTuple):
-    """What a member's name stands for on this machine."""
+class ResolvedAddress(NamedTuple):
+    """What a member's address resolves to on this machine."""
 
     port: int
     ips: frozenset[str]
     error: str
     seconds: float
+    """Duration of the lookup."""
     names: frozenset[str] = frozenset()
-    """What those addresses are called, the other way round."""
-    silence: str = ""
-    """Why nothing comes back from there, be it that nobody listens yet."""
+    """Names of the IP addresses, by reverse lookup."""
+    connect_error: str = ""
+    """Why the port gives no answer at all; "" also if the machine refuses the connection."""
 
 
-def look(members: Mapping[str, str]) -> dict[str, Resolved]:
-    """What the system finds for the address of each member. Blocks for as long as it looks."""
+def probe(members: Mapping[str, str]) -> dict[str, ResolvedAddress]:
+    """Resolve and connect to the address of each member, all at once. Blocks until the slowest one is done."""
     with ThreadPoolExecutor(max_workers=16) as threads:
-        return dict(zip(members, threads.map(_look_at, members.values()), strict=True))
+        return dict(zip(members, threads.map(_probe_one, members.values()), strict=True))
 
 
-def _look_at(address: str) -> Resolved:
+def _probe_one(address: str) -> ResolvedAddress:
     found = _resolve(address)
     if not found.ips:
         return found
@@ -48,67 +49,67 @@ def _look_at(address: str) -> Resolved:
         try:
             names.add(socket.getnameinfo((ip, 0), socket.NI_NAMEREQD)[0].rstrip(".").lower())
         except OSError:
-            continue  # many an address has no name, and needs none
-    return found._replace(names=frozenset(names), silence=_silence_of(address))
+            continue  # many addresses have no name, and need none
+    return found._replace(names=frozenset(names), connect_error=_connect_error(address))
 
 
-def _silence_of(address: str) -> str:
+def _connect_error(address: str) -> str:
     try:
         socket.create_connection(split_address(address), CONNECT_SECONDS).close()
     except OSError as error:
-        return "" if error.errno in NOBODY_YET else str(error.strerror or error)
+        return "" if error.errno in NOT_STARTED else str(error.strerror or error)
     return ""
 
 
-def _resolve(address: str) -> Resolved:
+def _resolve(address: str) -> ResolvedAddress:
     host, port = split_address(address)
     began = time.perf_counter()
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError as error:
-        return Resolved(port, frozenset(), error.strerror or str(error), time.perf_counter() - began)
+        return ResolvedAddress(port, frozenset(), error.strerror or str(error), time.perf_counter() - began)
     ips = frozenset(str(place[0]) for *_, place in found)
-    return Resolved(port, ips, "", time.perf_counter() - began)
+    return ResolvedAddress(port, ips, "", time.perf_counter() - began)
 
 
-def judge(members: Mapping[str, str], resolved: Mapping[str, Resolved]) -> Iterator[Finding]:
-    """What is wrong with these addresses, by what look gave for them."""
+def check(members: Mapping[str, str], resolved: Mapping[str, ResolvedAddress]) -> Iterator[Finding]:
+    """Yield the problems of these addresses. members: addresses by id. resolved: from probe."""
     for id, found in resolved.items():
         if found.error:
             yield Finding(
                 id,
-                f"nobody knows the name in {members[id]}: {found.error}",
-                "put it into the DNS, or into /etc/hosts of every member",
+                f"the name in {members[id]} can't be resolved: {found.error}",
+                "add it to the DNS, or to /etc/hosts of every member",
             )
         elif found.seconds > SLOW_SECONDS:
             yield Finding(
                 id,
-                f"it took {in_words(found.seconds, 's')} to find out what the name in {members[id]} stands for",
+                f"resolving the name in {members[id]} took {with_unit(found.seconds, 's')}",
                 "look at the name servers in /etc/resolv.conf: one of them does not answer",
                 serious=False,
             )
-        if found.silence:
+        if found.connect_error:
             yield Finding(
                 id,
-                f"nothing comes back from {members[id]}, not even that nobody listens: {found.silence}",
-                "open the port in the firewalls between this machine and that one, both ways",
+                f"{members[id]} does not answer, not even by refusing the connection: {found.connect_error}",
+                "open the port in the firewalls between this machine and that one, in both directions",
             )
     yield from _loopback(members, resolved)
-    yield from _mixed_up(members, resolved)
+    yield from _swapped_names(members, resolved)
     yield from _shared(members, resolved)
 
 
-def _loopback(members: Mapping[str, str], resolved: Mapping[str, Resolved]) -> Iterator[Finding]:
-    """One machine's own address, under which the others would reach themselves."""
+def _loopback(members: Mapping[str, str], resolved: Mapping[str, ResolvedAddress]) -> Iterator[Finding]:
+    """Find addresses that mean another machine on each member."""
     here = {id for id, found in resolved.items() if found.ips and all(map(_is_loopback, found.ips))}
     if len(here) == len(resolved):
-        return  # all of them run here, to try it
+        return  # the whole cluster runs on this machine, for a trial
     for id in sorted(here):
         yield Finding(
             id,
-            f"{members[id]} stands for {', '.join(sorted(resolved[id].ips))} here, which is each machine itself: the"
-            " others never reach it by that",
-            "give the address by which the others reach it; a line in /etc/hosts may be what is wrong",
+            f"{members[id]} resolves to {', '.join(sorted(resolved[id].ips))}, which is the local address of every"
+            " machine: the other members can't reach it there",
+            "give the address that the others can reach; the cause may be a line in /etc/hosts",
         )
 
 
@@ -116,41 +117,42 @@ def _is_loopback(ip: str) -> bool:
     return ipaddress.ip_address(ip.partition("%")[0]).is_loopback
 
 
-def _mixed_up(members: Mapping[str, str], resolved: Mapping[str, Resolved]) -> Iterator[Finding]:
-    """The name of one member leads to an address that is called like another one."""
+def _swapped_names(members: Mapping[str, str], resolved: Mapping[str, ResolvedAddress]) -> Iterator[Finding]:
+    """Find names that lead to the machine of another member."""
     hosts = {id: split_address(address)[0].lower() for id, address in members.items()}
     for id, found in resolved.items():
         others = sorted(other for other in members if hosts[other] in found.names and hosts[other] != hosts[id])
         if others and hosts[id] not in found.names:
             yield Finding(
                 id,
-                f"{hosts[id]} stands for {', '.join(sorted(found.ips))}, and that is called {hosts[others[0]]}, which"
-                f" is {others[0]}",
-                "look at both names in the DNS, and in /etc/hosts: one of them leads to the wrong machine",
+                f"{hosts[id]} resolves to {', '.join(sorted(found.ips))}, whose name is {hosts[others[0]]}, the machine"
+                f" of {others[0]}",
+                "compare both names in the DNS and in /etc/hosts: one of them leads to the wrong machine",
             )
 
 
-def _shared(members: Mapping[str, str], resolved: Mapping[str, Resolved]) -> Iterator[Finding]:
+def _shared(members: Mapping[str, str], resolved: Mapping[str, ResolvedAddress]) -> Iterator[Finding]:
+    """Find members with the same address, and majorities on one machine."""
     by_place: dict[tuple[str, int], list[str]] = defaultdict(list)
     by_machine: dict[str, list[str]] = defaultdict(list)
     for id, found in resolved.items():
         for ip in found.ips:
             by_place[ip, found.port].append(id)
             by_machine[ip].append(id)
-    told = set()
+    reported = set()
     for ids in by_place.values():
-        if len(ids) > 1 and tuple(ids) not in told:
-            told.add(tuple(ids))
+        if len(ids) > 1 and tuple(ids) not in reported:
+            reported.add(tuple(ids))
             yield Finding(
                 ids[0],
-                f"{' and '.join(ids)} have one address between them: {', '.join(members[id] for id in ids)}",
+                f"{' and '.join(ids)} have the same address: {', '.join(members[id] for id in ids)}",
                 "give each member an address of its own",
             )
     for ip, ids in by_machine.items():
-        if 2 * len(ids) >= len(members) > 1 and not _is_loopback(ip) and tuple(ids) not in told:
-            told.add(tuple(ids))
+        if 2 * len(ids) >= len(members) > 1 and not _is_loopback(ip) and tuple(ids) not in reported:
+            reported.add(tuple(ids))
             yield Finding(
                 ids[0],
-                f"{' and '.join(ids)} run on one machine, {ip}: without it the others are no majority",
-                "put each member on a machine of its own",
+                f"{' and '.join(ids)} run on one machine, {ip}: if it fails, the other members are no majority",
+                "run each member on a machine of its own",
             )

@@ -1,6 +1,7 @@
-"""A program that will run a node: what it does while it is imported, and what of that a fork or gevent would break.
+"""A program that will run a node: what it does while it is imported, and which of that breaks with gevent or after a
+fork.
 
-It is imported in a process of its own, which ends then.
+The program is imported in a separate process, which then ends.
 """
 
 from __future__ import annotations
@@ -16,87 +17,97 @@ from geraft.doctor.findings import Finding
 
 IMPORT_SECONDS = 30.0
 
-LOOK = """
+PROBE = """
 import json, os, sys, threading, warnings
 sys.path.insert(0, "")
-module, said = sys.argv[1], []
+module, warned = sys.argv[1], []
 def note(message, category, *_, **__):
     if category.__name__ == "MonkeyPatchWarning":
-        said.append(str(message))
+        warned.append(str(message))
 warnings.showwarning = note
 warnings.simplefilter("always")
-seen = {"error": "", "taken": False}
+report = {"error": "", "activates_grpc": False}
 real, sys.stdout = sys.stdout, sys.stderr
 try:
     __import__(module)
 except BaseException as error:
-    seen["error"] = f"{type(error).__name__}: {error}"
+    report["error"] = f"{type(error).__name__}: {error}"
 monkey = sys.modules.get("gevent.monkey")
 library = sys.modules.get("grpc._cython.cygrpc")
-seen["patched_late"] = said
-seen["threads"] = [one.name for one in threading.enumerate() if one is not threading.main_thread()]
-seen["taken"] = bool(monkey and monkey.is_module_patched("threading") and getattr(library, "g_gevent_activated", False))
-print("\\n" + json.dumps(seen), file=real, flush=True)
+report["late_patches"] = warned
+report["threads"] = [one.name for one in threading.enumerate() if one is not threading.main_thread()]
+is_patched = bool(monkey and monkey.is_module_patched("threading"))
+report["activates_grpc"] = is_patched and bool(getattr(library, "g_gevent_activated", False))
+print("\\n" + json.dumps(report), file=real, flush=True)
 os._exit(0)
 """
 
 
-class Application(NamedTuple):
-    """What was seen of it. error: why it can't be imported. patched_late: what gevent says of that. threads: the names
-    of those that it has started. taken: it has put gRPC into its gevent mode itself."""
+class ImportReport(NamedTuple):
+    """Observations during the import of a module."""
 
     module: str
     error: str = ""
-    patched_late: tuple[str, ...] = ()
+    """Why it can't be imported."""
+    late_patches: tuple[str, ...] = ()
+    """Warnings of gevent about modules that were imported before it patched them."""
     threads: tuple[str, ...] = ()
-    taken: bool = False
+    """Names of the threads that the import started."""
+    activates_grpc: bool = False
+    """Whether the program itself switches gRPC to its gevent mode."""
 
 
-def look(module: str) -> Application:
-    """Import it as a server of its does. Blocks for half a minute at most."""
+def probe(module: str) -> ImportReport:
+    """Import the module as a server does. Blocks for up to IMPORT_SECONDS."""
     try:
         done = subprocess.run(
-            [sys.executable, "-c", LOOK, module], capture_output=True, text=True, timeout=IMPORT_SECONDS, check=False
+            [sys.executable, "-c", PROBE, module], capture_output=True, text=True, timeout=IMPORT_SECONDS, check=False
         )
-        seen = json.loads(done.stdout.splitlines()[-1])
+        found = json.loads(done.stdout.splitlines()[-1])
     except subprocess.TimeoutExpired:
-        return Application(module, f"it is not imported within {IMPORT_SECONDS:.0f} s: does it serve already?")
+        return ImportReport(
+            module, f"the import took more than {IMPORT_SECONDS:.0f} s: does the module start a server?"
+        )
     except (IndexError, ValueError):
-        return Application(module, f"its process ended: {(done.stderr.splitlines() or ['without a word'])[-1]}")
-    return Application(module, seen["error"], tuple(seen["patched_late"]), tuple(seen["threads"]), seen["taken"])
+        return ImportReport(module, f"the process ended: {(done.stderr.splitlines() or ['without a message'])[-1]}")
+    late_patches, threads = tuple(found["late_patches"]), tuple(found["threads"])
+    return ImportReport(module, found["error"], late_patches, threads, found["activates_grpc"])
 
 
-def _who_has_the_old(warning: str) -> str:
-    """Who is named in what gevent says."""
+def _unpatched_modules(warning: str) -> str:
+    """Subject of a sentence: the modules that a warning of gevent names."""
     named = re.search(r"NOT patched\): \[(.*?)\]", warning)
     if named is None:
         return "other modules have"
     return f"{named[1]} {'have' if ', ' in named[1] else 'has'}"
 
 
-def judge(application: Application) -> Iterator[Finding]:
-    module = application.module
-    if application.error:
-        yield Finding(
-            module, f"it can't be imported: {application.error}", "call me where your server starts, with its settings"
-        )
-    for sentence in application.patched_late[:1]:
+def check(report: ImportReport) -> Iterator[Finding]:
+    """Yield the problems that the report shows."""
+    module = report.module
+    if report.error:
         yield Finding(
             module,
-            f"gevent comes too late: {_who_has_the_old(sentence)} what it replaces",
-            "let gevent.monkey.patch_all() be the first thing that the program does, before any other import",
+            f"it can't be imported: {report.error}",
+            "run geraft doctor in the directory and with the settings of your server",
         )
-    if application.taken:
+    for warning in report.late_patches[:1]:
         yield Finding(
             module,
-            "it puts gRPC into its gevent mode, and then no node can start in this process",
-            "take init_gevent() out: geraft does that itself",
+            f"gevent patches too late: {_unpatched_modules(warning)} unpatched functions",
+            "call gevent.monkey.patch_all() at the very beginning of the program, before any other import",
         )
-    if application.threads:
-        names = ", ".join(sorted(set(application.threads))[:5])
+    if report.activates_grpc:
         yield Finding(
             module,
-            f"it starts threads while it is imported ({names}), and workers that are forked later don't have them",
-            "start them in each worker, as in gunicorn's post_fork; or don't load the program before the fork",
+            "it switches gRPC to its gevent mode, and then no node can start in this process",
+            "remove init_gevent(): geraft calls it itself",
+        )
+    if report.threads:
+        names = ", ".join(sorted(set(report.threads))[:5])
+        yield Finding(
+            module,
+            f"it starts threads during its import ({names}), which workers that are forked later don't have",
+            "start them in each worker, as in gunicorn's post_fork, or don't load the program before the fork",
             serious=False,
         )

@@ -1,4 +1,4 @@
-"""The certificate that a node shows: whether others believe it, for how long, and who can read its key."""
+"""The certificate of a node or client: whether members accept it, when it expires, and which users can read its key."""
 
 from __future__ import annotations
 
@@ -7,33 +7,33 @@ import ssl
 from collections.abc import Iterator
 
 from geraft.doctor.findings import Finding
-from geraft.security.identity import Unnamed
-from geraft.security.tls import DAY, WARNED_SECONDS, Tls, said
+from geraft.security.identity import InvalidIdentity
+from geraft.security.tls import DAY, WARNED_SECONDS, Tls, tls_error_reason
 
 
-def judge(tls: Tls, now: float) -> Iterator[Finding]:
-    """What is wrong with these credentials, which may be a client's too. now: seconds since 1970."""
+def check(tls: Tls, now: float) -> Iterator[Finding]:
+    """Yield the problems of these credentials. now: Unix time in seconds."""
     path = tls.certificate_path
     for secret in tls.secret_paths:
         if os.path.exists(secret) and os.stat(secret).st_mode & 0o077:
-            sentence = f"others can read {secret}"
-            yield Finding("certificate", sentence, "take their rights away, as by chmod 600", serious=False)
+            sentence = f"other users of this machine can read {secret}"
+            yield Finding("certificate", sentence, f"chmod 600 {secret}", serious=False)
     try:
         days = (tls.credentials.expires_at - now) / DAY
     except ssl.SSLCertVerificationError as error:
-        if "purpose" not in said(error):  # a client's is good for clients alone
+        if "purpose" not in tls_error_reason(error):  # a client certificate is not valid for servers
             yield Finding(
                 "certificate",
-                f"the other members would not believe {path}: {said(error)}",
-                "make a new one by `geraft certs member`, with the authority that they have in ca.crt",
+                f"the other members would reject {path}: {tls_error_reason(error)}",
+                "create a new one with `geraft certs member`, signed by the authority in their ca.crt",
             )
         return
-    except (ssl.SSLError, Unnamed):
-        return  # a token, which only a node can judge
+    except (ssl.SSLError, InvalidIdentity):
+        return  # a token, which only a node can check
     if days < WARNED_SECONDS / DAY:
         yield Finding(
             "certificate",
-            f"{path} ends in {days:.0f} days",
-            "put a new one in its place: the node takes it within seconds",
+            f"{path} expires in {days:.0f} days",
+            "replace it by a new one: the node loads it within seconds",
             serious=days < 3,
         )

@@ -1,4 +1,4 @@
-"""A running cluster, by what its members say of themselves and of each other."""
+"""A running cluster, by the status that its members report of themselves and of each other."""
 
 from __future__ import annotations
 
@@ -7,29 +7,31 @@ from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from geraft.common.versions import describe_cluster_level, describe_releases
 from geraft.config import Setting
-from geraft.doctor.findings import Finding, in_words
-from geraft.versions import difference
+from geraft.doctor import clocks
+from geraft.doctor.findings import Finding, with_unit
 
-BEHIND_MAX = 10_000
-"""So many entries a member may lag behind what is committed."""
-FEED_BEHIND_MAX = 1_000_000
-"""So many entries the consumer of a feed may lag behind, who still works: the log is kept for him."""
+APPLY_LAG_MAX = 10_000
+"""Committed entries that a healthy member may still have to apply."""
+FEED_LAG_MAX = 1_000_000
+"""Entries that the consumer of a feed may lag behind. The log is kept for it."""
 LOG_ENTRIES_MAX = 2_000_000
-"""So many entries are applied anew within some ten seconds of a start."""
+"""A node applies so many entries again at a start, which takes some ten seconds."""
 ANSWERS_PER_ELECTION_TIMEOUT = 10
-"""So often a leader should be heard before its silence counts."""
+"""Answer times that should fit into the election timeout."""
 
 
-class Member(NamedTuple):
-    """What was seen of a member. status: the fields of NodeStatus, or address and error."""
+class MemberReport(NamedTuple):
+    """State of one member."""
 
     status: Mapping[str, Any]
+    """Fields of its NodeStatus; or id, address and error if it does not answer."""
     settings: Sequence[Setting] = ()
     answer_seconds: float = 0.0
-    """What the fastest of some questions took."""
+    """The shortest of several measurements."""
     unreached: Mapping[str, str] = MappingProxyType({})
-    """Members to whose port it can make no connection, and why."""
+    """Errors by id, for members to whose port it can't connect."""
 
     @property
     def id(self) -> str:
@@ -41,24 +43,23 @@ class Member(NamedTuple):
 
     @property
     def error(self) -> str:
-        """Why it does not answer, without the address that stands beside it."""
+        """Why it does not answer, without the address at the beginning."""
         return str(self.status["error"]).removeprefix(f"{self.status['address']}: ")
 
 
-def judge(members: Sequence[Member]) -> Iterator[Finding]:
+def check(members: Sequence[MemberReport]) -> Iterator[Finding]:
+    """Yield the problems that the reports of all members show."""
     up = [member for member in members if member.answers]
     if not up:
         reasons = "; ".join(f"{member.status['address']}: {member.error}" for member in members)
-        yield Finding(
-            "cluster", f"no member answers ({reasons})", "start them, and look whether a firewall is in between"
-        )
+        yield Finding("cluster", f"no member answers ({reasons})", "start them, and check the firewalls in between")
         return
     for member in members:
         if not member.answers:
             yield Finding(
                 member.id,
                 f"it does not answer at {member.status['address']}: {member.error}",
-                "start it, or look whether a firewall is in between; if it is gone for good, geraft remove-server",
+                "start it, and check the firewalls in between; if it is lost for good, use geraft remove-server",
             )
     yield from _identity(up)
     yield from _leader(up)
@@ -67,29 +68,30 @@ def judge(members: Sequence[Member]) -> Iterator[Finding]:
         yield from _node(member, max(one.status["commit_index"] for one in up))
         yield from _process(member)
     yield from _feeds(up)
+    yield from clocks.check([member.status for member in up])
     yield from _releases(up)
     yield from _settings(up)
     yield from _timeouts(up)
 
 
-def _identity(up: Sequence[Member]) -> Iterator[Finding]:
+def _identity(up: Sequence[MemberReport]) -> Iterator[Finding]:
     most, _ = Counter(member.status["cluster_id"] for member in up).most_common(1)[0]
     for member in up:
         if member.status["cluster_id"] != most:
             yield Finding(
                 member.id,
-                f"it belongs to another cluster, {member.status['cluster_id']}, while the others are {most}",
-                "it was founded by itself: stop it, move its directory away, start it with --join and add it",
+                f"it belongs to another cluster, {member.status['cluster_id']}, and the others to {most}",
+                "it was bootstrapped by itself: stop it, move its directory away, start it with --join and add it",
             )
 
 
-def _leader(up: Sequence[Member]) -> Iterator[Finding]:
+def _leader(up: Sequence[MemberReport]) -> Iterator[Finding]:
     leader = next((member for member in up if member.status["role"] == "leader"), None)
     if leader is None:
         yield Finding(
             "cluster",
-            f"nobody leads, so nothing is written: {up[0].status['explanation']}",
-            "bring back as many voters as a majority needs; if they are lost for good, docs/recovery.md",
+            f"there is no leader, so no write succeeds: {up[0].status['explanation']}",
+            "start enough voters for a majority; if they are lost for good, see docs/recovery.md",
         )
         return
     peers = leader.status["peers"]
@@ -97,8 +99,8 @@ def _leader(up: Sequence[Member]) -> Iterator[Finding]:
     if voters % 2 == 0:
         yield Finding(
             "cluster",
-            f"it has {voters} voters, which bear the loss of no more members than {voters - 1} would",
-            "add one, or make one a learner: geraft demote",
+            f"it has {voters} voters, which tolerate no more failures than {voters - 1} would",
+            "add a voter with geraft add-server, or make one a learner with geraft demote",
             serious=voters == 2,
         )
     answering = {member.id for member in up}
@@ -107,110 +109,127 @@ def _leader(up: Sequence[Member]) -> Iterator[Finding]:
             why = f": {peer['refusal']}" if peer["refusal"] else ""
             yield Finding(
                 peer["id"],
-                f"it answers us, and {leader.id}, which leads, can't send it anything at {peer['address']}{why}",
-                f"look whether a firewall is between the two, and whether {leader.id} finds it by that address",
+                f"it answers this command, but the leader {leader.id} can't connect to it at {peer['address']}{why}",
+                f"check the firewalls between the two, and whether {leader.id} can resolve that address",
+            )
+        elif peer["refusal"]:
+            yield Finding(
+                peer["id"],
+                f"it gets no entries from the leader {leader.id}: {peer['refusal']}",
+                "solve this soon: until then the cluster has one copy less than its members suggest",
             )
 
 
-def _ports(up: Sequence[Member]) -> Iterator[Finding]:
-    """Followers need each other as soon as the leader is gone. Whom nobody reaches is down, which was told."""
+def _ports(up: Sequence[MemberReport]) -> Iterator[Finding]:
+    """Find members that can't connect to each other, which they must as soon as another one leads.
+
+    Members that are down are left out, as they were reported already.
+    """
     leader = next((member for member in up if member.status["role"] == "leader"), None)
-    told = {peer["id"] for peer in leader.status["peers"] if not peer["connected"]} if leader is not None else set()
+    reported = {peer["id"] for peer in leader.status["peers"] if not peer["connected"]} if leader else set()
     for member in up:
         for id in sorted(member.unreached.keys() & {one.id for one in up}):
-            if not (member is leader and id in told):
+            if not (member is leader and id in reported):
                 yield Finding(
                     member.id,
-                    f"it can't reach {id}, which answers us: {member.unreached[id]}",
-                    f"open the port of {id} to it in the firewalls: they need each other when another one leads",
+                    f"it can't reach {id}, which answers this command: {member.unreached[id]}",
+                    f"open the port of {id} to it in the firewalls: one of them may become the leader",
                 )
 
 
-def _node(member: Member, committed: int) -> Iterator[Finding]:
+def _node(member: MemberReport, committed: int) -> Iterator[Finding]:
     status = member.status
     if status["state_error"]:
         yield Finding(
             member.id,
-            "its state is not what the others have, so it answers nothing from it, and does not lead: its memory or"
-            " disk has lost something, or a command depends on more than the log",
-            f"have it take the state of another node: geraft snapshot {status['address']}; if that comes again, test"
-            " its memory, and the app by geraft check-app",
+            "its state differs from that of the others, so it answers no reads and can't become the leader: its memory"
+            " or disk is faulty, or a command of the app is not deterministic",
+            f"let it fetch the state of another node: geraft snapshot {status['address']}. If that happens again, test"
+            " its memory, and the app with geraft check-app",
         )
     elif status["apply_error"]:
         yield Finding(
             member.id,
-            f"its app does not get on: {status['apply_error']}",
-            "mend what it says; the node goes on by itself then",
+            f"its app fails: {status['apply_error']}",
+            "remove the cause; the node then continues by itself",
         )
-    elif committed - status["last_applied"] > BEHIND_MAX and not status["fetching_from"]:
+    elif committed - status["last_applied"] > APPLY_LAG_MAX and not status["fetching_from"]:
         yield Finding(
             member.id,
-            f"it has {committed - status['last_applied']:,} entries to apply that the others have",
-            "look at its disk and processors: it is slower than what is written",
+            f"it still has to apply {committed - status['last_applied']:,} committed entries",
+            "look at the load of its disk and processors: it applies entries more slowly than clients write them",
         )
     if status["snapshot_error"] and not status["state_error"]:
         yield Finding(
             member.id,
-            f"it can't make or read snapshots, so its log only grows: {status['snapshot_error']}",
-            "mend what it says, and try: geraft snapshot",
+            f"it can't create or read snapshots, so its log keeps growing: {status['snapshot_error']}",
+            "remove the cause, then try geraft snapshot",
         )
     elif status["last_log_index"] - status["log_base_index"] > LOG_ENTRIES_MAX:
         entries = status["last_log_index"] - status["log_base_index"]
         yield Finding(
             member.id,
-            f"its log holds {entries:,} entries, which it reads again when it starts",
-            "let it make snapshots: docs/snapshots.md",
+            f"its log holds {entries:,} entries, which it applies again at each start",
+            "let it create snapshots: docs/snapshots.md",
             serious=False,
         )
 
 
-def _feeds(up: Sequence[Member]) -> Iterator[Finding]:
-    latest = max(up, key=lambda member: member.status["last_applied"])  # who knows best how far each consumer is
+def _feeds(up: Sequence[MemberReport]) -> Iterator[Finding]:
+    latest = max(up, key=lambda member: member.status["last_applied"])  # has the latest positions of all consumers
     for feed in latest.status["feeds"]:
-        if feed["lag_entries"] > FEED_BEHIND_MAX:
+        if feed["lag_entries"] > FEED_LAG_MAX:
             whose = f" of {feed['node_id']}" if feed["node_id"] else ""
             yield Finding(
                 "feeds",
                 f"the consumer of {feed['name']}{whose} is {feed['lag_entries']:,} entries behind, and the log is kept"
                 " for it",
-                f"start it again, or forget it: geraft feed drop {feed['name']}",
+                f"start it again, or drop the feed: geraft feed drop {feed['name']}",
                 serious=False,
             )
 
 
-def _process(member: Member) -> Iterator[Finding]:
-    """What holds up a node that is sound itself."""
+def _process(member: MemberReport) -> Iterator[Finding]:
+    """Find problems of the process around a healthy node."""
     status = member.status
     if stalls := status["hub_stalls"]:
         often = "once" if stalls == 1 else f"{stalls} times"
         yield Finding(
             member.id,
-            f"its process has stood still {often}, for {status['hub_stalled_seconds']:.0f} s",
-            "look into its log, which says who held it; docs/signals.md explains that",
+            f"its process was blocked {often}, for {status['hub_stalled_seconds']:.0f} s in total",
+            "look into its log, which names the blocking code; see docs/signals.md",
             serious=False,
         )
     for receiver in status["receivers"]:
         if receiver["dropped"] or receiver["failed"]:
             yield Finding(
                 member.id,
-                f"the receiver {receiver['name']} of signals has missed {receiver['dropped']}, and raised"
-                f" {receiver['failed']} times",
-                "have it return at once, or do its work elsewhere; its log has what it raised",
+                f"the signal receiver {receiver['name']} has missed {receiver['dropped']} signals and raised"
+                f" {receiver['failed']} exceptions",
+                "let it return at once, and move slow work to a thread; the log has the exceptions",
                 serious=False,
             )
 
 
-def _releases(up: Sequence[Member]) -> Iterator[Finding]:
-    if mixed := difference({member.id: member.status["release"] for member in up}):
+def _releases(up: Sequence[MemberReport]) -> Iterator[Finding]:
+    levels = describe_cluster_level(member.status for member in up)
+    if mixed := describe_releases({member.id: member.status["release"] for member in up}):
         yield Finding(
             "cluster",
-            f"its members run different releases of geraft: {mixed}",
-            "bring the upgrade to its end: docs/upgrades.md",
+            f"its members run different releases of geraft: {mixed} ({levels})",
+            "complete the upgrade: docs/upgrades.md",
+            serious=False,
+        )
+    elif "waits for" in levels:
+        yield Finding(
+            "cluster",
+            f"it has {levels}",
+            "set feature_level_max=0 there as soon as you need no downgrade to the release before: docs/upgrades.md",
             serious=False,
         )
 
 
-def _settings(up: Sequence[Member]) -> Iterator[Finding]:
+def _settings(up: Sequence[MemberReport]) -> Iterator[Finding]:
     values: dict[str, dict[str, float]] = {}
     for member in up:
         for setting in member.settings:
@@ -218,15 +237,15 @@ def _settings(up: Sequence[Member]) -> Iterator[Finding]:
                 values.setdefault(setting.name, {})[member.id] = setting.value
     for name, by_id in values.items():
         if len(set(by_id.values())) > 1:
-            told = ", ".join(f"{value:g} on {id}" for id, value in by_id.items())
+            found = ", ".join(f"{value:g} on {id}" for id, value in by_id.items())
             yield Finding(
                 "settings",
-                f"members differ in {name}, which must be equal: {told}",
-                f"geraft config set {name}={max(by_id.values()):g}, and the same at their start",
+                f"members differ in {name}, which must be equal: {found}",
+                f"geraft config set {name}={max(by_id.values()):g}, and start all members with the same value",
             )
 
 
-def _timeouts(up: Sequence[Member]) -> Iterator[Finding]:
+def _timeouts(up: Sequence[MemberReport]) -> Iterator[Finding]:
     slowest = max(up, key=lambda member: member.answer_seconds)
     wanted = ANSWERS_PER_ELECTION_TIMEOUT * slowest.answer_seconds
     shortest = min(
@@ -236,7 +255,7 @@ def _timeouts(up: Sequence[Member]) -> Iterator[Finding]:
     if shortest < wanted:
         yield Finding(
             "settings",
-            f"{slowest.id} takes {in_words(slowest.answer_seconds, 's')} to answer, and after {shortest:g} s of silence"
-            " its leader is given up",
-            f"geraft config set election_timeout_seconds={wanted:.1g}, or find out what makes the network slow",
+            f"{slowest.id} takes {with_unit(slowest.answer_seconds, 's')} to answer, and followers start an election"
+            f" after {shortest:g} s without a message of the leader",
+            f"geraft config set election_timeout_seconds={wanted:.1g}, or find out why the network is slow",
         )

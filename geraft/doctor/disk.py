@@ -1,4 +1,4 @@
-"""The directory of a node: how fast it syncs, whether that holds, and how much room there is."""
+"""The data directory of a node: how long a sync takes, on which file system it is, and how much space is left."""
 
 from __future__ import annotations
 
@@ -12,120 +12,125 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from geraft.doctor.findings import Finding, in_words
+from geraft.common.platform import sync_content
+from geraft.doctor.findings import Finding, with_unit
 
 SYNCS = 40
 SYNC_SECONDS_MAX = 2.0
-"""What all syncs may take together."""
+"""Time limit of all syncs together."""
 SLOW_SYNC_SECONDS = 0.03
-SURE_SYNC_SECONDS = 5e-6
-"""No disk is faster: whoever answers sooner has not written anything."""
+FASTEST_SYNC_SECONDS = 5e-6
+"""No disk is faster. Where a sync takes less time, it writes nothing."""
 FREE_BYTES_MIN = 1e9
-FREE_PART_MIN = 0.05
-IN_MEMORY = frozenset({"tmpfs", "ramfs"})
-OVER_A_NETWORK = frozenset({"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "fuse.sshfs", "fuse.s3fs", "davfs"})
+FREE_SHARE_MIN = 0.05
+MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})
+NETWORK_FILE_SYSTEMS = frozenset(
+    {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "fuse.sshfs", "fuse.s3fs", "davfs"}
+)
 
 
-class Disk(NamedTuple):
-    """What was seen of a directory, or of the one in which it will be made."""
+class DiskReport(NamedTuple):
+    """Measurements of a directory, or of its nearest existing parent."""
 
     directory: Path
     filesystem: str
     sync_seconds: float
-    """The median of some syncs."""
+    """Median of the syncs."""
     slowest_seconds: float
     free_bytes: int
     total_bytes: int
     files_free: int | None
-    """None where the file system has no limit."""
+    """None for a file system without a limit."""
     mode: int | None
-    """None: the directory is not there yet."""
+    """Permissions; None if the directory does not exist yet."""
 
 
-def look(directory: Path) -> Disk:
-    """Write and sync a little in it, for two seconds at most. Raises OSError if that can't be done."""
+def probe(directory: Path) -> DiskReport:
+    """Write and sync a temporary file in the directory, for up to two seconds. Raises OSError."""
     if directory.exists() and not directory.is_dir():
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), directory)
     mode = directory.stat().st_mode & 0o777 if directory.exists() else None
-    place = next(path for path in (directory, *directory.absolute().parents) if path.is_dir())
-    seconds = _sync_some(place)
-    usage, about = shutil.disk_usage(place), os.statvfs(place)
-    return Disk(
+    existing = next(path for path in (directory, *directory.absolute().parents) if path.is_dir())
+    seconds = _measure_syncs(existing)
+    usage, limits = shutil.disk_usage(existing), os.statvfs(existing)
+    return DiskReport(
         directory=directory,
-        filesystem=filesystem_of(place),
+        filesystem=filesystem_of(existing),
         sync_seconds=statistics.median(seconds),
         slowest_seconds=max(seconds),
         free_bytes=usage.free,
         total_bytes=usage.total,
-        files_free=about.f_favail if about.f_files else None,
+        files_free=limits.f_favail if limits.f_files else None,
         mode=mode,
     )
 
 
-def _sync_some(place: Path) -> list[float]:
+def _measure_syncs(directory: Path) -> list[float]:
     seconds: list[float] = []
-    with tempfile.TemporaryFile(dir=place, buffering=0) as file:
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
         while len(seconds) < SYNCS and sum(seconds) < SYNC_SECONDS_MAX:
             file.write(b"x" * 4096)
             began = time.perf_counter()
-            os.fdatasync(file.fileno())
+            sync_content(file.fileno())
             seconds.append(time.perf_counter() - began)
     return seconds
 
 
-def judge(disk: Disk) -> Iterator[Finding]:
-    place, sync = str(disk.directory), in_words(disk.sync_seconds, "s")
-    if disk.filesystem in IN_MEMORY:
+def check(disk: DiskReport) -> Iterator[Finding]:
+    """Yield the problems that the report shows."""
+    place, sync = str(disk.directory), with_unit(disk.sync_seconds, "s")
+    if disk.filesystem in MEMORY_FILE_SYSTEMS:
         yield Finding(
             "disk",
-            f"{place} is in memory ({disk.filesystem}): all of it is gone when the machine restarts",
+            f"{place} is in memory ({disk.filesystem}): its files are lost when the machine restarts",
             "choose a directory on a disk",
         )
-    elif disk.filesystem in OVER_A_NETWORK:
+    elif disk.filesystem in NETWORK_FILE_SYSTEMS:
         yield Finding(
             "disk",
-            f"{place} is on a network file system ({disk.filesystem}), where locks and syncs don't hold as a log needs"
-            " them",
+            f"{place} is on a network file system ({disk.filesystem}), whose locks and syncs are not reliable enough"
+            " for a log",
             "choose a disk of this machine; the other members have the copies",
         )
-    elif disk.sync_seconds < SURE_SYNC_SECONDS:
+    elif disk.sync_seconds < FASTEST_SYNC_SECONDS:
         yield Finding(
             "disk",
-            f"a sync in {place} takes {sync}, which no disk can do: something answers before the data is safe",
+            f"a sync in {place} takes {sync}, which no disk can do: it returns before the data is on the disk",
             "look for libeatmydata in LD_PRELOAD, and for a virtual disk whose cache ignores syncs",
         )
     elif disk.sync_seconds > SLOW_SYNC_SECONDS:
         yield Finding(
             "disk",
-            f"a sync in {place} takes {sync}, and every write waits for one; the slowest took"
-            f" {in_words(disk.slowest_seconds, 's')}",
-            "use a solid-state disk, or one that nothing else writes to",
+            f"a sync in {place} takes {sync}, and each write waits for one; the slowest took"
+            f" {with_unit(disk.slowest_seconds, 's')}",
+            "use a solid-state disk, or one without other load",
         )
-    if disk.free_bytes < max(FREE_BYTES_MIN, FREE_PART_MIN * disk.total_bytes):
+    if disk.free_bytes < max(FREE_BYTES_MIN, FREE_SHARE_MIN * disk.total_bytes):
         yield Finding(
             "disk",
-            f"only {in_words(disk.free_bytes, 'B')} of {in_words(disk.total_bytes, 'B')} are free for {place}: a node"
-            " whose disk is full stops",
-            "make room, or choose another disk",
+            f"only {with_unit(disk.free_bytes, 'B')} of {with_unit(disk.total_bytes, 'B')} are free for {place}: a node"
+            " stops when its disk is full",
+            "free some space, or choose another disk",
         )
     if disk.files_free is not None and disk.files_free < 1000:
         yield Finding(
             "disk",
-            f"the file system of {place} has room for {disk.files_free} more files: a node that can make none stops",
-            "delete small files that nobody needs, or choose another disk",
+            f"the file system of {place} has room for {disk.files_free} more files: a node stops when it can't create"
+            " one",
+            "delete small files that are not needed, or choose another disk",
         )
     if disk.mode is not None and disk.mode & 0o007:
         yield Finding(
             "disk",
-            f"every user of this machine may look into {place}, which holds all that is written",
+            f"every user of this machine has access to {place}, which holds all data of the node",
             f"chmod 700 {place}",
             serious=bool(disk.mode & 0o002),
         )
 
 
 def filesystem_of(path: Path) -> str:
-    """The type of the file system that holds path, such as ext4; "" if it can't be told."""
-    best, kind = "", ""
+    """Type of the file system that holds the path, such as ext4; "" if unknown."""
+    longest, kind = "", ""
     try:
         lines = Path("/proc/self/mounts").read_text().splitlines()
     except OSError:
@@ -135,6 +140,6 @@ def filesystem_of(path: Path) -> str:
         _, mounted_on, found, *_ = line.split()
         mounted_on = mounted_on.replace("\\040", " ")
         inside = real == mounted_on or real.startswith(mounted_on.rstrip("/") + "/")
-        if inside and len(mounted_on) >= len(best):
-            best, kind = mounted_on, found
+        if inside and len(mounted_on) >= len(longest):
+            longest, kind = mounted_on, found
     return kind

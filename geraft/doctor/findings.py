@@ -1,4 +1,4 @@
-"""Finding: one thing that is wrong, in a sentence, and what to do."""
+"""Finding: one problem, and what to do about it."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from typing import NamedTuple
 
 
 class Finding(NamedTuple):
-    """One thing that is wrong, and what to do.
+    """One problem.
 
-    about: the part that is meant, as "disk" or a node's id. serious: data, or the service, may be lost by it.
+    about: where it is, such as "disk" or the id of a node. sentence: what is wrong. advice: what to do. serious:
+    whether it can cost data or the service.
     """
 
     about: str
@@ -17,9 +18,9 @@ class Finding(NamedTuple):
     serious: bool = True
 
 
-def in_words(count: float, unit: str) -> str:
-    """A number as people read it: 3.2 ms, 120 GB."""
-    for factor, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k"), (1, ""), (1e-3, "m"), (1e-6, "µ"), (1e-9, "n")):
-        if count >= factor:
-            return f"{count / factor:.3g} {letter}{unit}"
+def with_unit(value: float, unit: str) -> str:
+    """Format a value with a prefix of its unit: 3.2 ms, 120 GB."""
+    for factor, prefix in ((1e9, "G"), (1e6, "M"), (1e3, "k"), (1, ""), (1e-3, "m"), (1e-6, "µ"), (1e-9, "n")):
+        if value >= factor:
+            return f"{value / factor:.3g} {prefix}{unit}"
     return f"0 {unit}"

@@ -1,56 +1,60 @@
-"""What else a node needs of its machine: descriptors, and a clock that nobody sets."""
+"""What a node needs of its machine besides a disk: file descriptors, a synchronised clock, a sound SQLite library."""
 
 from __future__ import annotations
 
 import ctypes
 import os
 import resource
+import sqlite3
 import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from geraft.doctor.findings import Finding, in_words
+from geraft.doctor.findings import Finding, with_unit
 
 DESCRIPTORS_MIN = 512
-STEP_SECONDS = 0.1
+CLOCK_STEP_SECONDS = 0.1
+"""Difference between wall clock and monotonic clock from which the wall clock was set."""
 UNSYNCHRONISED = 5
-"""What adjtimex gives for a clock that nothing keeps right."""
+"""Result of adjtimex (TIME_ERROR) for a clock without a time service."""
+FIXED_SQLITE = "3.51.3, 3.50.7 or 3.44.6"
+"""Releases with a fix of the WAL-reset bug, one for each series that had it."""
 
 
-class Machine(NamedTuple):
-    """What was seen of it."""
+class MachineReport(NamedTuple):
+    """State of this machine."""
 
     descriptors_max: float
     clock_step_seconds: float
-    """How much more the time of day went on than time did, while somebody looked."""
-    clock_is_kept: bool
+    """Time by which the wall clock was set during the diagnosis."""
+    clock_is_synchronised: bool
     preloaded: str
-    """Libraries that stand between programs and the system."""
+    """LD_PRELOAD: libraries loaded into every program."""
 
 
-class Clocks:
-    """Both clocks, for who wants to know whether one was set meanwhile."""
+class ClockStepDetector:
+    """Measures by how much the wall clock was set since this object was made."""
 
     def __init__(self) -> None:
-        self._apart = time.time() - time.monotonic()
+        self._difference = time.time() - time.monotonic()
 
     def step_seconds(self) -> float:
-        return time.time() - time.monotonic() - self._apart
+        return time.time() - time.monotonic() - self._difference
 
 
-def look(clocks: Clocks) -> Machine:
-    """What this machine is like. clocks: made some time ago, the longer the better."""
+def probe(clock: ClockStepDetector) -> MachineReport:
+    """Read limits and clock. The detector should have been made some time before."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return Machine(
+    return MachineReport(
         descriptors_max=float("inf") if soft == resource.RLIM_INFINITY else soft,
-        clock_step_seconds=clocks.step_seconds(),
-        clock_is_kept=_clock_state() != UNSYNCHRONISED,
+        clock_step_seconds=clock.step_seconds(),
+        clock_is_synchronised=_clock_state() != UNSYNCHRONISED,
         preloaded=os.environ.get("LD_PRELOAD", ""),
     )
 
 
 def _clock_state() -> int:
-    """What the system says of its clock; 0 if it doesn't."""
+    """State of the kernel's clock, as returned by adjtimex; 0 where the system has no such call."""
     try:
         state: int = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512))
     except (OSError, AttributeError):
@@ -58,31 +62,45 @@ def _clock_state() -> int:
     return state
 
 
-def judge(machine: Machine) -> Iterator[Finding]:
+def check(machine: MachineReport) -> Iterator[Finding]:
+    """Yield the problems that the report shows."""
     if "eatmydata" in machine.preloaded:
         yield Finding(
             "machine",
-            "libeatmydata is loaded into every program here: nothing that a node syncs is on the disk",
-            "take it out of LD_PRELOAD",
+            "libeatmydata is loaded into every program on this machine, so syncs write nothing to the disk",
+            "remove it from LD_PRELOAD",
         )
     if machine.descriptors_max < DESCRIPTORS_MIN:
         yield Finding(
             "machine",
-            f"a process may have {machine.descriptors_max:.0f} files and connections open: a node would turn clients"
-            " away",
-            "raise it, with ulimit -n 4096 or LimitNOFILE= in a systemd unit",
+            f"a process may have {machine.descriptors_max:.0f} files and connections open, so a node would reject"
+            " clients",
+            "raise the limit with ulimit -n 4096, or LimitNOFILE= in a systemd unit",
         )
-    if abs(machine.clock_step_seconds) > STEP_SECONDS:
+    if abs(machine.clock_step_seconds) > CLOCK_STEP_SECONDS:
         yield Finding(
             "clock",
-            f"the clock was set by {in_words(abs(machine.clock_step_seconds), 's')} while we looked",
-            "have one time service keep it, which moves it slowly: chrony, or systemd-timesyncd",
+            f"the clock was set by {with_unit(abs(machine.clock_step_seconds), 's')} during this diagnosis",
+            "run a single time service that adjusts the clock slowly: chrony, or systemd-timesyncd",
             serious=False,
         )
-    elif not machine.clock_is_kept:
+    elif not machine.clock_is_synchronised:
         yield Finding(
             "clock",
-            "nothing keeps this machine's clock right: what apps take for the time of day will be wrong",
+            "no time service synchronises the clock of this machine, so apps will get a wrong time of day",
             "run a time service, such as chrony or systemd-timesyncd",
+            serious=False,
+        )
+
+
+def check_sqlite(version: tuple[int, ...] = sqlite3.sqlite_version_info) -> Iterator[Finding]:
+    """Yield a finding if this version of SQLite has the WAL-reset bug."""
+    if not ((3, 44, 6) <= version < (3, 45) or (3, 50, 7) <= version < (3, 51) or version >= (3, 51, 3)):
+        yield Finding(
+            "disk",
+            f"SQLite {'.'.join(map(str, version))} has the WAL-reset bug: a database can be damaged when two"
+            " connections write to it or checkpoint it at the same moment",
+            f"let other tools only read the files of a node; or run a Python with SQLite {FIXED_SQLITE}, or a later"
+            " one",
             serious=False,
         )

@@ -1,8 +1,8 @@
-"""What was committed and applied, in order: the feeds that search indexes, caches and audits are fed from.
+"""Feeds: all committed and applied commands in log order, for search indexes, caches and audits.
 
-items   what a feed gives: FeedItem, Compacted; and how nodes are asked for it
-feed    Feed, which a consumer goes through
-marks   how far the consumers are, in the replicated state
+items  FeedItem and Compacted, which a feed returns; FeedRequest and FeedPage, which it exchanges with nodes
+feed   Feed, the iterator that a consumer uses
+marks  FeedMarks: the positions of the consumers, in the replicated state
 """
 
 TYPE_CHECKING = False
@@ -13,9 +13,9 @@ if TYPE_CHECKING:
 __all__ = ["AdminAct", "Compacted", "Feed", "FeedItem"]
 
 if not TYPE_CHECKING:
-    from geraft.common.lazy import lazily
+    from geraft.common.lazy import lazy_exports
 
-    __getattr__, __dir__ = lazily(
+    __getattr__, __dir__ = lazy_exports(
         globals(),
         {"geraft.feeds.feed": ["Feed"], "geraft.feeds.items": ["AdminAct", "Compacted", "FeedItem"]},
     )

@@ -1,17 +1,18 @@
-"""Feed: what a consumer goes through."""
+"""Feed: an iterator over all committed and applied commands."""
 
 from __future__ import annotations
 
 import secrets
 from collections import deque
 from collections.abc import Iterator
+from itertools import islice
 from types import TracebackType
 from typing import Self
 
 from geraft.calls.requests import check_index
 from geraft.common.logs import Logger
-from geraft.errors import FeedTaken, NothingHappened, OutcomeUnknown
-from geraft.feeds.items import Ask, Compacted, FeedItem, Page, Source
+from geraft.errors import FeedTaken, NodeForked, NothingHappened, OutcomeUnknown
+from geraft.feeds.items import Compacted, FeedItem, FeedPage, FeedRequest, FeedSource
 from geraft.names import check_id
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic
@@ -20,36 +21,38 @@ from geraft.threads.waiters import Waiter, check_timeout
 log = Logger(__name__)
 
 PAGE_BYTES = 1024 * 1024
-"""So much of commands is fetched at a time."""
+"""How many bytes of commands are fetched at a time."""
 POLL_SECONDS = 1.0
-"""What a node may take to answer that there is nothing new. Then it is asked again, unless the feed was closed."""
+"""How long a node may wait for new entries before it answers. Then it is asked again, unless the feed was closed."""
 SAVE_SECONDS = 1.0
-"""How often the position is written at most."""
+"""Minimum time between two writes of the position."""
 RETRY_SECONDS = 0.05
 RETRY_SECONDS_MAX = 1.0
-"""Between two attempts to ask a node that can't answer now: from, doubling, to."""
+"""Shortest and longest pause between two attempts while no node answers; it doubles each time."""
 
 
 class Feed(Iterator[FeedItem | Compacted]):
-    """Every command that was committed and applied, in order, and for ever on: the node's `feed` makes it.
+    """An endless iterator over all committed and applied commands, in order. Created by the `feed` method of a node or
+    client.
 
         for item in node.feed("search"):
             index.add(item)
 
-    Who asks for the next item has dealt with those before: from there the feed goes on after a crash, of the consumer
-    or of the node, at another leader, or in another process. Its position is written once a second, so what was dealt
-    with last may come again: each item comes at least once, in order. `acknowledge` writes the position at once.
+    Asking for the next item confirms the items before it. After a crash of the consumer or the node, and with a new
+    leader or in another process, the feed continues there. The position is written once a second, so the last items may
+    be repeated: delivery is at least once, in order. `acknowledge` writes the position at once.
 
-    One consumer at a time: who opens a feed takes it over, and the one before gets FeedTaken within a second of work.
-    It waits for more, and ends within a second after the node was stopped, or `close` called from whatever thread.
-    Nobody waits for it: neither the app nor the cluster. For one thread or greenlet at a time.
+    A feed has one consumer at a time: opening it takes it over, and the previous consumer gets FeedTaken within a
+    second of work. The iteration ends within a second after the node was stopped, or `close` was called in any thread.
+    Neither the app nor the cluster waits for a consumer. Use a Feed in one thread or greenlet at a time.
 
-    A feed without a name begins with what is applied after it was made. Nobody keeps its position, nor the log for it.
+    A feed without a name starts with the commands applied after its creation. The cluster keeps neither its position
+    nor the log for it.
     """
 
     def __init__(
         self,
-        source: Source,
+        source: FeedSource,
         name: str,
         *,
         after: int | None = None,
@@ -58,7 +61,7 @@ class Feed(Iterator[FeedItem | Compacted]):
         timeout_seconds: float | None = None,
         acts: bool = False,
     ) -> None:
-        """source: who is asked. The rest is as in RaftNode.feed."""
+        """source: the node or client to ask. For the other arguments see RaftNode.feed."""
         self._acts = acts
         self.name = check_id(name, "the name of a feed") if name else ""
         check_index(new_after if after is None else after, "after")
@@ -73,70 +76,77 @@ class Feed(Iterator[FeedItem | Compacted]):
         self._generation = -1  # of the cluster, once it is known
         self._closed = False
         self._page: deque[FeedItem | Compacted] = deque()
-        self._read_upto = 0  # what was fetched
-        self._given: FeedItem | Compacted | None = None  # last, and not dealt with yet
-        self._done_upto = 0  # what was dealt with
+        self._read_upto = 0  # fetched from the node
+        self._given: FeedItem | Compacted | None = None  # the last item or the last of a batch, not confirmed yet
+        self._done_upto = 0  # confirmed by the consumer
         self._saved_at = 0.0
-        self._worth_saving = False  # as something was dealt with since, and not only passed
+        self._has_unsaved_position = False  # an item was processed since the last write
         if not name:
             self._reader = 1
-            self._read_upto = self._done_upto = source.ask(Ask()).upto if after is None else after
+            self._read_upto = self._done_upto = source.ask(FeedRequest()).upto if after is None else after
 
     def __repr__(self) -> str:
         return f"<Feed {self.name!r} after {self._done_upto}>"
 
     @property
     def position(self) -> int:
-        """Everything up to this entry has been dealt with."""
+        """All entries up to this index have been processed."""
         return self._done_upto
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> FeedItem | Compacted:
-        self._deal_with_given()
+        self._mark_given_done()
         if self._closed or (not self._page and not self._fetch()):
             raise StopIteration
-        self._given = item = self._page.popleft()
+        # Signal handlers run after a call. There is no call up to the return, so a handler that raises loses no item.
+        item = self._page[0]
+        del self._page[0]
+        self._given = item
         return item
 
     def batches(self, items_max: int = 1000) -> Iterator[list[FeedItem | Compacted]]:
-        """What is there, at most so many items at a time: for who writes them in one transaction.
+        """Iterate over lists of the available items, at most items_max each, for example to write each list in one
+        transaction.
 
-        Who asks for the next list has dealt with the one before. A Compacted comes alone.
+        Asking for the next list confirms the one before. A Compacted comes in a list of its own.
         """
         page = self._page
         while True:
-            self._deal_with_given()
+            self._mark_given_done()
             if self._closed or (not page and not self._fetch()):
                 return
-            if len(page) <= items_max:
-                batch = [*page]
-                page.clear()
-            else:
-                batch = [page.popleft() for _ in range(items_max)]
-            self._given = batch[-1]
+            size = len(page)
+            batch = [*islice(page, items_max)]
+            try:
+                for _ in batch:
+                    del page[0]
+                self._given = batch[-1]
+            except BaseException:  # raised by a signal handler: the consumer did not get the items
+                page.extendleft(reversed(batch[: size - len(page)]))
+                raise
             yield batch
 
     def acknowledge(self, timeout_seconds: float = 5.0) -> None:
-        """Write down at once that all that was given so far is dealt with; blocks until that is committed.
+        """Confirm all items returned so far, and block until the position is committed.
 
-        Raises FeedTaken, NothingHappened errors, and OutcomeUnknown: then the last items may come again.
+        Raises FeedTaken, NothingHappened errors, and OutcomeUnknown: then the last items may be repeated.
         """
-        self._deal_with_given()
-        if self._reader and self._worth_saving:
+        self._mark_given_done()
+        if self._reader and self._has_unsaved_position:
             self._save(timeout_seconds)
 
     def close(self) -> None:
-        """End it, also for who waits in it, and write down what was dealt with. Blocks for a second at most."""
+        """End the feed, also for a thread that waits in it, and write the position. Blocks for at most a second."""
         if self._closed:
             return
         self._closed = True
-        if self._reader and self._worth_saving and not self._source.is_over():
+        if self._reader and self._has_unsaved_position and not self._source.is_over():
             try:
                 self._save(SAVE_SECONDS)
             except Exception:
-                pass  # what was dealt with last comes again
+                pass  # the last items will be repeated
 
     def __enter__(self) -> Self:
         return self
@@ -148,18 +158,18 @@ class Feed(Iterator[FeedItem | Compacted]):
 
     # Fetching
 
-    def _deal_with_given(self) -> None:
+    def _mark_given_done(self) -> None:
         given = self._given
         if given is None:
             return
         self._given = None
-        self._worth_saving = bool(self.name)
+        self._has_unsaved_position = bool(self.name)
         if isinstance(given, Compacted):
             self._read_upto = max(self._read_upto, given.index)  # the consumer may have read a newer snapshot
         self._done_upto = self._read_upto if not self._page else given.index
 
     def _fetch(self) -> bool:
-        """Wait for the next page; False if the feed has ended."""
+        """Wait for the next page; return False if the feed has ended."""
         seconds = self._timeout_seconds
         deadline = None if seconds is None else monotonic() + seconds
         pause_seconds = RETRY_SECONDS
@@ -170,15 +180,17 @@ class Feed(Iterator[FeedItem | Compacted]):
             try:
                 if not self._reader:
                     self._open()
-                    if seconds is not None:  # from now on something may come
+                    if seconds is not None:  # items can arrive from now on
                         deadline, left_seconds = monotonic() + seconds, seconds
                 page = self._source.ask(self._next_ask(left_seconds))
+            except NodeForked:
+                raise  # a NothingHappened that would recur at each attempt
             except (NothingHappened, OutcomeUnknown) as error:
                 if not self._reader and deadline is not None and monotonic() > deadline:
-                    raise  # nobody has told yet whether there is something
+                    raise  # no node has answered yet whether there are items
                 Waiter().wait(min(pause_seconds, left_seconds))
                 if pause_seconds < RETRY_SECONDS_MAX <= 2 * pause_seconds:
-                    log.warning("the feed %s waits, as nobody can be asked: %s", self.name, error)
+                    log.warning("the feed %s waits, as no node answers: %s", self.name, error)
                 pause_seconds = min(2 * pause_seconds, RETRY_SECONDS_MAX)
                 continue
             pause_seconds = RETRY_SECONDS
@@ -186,25 +198,28 @@ class Feed(Iterator[FeedItem | Compacted]):
                 return True
         return False
 
-    def _next_ask(self, left_seconds: float) -> Ask:
+    def _next_ask(self, left_seconds: float) -> FeedRequest:
         wait_seconds = min(POLL_SECONDS, max(left_seconds, 0.0))
         mark = None
-        if self._worth_saving:
+        if self._has_unsaved_position:
             due_seconds = self._saved_at + SAVE_SECONDS - monotonic()
             if due_seconds <= 0:
                 mark = self._mark()
-                self._saved_at = monotonic()  # tried; without a leader not more often either
+                self._saved_at = monotonic()  # set before the attempt, as without a leader it may fail
             else:
-                wait_seconds = min(wait_seconds, due_seconds)  # then it is written, though nothing new has come
-        return Ask(mark, self._of_node, self._read_upto, PAGE_BYTES, wait_seconds, acts=self._acts)
+                wait_seconds = min(wait_seconds, due_seconds)  # wake up to write the position, even without new items
+        return FeedRequest(mark, self._of_node, self._read_upto, PAGE_BYTES, wait_seconds, acts=self._acts)
 
-    def _take(self, page: Page) -> bool:
-        """Whether there is something for the consumer."""
+    def _take(self, page: FeedPage) -> bool:
+        """Process a page; return whether it has items for the consumer."""
         if page.generation > self._generation >= 0:
-            raise FeedTaken(f"the cluster of the feed {self.name!r} was made anew: open it again, and begin anew")
+            raise FeedTaken(
+                f"the cluster of the feed {self.name!r} was recovered or restored: open the feed again, which starts"
+                " from the beginning"
+            )
         self._generation = page.generation
         if page.mark is not None:
-            self._worth_saving = False
+            self._has_unsaved_position = False
         if page.compacted is not None:
             self._read_upto = page.compacted.index
             self._page.append(page.compacted)
@@ -221,23 +236,23 @@ class Feed(Iterator[FeedItem | Compacted]):
         return pb.FeedMark(name=self.name, reader=self._reader, index=self._done_upto)
 
     def _open(self) -> None:
-        """Take the feed over, and learn how far it is."""
+        """Take the feed over, and read its position."""
         anew = self._after is not None
         reader = secrets.randbits(63) + 1
         begins_after = self._new_after if self._after is None else self._after
         mark = pb.FeedMark(name=self.name, reader=reader, index=begins_after, opens=True, anew=anew)
-        answer = self._source.ask(Ask(mark, self._of_node)).mark
+        answer = self._source.ask(FeedRequest(mark, self._of_node)).mark
         assert answer is not None, "a mark is answered with how it stands"
         self._reader = reader
         self._read_upto = self._done_upto = answer.index
 
     def _save(self, timeout_seconds: float) -> None:
-        self._source.ask(Ask(self._mark(), self._of_node, wait_seconds=timeout_seconds))
+        self._source.ask(FeedRequest(self._mark(), self._of_node, wait_seconds=timeout_seconds))
         self._saved_at = monotonic()
-        self._worth_saving = False
+        self._has_unsaved_position = False
 
 
-def dropping(name: str, *, of_node: bool, timeout_seconds: float, store_id: str = "") -> Ask:
-    """What has a node forget the feed, for which it keeps the log."""
+def drop_request(name: str, *, of_node: bool, timeout_seconds: float, store_id: str = "") -> FeedRequest:
+    """Return the request that deletes a feed, so that the node no longer keeps the log for it."""
     mark = pb.FeedMark(name=check_id(name, "the name of a feed"), store_id=store_id)
-    return Ask(mark, of_node, wait_seconds=timeout_seconds)
+    return FeedRequest(mark, of_node, wait_seconds=timeout_seconds)

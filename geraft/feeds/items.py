@@ -1,4 +1,4 @@
-"""What a feed gives, and how a node is asked for it."""
+"""The items of a feed, and the requests and answers that it exchanges with nodes."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from geraft.pb import geraft_pb2 as pb
 
 
 class FeedItem(NamedTuple):
-    """A command that was committed and applied.
+    """A committed and applied command.
 
-    index, term: of its entry; indexes ascend, with gaps where the log has entries of geraft's own. time: of the log,
-    when the leader appended it. command: as the app was given it. result: what the app replied, Refused if it refused
-    the command, which then changed nothing, and None if the asked node does not know that: it remembers what came of
-    the newest entries only, and of none from before it started or anybody had a feed.
+    index, term: those of its entry; indexes ascend, with gaps for geraft's own entries. time: log time, when the leader
+    appended it. command: the bytes that the app got. result: the app's reply; Refused if the app refused the command,
+    which then changed nothing; None if unknown: a node keeps only the results of the newest entries, and none from
+    before its start or from before the first feed.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
@@ -27,29 +27,31 @@ class FeedItem(NamedTuple):
 
 
 class AdminAct(FeedItem):
-    """What somebody did who may do more than write: changed members, settings or rules, or took a backup.
+    """An administrative operation: a change of members, settings or access rules, or a backup.
 
-    The app was not given it. Its command is an encoded AdminAct of proto/geraft.proto.
+    The app does not get it. Its command is an encoded AdminAct of proto/geraft.proto.
     """
 
     __slots__ = ()
 
     @property
     def who(self) -> str:
-        """Who did it, in words."""
+        """A description of the client that did it."""
         return pb.AdminAct.FromString(self.command).who
 
     @property
     def did(self) -> str:
-        """What he did, in words."""
+        """A description of what was done."""
         return pb.AdminAct.FromString(self.command).did
 
 
 class Compacted:
-    """The entries that come next are gone from the log: begin anew from the app's state, and go on with what follows.
+    """The next entries have been removed from the log: rebuild from the app's state, then continue with the following
+    items.
 
-    index: what follows comes after this entry. The state that you read by queries from now on has all up to there, and
-    perhaps more: then the first items tell of what you have seen. `snapshot` gives the state as bytes.
+    index: the following items come after this entry. Queries from now on return a state that includes all entries up to
+    it, and perhaps later ones: the first items may then repeat changes that you have seen. `snapshot` returns the state
+    as bytes.
     """
 
     def __init__(self, index: int, read: Callable[[], tuple[int, Iterator[bytes]]] | None = None) -> None:
@@ -60,9 +62,11 @@ class Compacted:
         return f"<Compacted up to {self.index}>"
 
     def snapshot(self) -> Iterator[bytes]:
-        """The newest snapshot of the app, in chunks, as its open_snapshot gives it; what follows comes right after it.
+        """Return the newest snapshot of the app in chunks, as from its open_snapshot. The following items continue
+        right after it.
 
-        Moves `index` there. Only where the node runs in this process, else raises SnapshotFailed: ask the app then.
+        Moves `index` to the snapshot. Only if the node runs in this process, else raises SnapshotFailed: query the app
+        then.
         """
         if self._read is None:
             raise SnapshotFailed("the node runs in another process: read the state by queries, or take a backup")
@@ -70,13 +74,13 @@ class Compacted:
         return chunks
 
 
-class Ask(NamedTuple):
-    """One request to a node.
+class FeedRequest(NamedTuple):
+    """A request to a node.
 
-    mark: to be written first. of_node: the feed is the node's own, which puts its store into the mark. after,
-    bytes_max: which entries are wanted, and about how many bytes of them; 0 for none, but to hear how far the node has
-    applied the log. wait_seconds: until some are there. client: who asks, as of a Caller: he gets no commands for keys
-    that he may not read. acts: what admins did is wanted as well.
+    mark: a position to write first. of_node: the feed belongs to this node, which adds its store id to the mark. after,
+    bytes_max: the entries wanted, and about how many bytes of them; 0 bytes only asks how far the node has applied the
+    log. wait_seconds: how long to wait for entries. client: the caller, as in a Caller; commands for keys that it may
+    not read are left out. acts: include administrative operations.
     """
 
     mark: pb.FeedMark | None = None
@@ -88,10 +92,15 @@ class Ask(NamedTuple):
     acts: bool = False
 
 
-class Page(NamedTuple):
-    """The answer to an Ask. mark: how it stands, if one was to be written. upto: nothing up to this entry is missing.
+Ask = FeedRequest
+"""The name that released plugins import."""
 
-    compacted: set if the next entries are gone; there are no items then. generation: as in LogTime, now.
+
+class FeedPage(NamedTuple):
+    """The answer to a FeedRequest.
+
+    mark: the written position, if one was requested. upto: the page is complete up to this entry. compacted: set if the
+    next entries have been removed; there are no items then. generation: the present one, as in LogTime.
     """
 
     items: Sequence[FeedItem]
@@ -101,12 +110,12 @@ class Page(NamedTuple):
     generation: int = 0
 
 
-class Source(NamedTuple):
-    """Who can be asked: a node, or a client of one.
+class FeedSource(NamedTuple):
+    """The node or client from which a feed gets its items.
 
-    ask: blocks for about wait_seconds. Raises FeedTaken, NothingHappened errors, and OutcomeUnknown of a mark. is_over:
-    whether nothing will ever come any more, as the node was stopped here, or the client closed.
+    ask: blocks for about wait_seconds. Raises FeedTaken, NothingHappened errors, and for marks OutcomeUnknown. is_over:
+    whether there will be no further items, as the node was stopped or the client closed.
     """
 
-    ask: Callable[[Ask], Page]
+    ask: Callable[[FeedRequest], FeedPage]
     is_over: Callable[[], bool]

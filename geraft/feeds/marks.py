@@ -1,7 +1,8 @@
-"""How far the consumers of feeds are: a part of the replicated state, which sessions.py keeps.
+"""The positions of feed consumers: a part of the replicated state, stored with the sessions.
 
-A mark stands in the log, so whoever leads next, and whoever consumes next, goes on where the last one was. One of a
-node's own names its store, which never recurs: a node whose data was deleted begins anew, as does what it had fed.
+Positions are written through the log, so after a change of the leader or the consumer, a feed continues where it was.
+The mark of a feed that belongs to a node contains the id of its store, which never recurs: a node whose data was
+deleted starts from the beginning, as does everything that it feeds.
 """
 
 from __future__ import annotations
@@ -12,32 +13,36 @@ from geraft.errors import FeedTaken, GeraftError, Refused
 from geraft.pb import geraft_pb2 as pb
 
 FEEDS_MAX = 1000
-"""As many as a cluster may have: each takes a place in every snapshot."""
+"""Maximum number of feeds in a cluster, as each is part of every snapshot."""
 
 
 class FeedMarks:
-    """The marks of all feeds after some entry. For one thread at a time, but for `records`."""
+    """The positions of all feeds. For one thread at a time, except `records`."""
 
     def __init__(self, records: Iterable[pb.FeedMark] = ()) -> None:
         self._marks = {(one.name, one.store_id): one for one in records}
         self.changes = 0
-        """Grows with each mark that is set or dropped."""
+        """Increases with each mark that is set or deleted."""
 
     def __bool__(self) -> bool:
         return bool(self._marks)
 
     @property
     def records(self) -> list[pb.FeedMark]:
-        """All of them, by name. Any thread."""
+        """All marks, sorted by name. Any thread."""
         return sorted(self._marks.copy().values(), key=lambda one: (one.name, one.store_id))
 
     def clear(self) -> None:
-        """Another cluster begins, in which indexes recur: every feed begins anew."""
+        """Delete all marks, as a new cluster begins, whose indexes recur."""
         self._marks = {}
         self.changes += 1
 
-    def take(self, mark: pb.FeedMark) -> pb.FeedMark | GeraftError:
-        """Take what a consumer says, as FeedMark tells; gives how it stands then, or why it was not taken."""
+    def take(self, mark: pb.FeedMark, index_max: int | None = None) -> pb.FeedMark | GeraftError:
+        """Apply the mark of a consumer; return the resulting mark, or the reason why it was refused.
+
+        index_max: the last existing entry, where that matters. A higher position would skip entries that are yet to be
+        written.
+        """
         key = mark.name, mark.store_id
         known = self._marks.get(key)
         self.changes += 1
@@ -53,6 +58,8 @@ class FeedMarks:
             return FeedTaken(f"another consumer has opened the feed {mark.name!r}, and goes on with it")
         else:
             index = max(known.index, mark.index)
+        if index_max is not None:
+            index = min(index, index_max)
         taken = pb.FeedMark(name=mark.name, store_id=mark.store_id, reader=mark.reader, index=index)
         self._marks[key] = taken
         return taken

@@ -1,8 +1,11 @@
 """A replicated key-value store: the app that demo, serve, tests and benchmarks share.
 
-app         KeyValueApp, a SimpleRaftApp over a dict
-commands    what it understands, as bytes, and what it answers
-watching    watch: what changes under a prefix
+app        KeyValueApp, a SimpleRaftApp over a dict
+commands   encoding of its commands, queries and replies
+key_index  the keys in order, for lists
+listing    read_pairs: an iterator over any number of keys, read in pages
+snapshots  the values after one entry, encoded while later commands change them
+watching   watch: an iterator over the changes below a prefix
 """
 
 TYPE_CHECKING = False
@@ -19,6 +22,7 @@ if TYPE_CHECKING:
         list_pairs,
         put,
     )
+    from geraft.kv.listing import read_pairs
     from geraft.kv.watching import watch
 
 __all__ = [
@@ -32,13 +36,14 @@ __all__ = [
     "get",
     "list_pairs",
     "put",
+    "read_pairs",
     "watch",
 ]
 
 if not TYPE_CHECKING:
-    from geraft.common.lazy import lazily
+    from geraft.common.lazy import lazy_exports
 
-    __getattr__, __dir__ = lazily(
+    __getattr__, __dir__ = lazy_exports(
         globals(),
         {
             "geraft.kv.app": ["KeyValueApp"],
@@ -53,6 +58,7 @@ if not TYPE_CHECKING:
                 "list_pairs",
                 "put",
             ],
+            "geraft.kv.listing": ["read_pairs"],
             "geraft.kv.watching": ["watch"],
         },
     )

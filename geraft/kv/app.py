@@ -1,42 +1,44 @@
-"""KeyValueApp: a dict that every node of a cluster agrees on."""
+"""KeyValueApp: a replicated dict of text keys and bytes values."""
 
 from __future__ import annotations
 
 import _thread
 import sys
-from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from typing import Any
+from weakref import ref
 from zlib import crc32
 
 from google.protobuf.message import DecodeError
 
 from geraft.app import MakeSnapshot
 from geraft.common.logs import Logger
+from geraft.kv.key_index import KeyIndex
+from geraft.kv.snapshots import FrozenValues, decode_pairs
 from geraft.pb import kv_pb2 as pb
-from geraft.replicated.state_hash import KeptHash
-from geraft.replicated.unknown_commands import LeftOut
+from geraft.replicated.background_work import BackgroundWork
+from geraft.replicated.layered_dict import LayeredDict
+from geraft.replicated.state_hash import IncrementalStateHash, encode_hash
+from geraft.replicated.unknown_commands import UnknownCommandGuard
 from geraft.rights import Key
 from geraft.simple import SimpleRaftApp
-from geraft.watches.changes import KeyChanges, Place
+from geraft.watches.changes import KeyChanges, WatchPosition
 
 log = Logger(__name__)
 
 CHANGES = "kv"
-"""What news of changed keys are told under."""
-ENCODED_AT_A_TIME = 1000
-ENCODED_BYTES_MAX = 256 * 1024
-"""A portion of a snapshot is of so many keys, or of so many bytes; one value may exceed it."""
-SORTED_AT_A_TIME = 50_000
-SAMPLES = 20
-"""Keys that are looked at to know where a portion begins that is sorted in one step."""
+"""The topic that is notified of changed keys."""
+CHANGES_AT_ONCE = 1000
+"""Added and deleted keys that a list query may process while writes wait."""
+CHANGES_MERGED_AT_ONCE = 2000
+"""Changes beside a snapshot that are merged in one step; it takes less than a millisecond."""
 _parse = pb.Command.FromString
 _DONE = pb.CommandReply(done=True).SerializeToString()
 _NOT_DONE = pb.CommandReply().SerializeToString()
 
 
 def keys_of(request: bytes, is_command: bool) -> list[Key] | None:
-    """The keys that a command or a query is about, as geraft.rights wants them."""
+    """Return the keys that a command or query accesses, for the rules of geraft.rights."""
     try:
         record: Any = _parse(request) if is_command else pb.Query.FromString(request)
     except DecodeError:
@@ -51,19 +53,20 @@ def keys_of(request: bytes, is_command: bool) -> list[Key] | None:
 
 
 def _new_lock() -> Any:
-    """One of the operating system's, also where gevent has patched others in: the app's methods run on native threads.
+    """Return a lock of the operating system, also in patched processes, as the app's methods run on native threads.
 
-    gevent is not imported for it, as what only replays commands has no use for that.
+    This does not import gevent, which programs that only replay commands do not need.
     """
     patches = sys.modules.get("gevent.monkey")
     return (patches.get_original("_thread", "allocate_lock") if patches else _thread.allocate_lock)()
 
 
 class KeyValueApp(SimpleRaftApp):
-    """Keys are text, values bytes; geraft.kv.commands makes the commands and queries.
+    """The state machine of the key-value store. Keys are text, values bytes; geraft.kv.commands encodes commands and
+    queries.
 
-    What is no command is answered with `refused`, never raised about: it would be no command on a second try either.
-    A query that is none raises ValueError. snapshot_every: after so many writes it asks for a copy, 0 for never.
+    Invalid commands are answered with `refused`, and never raise, as they would be invalid on a second attempt too.
+    Invalid queries raise ValueError. snapshot_every: request a snapshot by copy after this many writes; 0: never.
     """
 
     keys_of = staticmethod(keys_of)
@@ -71,21 +74,23 @@ class KeyValueApp(SimpleRaftApp):
     def __init__(self, *, snapshot_every: int = 0) -> None:
         self._snapshot_every = snapshot_every
         self._writes = 0  # since the last copy
-        self._values: dict[str, bytes] = {}
-        self._hash = _hash_of(self._values)
+        self._values: dict[str, bytes] | LayeredDict[str, bytes] = {}
+        self._hash = IncrementalStateHash(_hash_in(self._values), lambda: self._values)
+        self._frozen: ref[FrozenValues] | None = None
+        """The values that a snapshot reads; they can change when nothing refers to this object."""
         self._lock = _new_lock()
-        """Held by each write, and by a list while it copies, so that a list shows one moment."""
+        """Held by each write, and by a list query while it copies a page, so that its result is consistent."""
         self.index = 0
-        """The index of the entry applied last, 0 if that is not known."""
+        """The index of the last applied entry, 0 if unknown."""
         self._changes: KeyChanges | None = None
-        """While somebody watches."""
-        self._left_out = LeftOut(log)
+        """The recorded changes, while there are watches."""
+        self._left_out = UnknownCommandGuard(log)
         self._knows_any = False
-        """Whether the state has come of anything in the log."""
-        self._keys_version = 0
-        """Changes with the set of keys."""
-        self._sorted: tuple[int, list[str]] = (0, [])
-        """The keys in order, and the version they are of; made by the first list that needs them, not by writes."""
+        """Whether the state contains anything from the log."""
+        self._index: KeyIndex | None = None
+        """The keys in order. Created by list queries, and used by one at a time."""
+        self._listing = _new_lock()
+        """Held by a list query throughout, before _lock."""
 
     def process_write(self, request: bytes, entry_index: int) -> bytes | tuple[bytes, MakeSnapshot]:
         self.index = entry_index
@@ -104,8 +109,8 @@ class KeyValueApp(SimpleRaftApp):
         except DecodeError as error:
             return self._refuse(f"not a command: {error}")
         operation = command.WhichOneof("operation")
-        values = self._values
         with self._lock:
+            values = self._values
             if operation == "put":
                 put = command.put
                 key = put.key
@@ -116,7 +121,8 @@ class KeyValueApp(SimpleRaftApp):
                     values[key] = put.value
                     return _DONE
                 values[key] = put.value
-                self._keys_version += 1
+                if self._index is not None:
+                    self._index.record(key)
                 self._knows_any = True
                 return _NOT_DONE
             if operation == "delete":
@@ -125,7 +131,8 @@ class KeyValueApp(SimpleRaftApp):
                     return _NOT_DONE
                 if self._changes is not None:
                     self._changes.note(command.delete.key)
-                self._keys_version += 1
+                if self._index is not None:
+                    self._index.record(command.delete.key)
                 return _DONE
             if operation == "compare_and_set":
                 swap = command.compare_and_set
@@ -133,7 +140,8 @@ class KeyValueApp(SimpleRaftApp):
                     return _NOT_DONE
                 self._hash.changes(swap.key)
                 if swap.key not in values:
-                    self._keys_version += 1
+                    if self._index is not None:
+                        self._index.record(swap.key)
                     self._knows_any = True
                 values[swap.key] = swap.value
                 if self._changes is not None:
@@ -142,7 +150,7 @@ class KeyValueApp(SimpleRaftApp):
         return self._refuse("a command without an operation, or with one of a newer version")
 
     def _refuse(self, reason: str) -> bytes:
-        self._left_out.tell(
+        self._left_out.report(
             f"it is none of the key-value store: {reason}",
             "If the directory is of another app, stop this node, and run it with that one (geraft serve --app)",
             knows_any=self._knows_any,
@@ -160,16 +168,21 @@ class KeyValueApp(SimpleRaftApp):
                 value = self._values.get(key)
                 pairs = [] if value is None else [(key, value)]
             case "list":
-                pairs = self._list(query.list)
+                return self._list(query.list).SerializeToString()
             case "changes":
                 return self._what_changed(query.changes).SerializeToString()
             case _:
                 raise ValueError("a query without an operation, or with one of a newer version")
         return pb.QueryReply(pairs=[pb.Pair(key=key, value=value) for key, value in pairs]).SerializeToString()
 
-    def state_hash(self, entry_index: int, anew: bool) -> bytes:
+    def state_hash(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
         with self._lock:
-            return self._hash.digest(anew=anew)
+            if self._hash.is_gradual and not anew:
+                return None
+            gradual = self._hash.begin(len(self._values), anew=anew)
+            if gradual is None:
+                return self._hash.digest(anew=anew)
+        return lambda: encode_hash(gradual.complete(self._lock, BackgroundWork().pause_if_due))
 
     def snapshot(self) -> bytes:
         return b"".join(self._hold()())
@@ -179,23 +192,63 @@ class KeyValueApp(SimpleRaftApp):
         return self._hold()
 
     def _hold(self) -> Callable[[], Iterable[bytes]]:
-        values, kept = dict(self._values), self._hash.kept()
+        """Freeze the values, and return a function that encodes them. Meanwhile writes change a layer above them."""
+        with self._lock:
+            values = self._values
+            earlier = self._frozen() if self._frozen is not None else None
+            if earlier is not None and not earlier.is_over:
+                values = dict(values)  # another snapshot goes on reading the frozen ones
+            elif isinstance(values, LayeredDict):
+                while not values.merge(CHANGES_MERGED_AT_ONCE):
+                    pass
+                values = values.frozen
+            frozen = FrozenValues(values, _hash_in(values), self._hash.later(), self._hash_anew)
+            self._frozen = ref(frozen)
+            self._replace_values(LayeredDict(values))
 
-        def make() -> Iterable[bytes]:
-            if kept is not None and _hash_of(values).value() != kept:
-                with self._lock:
-                    self._hash.forget()  # a part has changed by itself, which the next hash shows
-            return _encoded(values)
+        def make() -> Iterator[bytes]:
+            try:
+                yield from frozen.pieces()
+            finally:
+                frozen.is_over = True
+            self._merge(frozen)  # not after an error: the garbage collector may close this generator under the lock
 
         return make
 
+    def _replace_values(self, values: dict[str, bytes] | LayeredDict[str, bytes]) -> None:
+        """Use another container with the same values."""
+        self._values = values
+        self._hash.read_from(_hash_in(values))
+
+    def _hash_anew(self) -> None:
+        """A value was changed outside of commands: the next hash is computed from all values, and reveals it."""
+        with self._lock:
+            self._hash.forget()
+
+    def _merge(self, frozen: FrozenValues) -> None:
+        """Merge the changes since the snapshot began, as nothing reads the frozen values any more."""
+        work = BackgroundWork()
+        with self._lock:
+            if self._frozen is None or self._frozen() is not frozen:
+                return  # a later snapshot has begun
+            self._frozen = None
+            layered = self._values
+        while True:
+            with self._lock:
+                if self._values is not layered or not isinstance(layered, LayeredDict):
+                    return
+                if layered.merge(CHANGES_MERGED_AT_ONCE):
+                    self._replace_values(layered.frozen)
+                    return
+            work.pause_if_due()
+
     def restore(self, snapshot: bytes | None) -> None:
-        pairs = pb.Snapshot.FromString(snapshot).pairs if snapshot is not None else ()
-        values = {pair.key: pair.value for pair in pairs}
+        values = {pair.key: pair.value for pair in decode_pairs(snapshot or b"")}
         with self._lock:
             self._values = values
-            self._hash = _hash_of(self._values)
-            self._keys_version += 1
+            self._hash = IncrementalStateHash(_hash_in(values), lambda: self._values)
+            self._frozen = None
+            self._index = None
             self._knows_any = snapshot is not None
             self._changes = None
             self.index = 0
@@ -206,7 +259,9 @@ class KeyValueApp(SimpleRaftApp):
             if changes is None or changes.is_over:
                 changes = self._changes = KeyChanges(CHANGES, self)
             place = query.place
-            keys = changes.since(Place(place.memory, place.seen, place.index)) if query.HasField("place") else None
+            keys = (
+                changes.since(WatchPosition(place.memory, place.seen, place.index)) if query.HasField("place") else None
+            )
             reply = pb.QueryReply(place=pb.Place(**changes.place._asdict()), forgotten=keys is None)
             for key in keys or ():
                 if key.startswith(query.prefix):
@@ -216,66 +271,66 @@ class KeyValueApp(SimpleRaftApp):
                         reply.deleted.append(key)
         return reply
 
-    def _list(self, query: pb.List) -> list[tuple[str, bytes]]:
-        for _ in range(3):  # sort beside the writes, in the hope that none adds a key meanwhile
-            self._sort_keys()
+    def _list(self, query: pb.List) -> pb.QueryReply:
+        with self._listing:
+            try:
+                pairs, is_more = self._read_page(query)
+            except BaseException:  # such as KeyboardInterrupt: the index may lack changes
+                self._index = None
+                raise
+        reply = pb.QueryReply(pairs=[pb.Pair(key=key, value=value) for key, value in pairs])
+        if query.bytes_max:
+            reply.more = is_more
+        return reply
+
+    def _read_page(self, query: pb.List) -> tuple[list[tuple[str, bytes]], bool]:
+        """Bring the index up to date, mostly without blocking writes, and read a page."""
+        changes_max = CHANGES_AT_ONCE
+        while True:
+            keys: list[str] | None = None
             with self._lock:
-                if self._sorted[0] == self._keys_version:
-                    return self._copy(query)
-        with self._lock:
-            self._sort_keys()
-            return self._copy(query)
-
-    def _sort_keys(self) -> None:
-        version = self._keys_version  # before the keys are copied: if one is added meanwhile, the version tells
-        if self._sorted[0] != version:
-            self._sorted = (version, _in_order(list(self._values)))  # copied in one step: writers can't come between
-
-    def _copy(self, query: pb.List) -> list[tuple[str, bytes]]:
-        keys, values = self._sorted[1], self._values
-        prefix, limit = query.prefix, query.limit or None
-        pairs = []
-        first = max(bisect_left(keys, prefix), bisect_right(keys, query.after) if query.HasField("after") else 0)
-        for position in range(first, len(keys) if limit is None else min(len(keys), first + limit)):
-            key = keys[position]
-            if not key.startswith(prefix):
-                break
-            pairs.append((key, values[key]))
-        return pairs
+                index, values = self._index, self._values
+                if index is None or index.is_outdated:
+                    index, keys = KeyIndex(len(values)), list(values)
+                    self._index = index  # writes record their changes from now on
+                else:
+                    changed = index.take_changes()
+                    if len(changed) <= changes_max:
+                        index.update(changed, values)
+                        return _page_of(query, index, values)
+            if keys is None:
+                index.update(changed, values)
+            else:
+                index.fill(keys)
+            changes_max *= 2  # so that this ends, however fast the writes are
 
 
-def _in_order(keys: list[str]) -> list[str]:
-    """Sorted, in steps of which none keeps the interpreter for long: put apart by a few of them, then each part."""
-    bounds = sorted(keys[:: max(SORTED_AT_A_TIME // SAMPLES, 1)])[SAMPLES::SAMPLES]
-    if not bounds:
-        return sorted(keys)
-    parts: list[list[str]] = [[] for _ in range(len(bounds) + 1)]
-    for key in keys:
-        parts[bisect_right(bounds, key)].append(key)
-    return [key for part in parts for key in sorted(part)]
-
-
-def _encoded(values: Mapping[str, bytes]) -> Iterator[bytes]:
-    """A pb.Snapshot in portions: at once, a million pairs would keep the interpreter from others for seconds."""
-    portion, size_bytes = pb.Snapshot(), 0
-    for key in _in_order(list(values)):
+def _page_of(query: pb.List, index: KeyIndex, values: Mapping[str, bytes]) -> tuple[list[tuple[str, bytes]], bool]:
+    """Return the requested pairs, and whether more follow."""
+    prefix, limit, bytes_max = query.prefix, query.limit or sys.maxsize, query.bytes_max or sys.maxsize
+    is_next = query.HasField("after") and query.after >= prefix
+    pairs: list[tuple[str, bytes]] = []
+    size_bytes = 0
+    for key in index.keys_from(query.after if is_next else prefix, inclusive=not is_next):
+        if not key.startswith(prefix):
+            break
+        if len(pairs) >= limit or size_bytes >= bytes_max:
+            return pairs, True
         value = values[key]
-        portion.pairs.add(key=key, value=value)
-        size_bytes += len(value)
-        if size_bytes >= ENCODED_BYTES_MAX or len(portion.pairs) >= ENCODED_AT_A_TIME:
-            yield portion.SerializeToString()
-            portion, size_bytes = pb.Snapshot(), 0
-    yield portion.SerializeToString()
+        pairs.append((key, value))
+        size_bytes += len(key) + len(value)
+    return pairs, False
 
 
-def _hash_of(values: Mapping[str, bytes]) -> KeptHash:
-    get = values.get
+def _hash_in(values: Mapping[str, bytes]) -> Callable[[Hashable], int]:
+    """Return a function that hashes a key with its value."""
+    get: Callable[[Any], bytes | None] = values.get
 
     def count(key: Any) -> int:  # called twice for each write
         value = get(key)
         if value is None:
             return 0
         checksum = crc32(value, crc32(key.encode()) + len(key))
-        return checksum * checksum + 1  # as spread does
+        return checksum * checksum + 1  # mix_checksum, inlined
 
-    return KeptHash(count, lambda: values)
+    return count

@@ -1,23 +1,29 @@
-"""Commands, queries and their answers as bytes; proto/kv.proto documents each."""
+"""Encoding of commands, queries and their replies; proto/kv.proto documents each."""
 
 from __future__ import annotations
 
 import shlex
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError
 
-from geraft.app import Question
+from geraft.app import ReadOnlyRequest
 from geraft.names import printable
 from geraft.pb import kv_pb2 as pb
-from geraft.watches.changes import Place
+from geraft.watches.changes import WatchPosition
+
+
+class Readable(Protocol):
+    """A node or client of the store."""
+
+    def read(self, request: bytes, /) -> bytes: ...
 
 
 class CommandReply(NamedTuple):
-    """What became of a command.
+    """The outcome of a command.
 
-    done: put: a value was there before; delete: the key existed; compare_and_set: it was set.
-    refused: why the command was refused; "" if it was not.
+    done: for put and delete, whether the key existed before; for compare_and_set, whether the value was set.
+    refused: the reason why the command was refused; "" if it was not.
     """
 
     done: bool
@@ -25,23 +31,23 @@ class CommandReply(NamedTuple):
 
 
 def put(key: str, value: bytes) -> bytes:
-    """The command to set key to value."""
+    """Return the command that sets key to value."""
     return pb.Command(put=pb.Put(key=key, value=value)).SerializeToString()
 
 
 def delete(key: str) -> bytes:
-    """The command to remove key."""
+    """Return the command that deletes key."""
     return pb.Command(delete=pb.Delete(key=key)).SerializeToString()
 
 
 def compare_and_set(key: str, expected: bytes | None, value: bytes) -> bytes:
-    """The command to set key to value only if its value is `expected`; None: only if it does not exist."""
+    """Return the command that sets key to value only if its value is `expected`; None: only if it does not exist."""
     operation = pb.CompareAndSet(key=key, expected=expected, value=value)
     return pb.Command(compare_and_set=operation).SerializeToString()
 
 
-def in_words(command: bytes) -> str | None:
-    """The command as one would type it after `geraft kv`; None if the bytes are none of these commands."""
+def describe_command(command: bytes) -> str | None:
+    """Return the command as one would type it after `geraft kv`; None if the bytes are not such a command."""
     try:
         record = pb.Command.FromString(command)
     except DecodeError:
@@ -71,39 +77,49 @@ def decode_command_reply(reply: bytes) -> CommandReply:
 
 
 def get(key: str) -> bytes:
-    """The query for the value of key; decode_value reads the answer."""
-    return Question(pb.Query(get=pb.Get(key=key)).SerializeToString())
+    """Return the query for the value of key; decode_value reads the reply."""
+    return ReadOnlyRequest(pb.Query(get=pb.Get(key=key)).SerializeToString())
 
 
-def list_pairs(prefix: str = "", limit: int = 0, after: str | None = None) -> bytes:
-    """The query for the keys that start with prefix, in order, at most limit of them (0: all); for decode_pairs.
+def list_pairs(prefix: str = "", limit: int = 0, after: str | None = None, *, bytes_max: int = 0) -> bytes:
+    """Return the query for the keys that start with prefix, sorted, at most limit of them (0: all); for decode_pairs.
 
-    after: only those that come after this key, for the next page of a long list.
+    after: only keys that follow this one, for the next page of a long list. bytes_max: end with the pair that reaches
+    this size; 0: no limit. geraft.kv.read_pairs reads any number of keys.
     """
-    return Question(pb.Query(list=pb.List(prefix=prefix, limit=limit, after=after)).SerializeToString())
+    query = pb.List(prefix=prefix, limit=limit, after=after, bytes_max=bytes_max)
+    return ReadOnlyRequest(pb.Query(list=query).SerializeToString())
 
 
-def changes(prefix: str, place: Place | None) -> bytes:
-    """The query for what has changed since the place; for decode_changes."""
+def changes(prefix: str, place: WatchPosition | None) -> bytes:
+    """Return the query for the changes since the position; for decode_changes."""
     known = None if place is None else pb.Place(**place._asdict())
-    return Question(pb.Query(changes=pb.Changes(prefix=prefix, place=known)).SerializeToString())
+    return ReadOnlyRequest(pb.Query(changes=pb.Changes(prefix=prefix, place=known)).SerializeToString())
 
 
-def decode_changes(reply: bytes) -> tuple[Place, list[tuple[str, bytes] | tuple[str]] | None]:
-    """The place that the store has come to, and what has changed, as watches.watch.Look tells."""
+def decode_changes(reply: bytes) -> tuple[WatchPosition, list[tuple[str, bytes] | tuple[str]] | None]:
+    """Return the present position of the store, and the changes, as watches.watch.ReadChanges describes."""
     record = pb.QueryReply.FromString(reply)
-    place = Place(record.place.memory, record.place.seen, record.place.index)
+    place = WatchPosition(record.place.memory, record.place.seen, record.place.index)
     if record.forgotten:
         return place, None
     return place, [*((pair.key, pair.value) for pair in record.pairs), *((key,) for key in record.deleted)]
 
 
 def decode_value(reply: bytes) -> bytes | None:
-    """The value in the answer to get; None if the key does not exist."""
+    """Return the value from the reply to get; None if the key does not exist."""
     pairs = pb.QueryReply.FromString(reply).pairs
     return pairs[0].value if pairs else None
 
 
 def decode_pairs(reply: bytes) -> list[tuple[str, bytes]]:
-    """Key and value of each pair in the answer to list_pairs."""
+    """Return key and value of each pair in the reply to list_pairs."""
     return [(pair.key, pair.value) for pair in pb.QueryReply.FromString(reply).pairs]
+
+
+def decode_page(reply: bytes) -> tuple[list[tuple[str, bytes]], bool | None]:
+    """Return the pairs from the reply to list_pairs with bytes_max, and whether more keys follow; None from a member of
+    an earlier release, which ignores bytes_max.
+    """
+    record = pb.QueryReply.FromString(reply)
+    return [(pair.key, pair.value) for pair in record.pairs], record.more if record.HasField("more") else None

@@ -1,20 +1,15 @@
-"""watch: what changes in the key-value store."""
+"""watch: an iterator over the changes of the key-value store."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Protocol
+from typing import Any
 
 from geraft.kv.app import CHANGES
-from geraft.kv.commands import changes, decode_changes, decode_pairs, list_pairs
-from geraft.watches.changes import Place
+from geraft.kv.commands import Readable, changes, decode_changes
+from geraft.kv.listing import read_pairs
+from geraft.watches.changes import WatchPosition
 from geraft.watches.watch import Watch
-
-
-class Readable(Protocol):
-    """A node or a client of the store."""
-
-    def read(self, request: bytes, /) -> bytes: ...
 
 
 def watch(
@@ -25,15 +20,15 @@ def watch(
     after: int | None = None,
     timeout_seconds: float | None = None,
 ) -> Watch[str, bytes]:
-    """Give the keys that change under the prefix, as they do: for key, value, deleted in watch(client, "eu/"): ...
+    """Iterate over the changes of keys with the prefix: for key, value, deleted in watch(client, "eu/"): ...
 
-    cluster: a node or a client. The rest is as in the watch of a Dict of geraft.structures.
+    cluster: a node or client. The other arguments are those of Dict.watch in geraft.structures.
     """
 
-    def look(place: Place | None) -> tuple[Place, Iterable[tuple[Any, ...]] | None]:
+    def look(place: WatchPosition | None) -> tuple[WatchPosition, Iterable[tuple[Any, ...]] | None]:
         return decode_changes(cluster.read(changes(prefix, place)))
 
     def read() -> Iterable[tuple[str, bytes]]:
-        return decode_pairs(cluster.read(list_pairs(prefix)))
+        return read_pairs(cluster, prefix)
 
     return Watch(look, read, CHANGES, initial=initial, after=after, timeout_seconds=timeout_seconds)

@@ -1,4 +1,21 @@
-"""Nodes and hosts.
+"""The node as users hold it, and how the processes of a machine share it.
 
-Files: opened_node, plugin_pages, raft_host, raft_node, signal_listener, takeover.
+raft_node        RaftNode: one server of a cluster; NodeSession: writes that are applied once
+raft_host        RaftHost: the nodes of many groups in one process
+node_methods     feeds and membership changes, which RaftNode and OpenedNode have in common
+opened_node      OpenedNode, returned by geraft.open: one process runs the node, the others are attached to it
+takeover         how another process continues the node when its owner dies
+signal_listener  passes the signals of the node to attached processes
+plugin_pages     routes for the web pages of plugins
 """
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from geraft.node.raft_node import NodeSession, RaftNode
+
+__all__ = ["NodeSession", "RaftNode"]
+
+if not TYPE_CHECKING:
+    from geraft.common.lazy import lazy_exports
+
+    __getattr__, __dir__ = lazy_exports(globals(), {"geraft.node.raft_node": ["NodeSession", "RaftNode"]})

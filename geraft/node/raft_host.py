@@ -14,18 +14,19 @@ from geraft.app import RaftApp
 from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.errors import ConfigError
-from geraft.names import checked_address, checked_dial, member_address
-from geraft.node.plugin_pages import PagesOfGroups
+from geraft.names import checked_address, checked_dial, checked_member_address
+from geraft.node.plugin_pages import GroupPages
 from geraft.node.raft_node import RaftNode
 from geraft.runtime.shared_runtime import SharedRuntime
 from geraft.security.tls import Tls, checked_tls
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic, native_lock
-from geraft.threads.per_process import OfOneProcess
-from geraft.threads.pool import Pool
+from geraft.threads.per_process import ProcessBound
+from geraft.threads.pool import ThreadPool
+from geraft.threads.uwsgi import run_at_exit
 from geraft.threads.waiters import Waiter, check_timeout, finish
 from geraft.transport.groups import check_group
-from geraft.transport.hosted import HostedHandler
+from geraft.transport.server import HostedHandler
 
 if TYPE_CHECKING:
     import grpc
@@ -33,31 +34,34 @@ if TYPE_CHECKING:
 log = Logger(__name__)
 
 STOPPING_THREADS_MAX = 16
-"""Nodes that hand leadership over and stop at a time."""
+"""Number of nodes that stop at the same time, each after transferring leadership."""
 
 
-class RaftHost(OfOneProcess):
-    """Holds nodes of many groups in this process: each group is a cluster of its own, with an app, log and members.
+class RaftHost(ProcessBound):
+    """Runs nodes of many groups in this process. Each group is a cluster of its own, with its app, log and members.
 
         with RaftHost("10.0.0.1:7001", tls="certs/n1") as host:
             for tenant in tenants:
                 host.node(tenant, App(tenant), SqliteStorage(f"{tenant}.db"), id="n1", bootstrap=members).start()
 
-    All of them share one port, one connection to each other process, one hub thread and two pools of native threads.
-    A group that has nothing to do quiesces: its heartbeats stop, and a keep-alive per process stands for those of all.
-    So a process can hold a thousand groups, of which some are busy. All members of a group live in hosts.
+    All nodes share one port, one connection to each other process, one hub thread and two pools of native threads. An
+    idle group quiesces: its heartbeats stop, and one keep-alive between each two processes replaces those of all idle
+    groups. So a process can run a thousand groups of which some are busy. All members of a group must run in a
+    RaftHost.
 
-    listen: "host:port" to bind; port 0 takes a free one. advertise: under which other processes reach it, if that is
-    another one. dial, tls, insecure: as in RaftNode; with tls all nodes have the id that the certificate names.
-    server: a gRPC server of yours to serve them on, beside your own services, at the address `listen`;
-    make_raft_service tells what it needs.
-    config: of the host, and of every node that is given none. Its heartbeat interval is that of the keep-alives.
-    quiesce_after_seconds: for so long a group has been idle before it quiesces; 0 for never.
-    storage_threads_max, app_threads_max: native threads on which all log stores, and all apps, get their turns. An app
-    that blocks holds one of them meanwhile.
+    listen: "host:port" to bind. Port 0 takes a free port.
+    advertise: "host:port" under which other processes reach the host, if it differs.
+    dial, tls, insecure: as in RaftNode. With tls all nodes have the id in the certificate.
+    server: your own gRPC server, which serves the nodes beside your services at the address `listen`; see
+    make_raft_service.
+    config: of the host, and of every node without a config of its own. Its heartbeat interval is that of keep-alives.
+    quiesce_after_seconds: idle time after which a group quiesces; 0 for never.
+    rest_after_seconds: older name of quiesce_after_seconds.
+    storage_threads_max, app_threads_max: sizes of the pools of native threads for log stores and for apps. An app that
+    blocks occupies one thread.
 
-    Every method may be called from any thread and any greenlet, and blocks only its caller. A host starts once. In a
-    forked child it raises NodeForked: start one in the child.
+    Every method may be called from any thread and any greenlet, and blocks only its caller. A host can be started once.
+    In a forked child it raises NodeForked: create another host there.
     """
 
     def __init__(
@@ -73,14 +77,17 @@ class RaftHost(OfOneProcess):
         quiesce_after_seconds: float = 0.3,
         storage_threads_max: int = 8,
         app_threads_max: int = 32,
+        rest_after_seconds: float | None = None,
     ) -> None:
         listen = checked_address(listen, "listen")
         if advertise:
-            advertise = member_address(advertise, "advertise")
+            advertise = checked_member_address(advertise, "advertise")
         dial = checked_dial(dial)
         for name, threads in (("storage_threads_max", storage_threads_max), ("app_threads_max", app_threads_max)):
             if threads < 1:
                 raise ConfigError(f"{name} must be at least 1, not {threads!r}")
+        if rest_after_seconds is not None:
+            quiesce_after_seconds = rest_after_seconds
         check_timeout(quiesce_after_seconds)
         self.config = config if config is not None else Config()
         self._advertise = advertise
@@ -94,7 +101,7 @@ class RaftHost(OfOneProcess):
             tls=tls,
             insecure=insecure,
             hosted_handler=HostedHandler(server) if server is not None else None,
-            pages=PagesOfGroups(lambda: {group: node.pages for group, node in self.nodes.items()}),
+            pages=GroupPages(lambda: {group: node.pages for group, node in self.nodes.items()}),
             storage_threads_max=storage_threads_max,
             app_threads_max=app_threads_max,
             quiesce_after_seconds=quiesce_after_seconds,
@@ -104,9 +111,9 @@ class RaftHost(OfOneProcess):
         return f"<RaftHost at {self.address} with {len(self._nodes)} nodes, {self._shared.state}>"
 
     def start(self, timeout_seconds: float = 30.0) -> Self:
-        """Listen; blocks until it does. Nodes that were made before are started by their own start().
+        """Listen on the port. Blocks until the port is open. Start each node by its own start().
 
-        Raises AddressInUse, ConfigError and GrpcHubTaken; the host then holds nothing and can't be started again.
+        Raises AddressInUse, ConfigError and GrpcHubTaken. The host then releases its port and can't be started again.
         """
         check_timeout(timeout_seconds)
         self._shared.start(timeout_seconds)
@@ -114,7 +121,7 @@ class RaftHost(OfOneProcess):
         return self
 
     def stop(self, timeout_seconds: float | None = None) -> None:
-        """Stop all nodes, each after it has handed leadership over, and let go of the port. Again is no error.
+        """Stop all nodes, each after transferring leadership, and close the port. Does nothing if the host has stopped.
 
         Blocks at most timeout_seconds, by default Config.stop_timeout_seconds.
         """
@@ -124,10 +131,10 @@ class RaftHost(OfOneProcess):
         _running.discard(self)
         if not self._shared.running:
             return
-        self._shared.say_unhealthy()
+        self._shared.report_unhealthy()
         deadline = monotonic() + timeout_seconds
         nodes = list(self._nodes.values())
-        pool = Pool("geraft stopping", min(STOPPING_THREADS_MAX, max(len(nodes), 1)))
+        pool = ThreadPool("geraft stopping", min(STOPPING_THREADS_MAX, max(len(nodes), 1)))
         waiters = []
         for node in nodes:
             waiter = Waiter()
@@ -150,12 +157,12 @@ class RaftHost(OfOneProcess):
 
     @property
     def address(self) -> str:
-        """What the host listens on, "host:port"."""
+        """Address on which the host listens, "host:port"."""
         return self._shared.address
 
     @property
     def nodes(self) -> dict[str, RaftNode]:
-        """The nodes by group: those that were made, and not let go of by forget()."""
+        """All nodes by group, except for those removed by forget()."""
         with self._lock:
             return dict(self._nodes)
 
@@ -172,16 +179,16 @@ class RaftHost(OfOneProcess):
         learner: bool = False,
         config: Config | None = None,
     ) -> RaftNode:
-        """A node of that group, to be started, used and stopped like any other; the host must run by then.
+        """Create a node of a group. Start, use and stop it like any other; the host must run before the node starts.
 
-        group: 1 to 100 letters, digits, dots, dashes and underscores, the same on all members. Two groups that are
-        founded by the same bootstrap list are two clusters all the same, as the group's name is a part of their
-        identity. All else is as for RaftNode. Raises ConfigError, also if the
-        host has a node of that group already.
+        group: name of 1 to 100 letters, digits, dots, dashes and underscores, equal on all members. The name is part of
+        the identity of the cluster, so groups with equal bootstrap lists are still different clusters.
+
+        The other arguments are those of RaftNode. Raises ConfigError, also if the host already has a node of the group.
         """
         check_group(group)
         if not group:
-            raise ConfigError("name the group")
+            raise ConfigError("group must not be empty")
         node = RaftNode(
             app,
             storage,
@@ -200,12 +207,12 @@ class RaftHost(OfOneProcess):
         )
         with self._lock:
             if group in self._nodes:
-                raise ConfigError(f"this host has a node of group {group!r} already: stop and forget() that one first")
+                raise ConfigError(f"this host already has a node of group {group!r}: call forget({group!r}) first")
             self._nodes[group] = node
         return node
 
     def forget(self, group: str) -> None:
-        """Stop the group's node, if it runs, and hold it no more. Its store stays as it is. None there is no error.
+        """Stop the group's node, if it runs, and remove it from the host. Keeps its store. No error if there is none.
 
         Blocks at most Config.stop_timeout_seconds.
         """
@@ -231,7 +238,7 @@ _running: weakref.WeakSet[RaftHost] = weakref.WeakSet()
 
 
 def _stop_running() -> None:
-    """At the interpreter's exit, before the nodes are stopped one by one."""
+    """Stop all hosts when the interpreter exits, before the remaining nodes are stopped one by one."""
     for host in list(_running):
         try:
             host.stop(timeout_seconds=2.0)
@@ -239,4 +246,4 @@ def _stop_running() -> None:
             pass  # the process ends anyway
 
 
-atexit.register(_stop_running)
+atexit.register(run_at_exit, _stop_running, 5.0)

@@ -1,9 +1,10 @@
-"""Listener: the signals of a node that another process runs, for receivers in this one."""
+"""SignalListener: passes the signals of a node in another process to the receivers in this process."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 from weakref import ref
@@ -14,28 +15,34 @@ from geraft import signals
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError, NodeStopped, NothingHappened
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.told import PASSED_ON
-from geraft.threads.backends import Threads
+from geraft.runtime.signal_dispatcher import SHARED_SIGNALS, STATE_SIGNALS
+from geraft.threads.backends import ThreadBackend
 from geraft.threads.native import fork_generation, native_lock
+from geraft.threads.queues import CooperativeLock
 from geraft.transport.grpc_mode import sleep
 
 log = Logger(__name__)
 
 WAIT_SECONDS = 20.0
-"""So long one question waits for news."""
+"""How long one request waits for new signals."""
 PAUSE_SECONDS = 0.05
-"""Between two questions, so that one has more of a busy node's signals."""
+"""Pause between two requests, so that one request returns several signals of a busy node."""
 RETRY_SECONDS = 0.25
-"""How often to look for the process that runs the node next."""
+"""Pause between requests while another process takes the node over."""
+ERROR_PAUSE_SECONDS = 5.0
+"""Pause after an error that may last, such as a rejected certificate."""
 WITH_EXCEPTIONS = frozenset({signals.apply_failed, signals.snapshot_failed})
 
 
-class Listener:
-    """Asks the process that runs the node what it tells, as long as anybody here receives signals and attached() holds.
+class SignalListener:
+    """Requests signals from the process that runs the node, while this process has receivers and attached() is true.
 
-    It ends as well when nobody holds the listener any more, which is seen after a question.
+    Also ends, after the current request, when the listener is garbage-collected. A receiver that connects later first
+    gets the last signal of each kind in STATE_SIGNALS, as the first receiver did.
 
-    node: the sender that receivers get. ask: what was told after a number; waits for it. threads: for the receivers.
+    node: sender passed to the receivers.
+    ask: returns the signals after a sequence number, and waits a number of seconds if there are none.
+    threads: kind of threads on which the receivers are called, one at a time.
     """
 
     def __init__(
@@ -43,69 +50,106 @@ class Listener:
         node: object,
         ask: Callable[[int, float], pb.ReadSignalsRep],
         attached: Callable[[], bool],
-        threads: Threads,
+        threads: ThreadBackend,
     ) -> None:
         self._node = node
         self._ask = ask
         self._attached = attached
         self._threads = threads
-        self._forks = fork_generation()
+        self._fork_generation = fork_generation()
         self._lock = native_lock()
-        self._listens = False
-        for signal in PASSED_ON.values():
-            signal.receiver_connected.connect(self._begin)
-        self._begin()
+        self._is_listening = False
+        self._calling = CooperativeLock()
+        self._last_signals: dict[Signal, dict[str, Any]] = {}
+        """Arguments of the last signal of each kind in STATE_SIGNALS."""
+        self._last_error = ""
+        for signal in SHARED_SIGNALS.values():
+            signal.receiver_connected.connect(self._receiver_connected)
+        self._start_if_wanted()
 
-    def _begin(self, *_: object, **__: object) -> None:
-        """Listen if there is anybody to tell. Any thread; never blocks."""
-        if self._forks != fork_generation() or not self._wanted():
+    def _receiver_connected(self, signal: Signal, receiver: Callable[..., object], **_: object) -> None:
+        """Handle a new receiver. Called on any thread; does not block."""
+        standing = self._last_signals.get(signal)
+        self._start_if_wanted()
+        if standing is not None and self._fork_generation == fork_generation() and self._attached():
+            with suppress(NodeStopped):  # the interpreter is ending
+                self._threads.start(
+                    partial(self._send_last_signal, signal, receiver, standing), name="geraft late receiver"
+                )
+
+    def _send_last_signal(self, signal: Signal, receiver: Callable[..., object], standing: dict[str, Any]) -> None:
+        """Send the last signal to a new receiver, unless a later one has already reached it."""
+        with self._calling:
+            if self._last_signals.get(signal) is standing and receiver in signal.receivers_for(self._node):
+                self._call(signal, receiver, standing)
+
+    def _start_if_wanted(self) -> None:
+        """Start listening if there is any receiver. Called on any thread; does not block."""
+        if self._fork_generation != fork_generation() or not self._is_wanted():
             return
         with self._lock:
-            begins, self._listens = not self._listens, True
+            begins, self._is_listening = not self._is_listening, True
         if begins:
-            self._threads.start(partial(_listen, ref(self)), name="geraft listener")
+            try:
+                self._threads.start(partial(_listen, ref(self)), name="geraft listener")
+            except NodeStopped:  # the interpreter is ending
+                self._is_listening = False
 
-    def _wanted(self) -> bool:
-        return self._attached() and any(signal.receivers for signal in PASSED_ON.values())
+    def _is_wanted(self) -> bool:
+        return self._attached() and any(signal.receivers for signal in SHARED_SIGNALS.values())
 
-    def hear(self, last: int) -> tuple[int, float] | None:
-        """Tell what came after that number; gives the last number and when to ask again, None if that is over."""
+    def forward_new_signals(self, last: int) -> tuple[int, float] | None:
+        """Request and pass on the signals after this sequence number.
+
+        Returns the last number and the pause before the next request; None to stop listening.
+        """
         with self._lock:
-            if not self._wanted():
-                self._listens = False
+            if not self._is_wanted():
+                self._is_listening = False
+                self._last_signals = {}
                 return None
         try:
             answer = self._ask(last, WAIT_SECONDS)
+            self._send(answer.signals)
         except (NodeStopped, NothingHappened):
             return last, RETRY_SECONDS  # another process takes the node over
-        except GeraftError as error:
-            log.warning("signals of the node are not heard in this process any more: %s", error)
-            return None
-        self._tell(answer.signals)
+        except Exception as error:  # any error, as ending here would lose all later signals
+            if str(error) != self._last_error:
+                self._last_error = str(error)
+                known = isinstance(error, GeraftError)
+                log.warning("this process can't get signals of the node: %s", error, exc_info=None if known else error)
+            return last, ERROR_PAUSE_SECONDS
+        self._last_error = ""
         return answer.last, PAUSE_SECONDS
 
-    def _tell(self, told: Iterable[pb.Signal]) -> None:
-        for one in told:
-            signal = PASSED_ON.get(one.name)  # None: it is one of a newer release
-            if signal is not None and signal.receivers:
-                fields = json.loads(one.fields)
-                if signal in WITH_EXCEPTIONS:
-                    fields["error"] = GeraftError(fields["error"])
-                self._call(signal, fields)
+    def _send(self, received: Iterable[pb.Signal]) -> None:
+        for one in received:
+            signal = SHARED_SIGNALS.get(one.name)  # None for a signal of a newer release
+            if signal is None or not (signal.receivers or signal in STATE_SIGNALS):
+                continue
+            fields = json.loads(one.fields)
+            if signal in WITH_EXCEPTIONS:
+                fields["error"] = GeraftError(fields["error"])
+            with self._calling:
+                if signal in STATE_SIGNALS:
+                    self._last_signals[signal] = fields
+                for receiver in list(signal.receivers_for(self._node)):
+                    self._call(signal, receiver, fields)
 
-    def _call(self, signal: Signal, fields: dict[str, Any]) -> None:
-        for receiver in list(signal.receivers_for(self._node)):
-            try:
-                receiver(self._node, **fields)
-            except Exception:
-                log.exception("a receiver of the signal %s raised", getattr(signal, "name", signal))
+    def _call(self, signal: Signal, receiver: Callable[..., object], fields: dict[str, Any]) -> None:
+        try:
+            receiver(self._node, **fields)
+        except NodeStopped:
+            log.info("a receiver of the signal %s called a stopped node", getattr(signal, "name", signal))
+        except Exception:
+            log.exception("a receiver of the signal %s raised", getattr(signal, "name", signal))
 
 
-def _listen(held: ref[Listener]) -> None:
-    heard: tuple[int, float] | None = (0, 0.0)
-    while heard is not None:
-        last, pause_seconds = heard
+def _listen(held: ref[SignalListener]) -> None:
+    following: tuple[int, float] | None = (0, 0.0)
+    while following is not None:
+        last, pause_seconds = following
         sleep(pause_seconds)
         listener = held()
-        heard = listener.hear(last) if listener is not None else None
+        following = listener.forward_new_signals(last) if listener is not None else None
         del listener

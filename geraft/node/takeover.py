@@ -1,6 +1,8 @@
-"""Takeover: who goes on with a store when the process that holds it ends, or dies.
+"""Takeover of a node by another process when its owner ends or is killed.
 
-The system tells, by the lock of the store: a native thread waits for it, one for each store in a process. Nobody polls.
+The owner of a directory holds a file lock on its store, which the system releases when the process ends. In every
+attached process one native thread per store waits for that lock, without polling. The process that gets the lock starts
+the node.
 """
 
 from __future__ import annotations
@@ -11,36 +13,37 @@ from functools import partial
 from typing import Protocol
 from weakref import ref
 
-from geraft.client.retry import doubled
+from geraft.client.retry import exponential_pause
 from geraft.common.logs import Logger
-from geraft.storage.store_lock import Lock, wait_for_lock
-from geraft.threads.backends import Threads
+from geraft.storage.store_lock import FileLock, wait_for_lock
+from geraft.threads.backends import ThreadBackend
 from geraft.threads.native import fork_lock, native_lock, start_native_thread
 from geraft.transport.grpc_mode import sleep
 
 log = Logger(__name__)
 
 BEGIN_SECONDS = 1.0
-"""A hub that lets no greenlet begin for so long takes nothing over: another process has its turn."""
+"""If the hub of this process starts no greenlet within this time, it gives the lock up to another process."""
 RETRY_SECONDS = 0.1
 RETRY_SECONDS_MAX = 30.0
-"""Pauses after a start that failed: from, doubling, to."""
+"""First and longest pause after a failed start. The pause doubles."""
 
 
 class Successor(Protocol):
-    """Who would run the node of a store. threads: on which it is to be started."""
+    """Object that can start the node of a store. threads: kind of threads on which to start it."""
 
-    threads: Threads
+    threads: ThreadBackend
 
-    def take_over(self, lock: Lock) -> bool:
-        """Start the node under this lock, or release that. False if it is to be tried again."""
+    def take_over(self, lock: FileLock) -> bool:
+        """Start the node with this lock, or release the lock. Returns False to be called again later."""
 
 
-class _Line:
-    """Who would take over one store, in the order in which they came.
+class _TakeoverQueue:
+    """Successors of one store in this process, in the order in which they were added.
 
-    The first one is held, so that a process that opens a directory and keeps nothing of it still takes over. The others
-    are not: a notebook opens the same directory at each run of a cell, and what it has let go of is to end.
+    The first one is referenced strongly, so that a process takes over even if it keeps no reference to the opened node.
+    The others are referenced weakly: a notebook opens the same directory at each run of a cell, and unused nodes must
+    be garbage-collected.
     """
 
     def __init__(self) -> None:
@@ -58,28 +61,28 @@ class _Line:
         return self._first
 
     def remove(self, successor: Successor) -> None:
-        """Again is no error."""
+        """Remove the successor. No error if it is not in the queue."""
         if self._first is successor:
             self._first = None
         self._others = [other for other in self._others if other() is not successor]
         self.first()
 
 
-_successors: dict[str, _Line] = {}
-"""Who would take over, by lock file. As long as there is a line a thread waits for that lock."""
+_successors: dict[str, _TakeoverQueue] = {}
+"""Queues by lock file. While there is a queue, one thread waits for that lock."""
 
 
-def stand_by(lock_path: str, successor: Successor) -> None:
-    """Let it take over once this process gets the lock. Never blocks."""
+def wait_to_take_over(lock_path: str, successor: Successor) -> None:
+    """Add a successor, which takes the node over when this process gets the lock. Does not block."""
     with fork_lock():
         begins = lock_path not in _successors
-        _successors.setdefault(lock_path, _Line()).add(successor)
+        _successors.setdefault(lock_path, _TakeoverQueue()).add(successor)
     if begins:
         start_native_thread(partial(_wait, lock_path), name="geraft takeover")
 
 
-def stand_down(lock_path: str, successor: Successor) -> None:
-    """Have it take over nothing any more. The thread waits on, for whoever comes next, and else lets go of the lock."""
+def cancel_takeover(lock_path: str, successor: Successor) -> None:
+    """Remove a successor. The thread keeps waiting for later successors, and releases the lock if there are none."""
     with fork_lock():
         if lock_path in _successors:
             _successors[lock_path].remove(successor)
@@ -91,7 +94,7 @@ def _wait(lock_path: str) -> None:
         try:
             lock = wait_for_lock(lock_path)
         except OSError as error:
-            log.warning("nobody waits for %s any more, as it can't be locked: %s", lock_path, error)
+            log.warning("this process can't take over the node, as locking %s failed: %s", lock_path, error)
             with fork_lock():
                 _successors.pop(lock_path, None)
             return
@@ -103,15 +106,15 @@ def _wait(lock_path: str) -> None:
                 lock.release()
                 return
         if _offer(lock, successor):
-            stand_down(lock_path, successor)
+            cancel_takeover(lock_path, successor)
             failures = 0
         else:
-            sleep(doubled(RETRY_SECONDS, failures, RETRY_SECONDS_MAX))
+            sleep(exponential_pause(RETRY_SECONDS, failures, RETRY_SECONDS_MAX))
             failures += 1
 
 
-def _offer(lock: Lock, successor: Successor) -> bool:
-    """Have it take over on a thread of its own kind; blocks until that has come to an end, good or bad."""
+def _offer(lock: FileLock, successor: Successor) -> bool:
+    """Call take_over on a thread of the successor's kind, and return its result. Blocks until it has ended."""
     offered = [lock]
     begun, ended = native_lock(), native_lock()
     begun.acquire()
@@ -123,7 +126,7 @@ def _offer(lock: Lock, successor: Successor) -> bool:
         try:
             taken = offered.pop()
         except IndexError:
-            return  # too late: another process had its turn
+            return  # too late: the lock was given up
         begun.release()
         try:
             done = successor.take_over(taken)
@@ -135,7 +138,7 @@ def _offer(lock: Lock, successor: Successor) -> bool:
         try:
             offered.pop().release()
         except IndexError:
-            pass  # it begins just now
+            pass  # the thread is starting at this moment
         else:
             return False
     ended.acquire()
@@ -143,4 +146,4 @@ def _offer(lock: Lock, successor: Successor) -> bool:
 
 
 os.register_at_fork(after_in_child=_successors.clear)
-atexit.register(_successors.clear)  # what ends takes nothing over
+atexit.register(_successors.clear)  # an exiting process takes nothing over

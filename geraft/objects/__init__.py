@@ -1,21 +1,27 @@
-"""Replicated objects: classes whose methods are the commands of a cluster.
+"""Replicated objects: classes whose methods are the commands and queries of a cluster.
 
-replicated  ReplicatedObject, and the objects that stand for one in a cluster
-context     Context: time, random numbers, new ids and the index, for what commands do
-methods     command and query, and what their methods are on a plain object
-registry    register_type: dataclasses and enums that may stand in calls and states
-values      Python values as MessagePack
-calls       calls and answers as bytes
-history     method_calls: the calls that stand in a log, as feeds give them
-link        how calls reach a node or a client
-versions    which version of a command callers use while nodes get a newer class
-command_future the answer of a call whose caller does not wait
-batch_sender how such calls go out
-app         ObjectApp, which runs the object on a node
-factory     from a class or function to an app, and from a node to the object
-snapshots   its state as bytes
+For users; imported with the package:
 
-The first four are light; the others are loaded with the first object that is opened.
+replicated  ReplicatedObject, and the stand-in objects through which callers reach the replicated state
+context     Context: log time, random numbers, new ids and the log index, for use in commands
+methods     the decorators command and query, and their behaviour on a plain object
+registry    register_type: dataclasses and enums that may be arguments, results and state
+
+Loaded with the first object that is opened:
+
+values          serialisation of Python values as MessagePack
+bounded         deserialisation of untrusted values, with bounded cost
+probing         detection of keys that are chosen to make Python's dicts and sets slow
+calls           encoding of method calls and their results
+history         method_calls: decodes the commands that feeds return
+link            ClusterLink: sends calls to the cluster, through a node or a client
+versions        choice of the command version to send during a rolling upgrade
+command_future  CommandFuture: the pending result of an asynchronous command
+batch_sender    BatchSender: sends asynchronous commands in batches
+app             ObjectApp: runs the object as the state machine of a node
+omitted         log entries that an operator excludes on all nodes, as no node can apply them
+factory         creates the app for a node, and the object for a caller
+snapshots       serialisation of the object's state
 """
 
 from __future__ import annotations
@@ -31,6 +37,6 @@ if TYPE_CHECKING:
 __all__ = ["MethodCall", "ReplicatedObject", "command", "method_calls", "query", "register_type"]
 
 if not TYPE_CHECKING:
-    from geraft.common.lazy import lazily
+    from geraft.common.lazy import lazy_exports
 
-    __getattr__, __dir__ = lazily(globals(), {"geraft.objects.history": ["MethodCall", "method_calls"]})
+    __getattr__, __dir__ = lazy_exports(globals(), {"geraft.objects.history": ["MethodCall", "method_calls"]})

@@ -5,64 +5,113 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from itertools import chain
 from typing import Any
+from weakref import ref
 
 import msgpack
 
 from geraft.app import LogTime
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError, GeraftError, ReadFailed, Refused
+from geraft.objects.bounded import (
+    CONTAINERS_MAX,
+    UNCHECKED_BYTES_MAX,
+    BoundedReader,
+    TooCostly,
+    check_lengths,
+    unpack_bounded,
+)
 from geraft.objects.calls import (
-    AT_ONCE,
+    BATCH,
+    CHECK_METHODS,
     FAILED,
-    FLAT,
-    NOTHING,
+    LOST,
+    NEWEST_VERSION_USED,
+    NONE_RESULT,
     REFUSED,
-    WHAT_IS_KNOWN,
-    WHAT_IS_USED,
-    pack_each,
+    SCALAR_TYPES,
+    pack_batch_result,
+    pack_failure,
     pack_result,
-    pack_sentence,
     pack_value,
     read_call,
     seal_method,
 )
 from geraft.objects.context import QUERY, TIME
 from geraft.objects.methods import Method
-from geraft.objects.replicated import RESERVED, ReplicatedObject
-from geraft.objects.snapshots import load, look_for_what_changes, save
-from geraft.objects.values import WRONG, ClassMismatch, Malformed, Unfit, unseal
-from geraft.replicated.unknown_commands import LeftOut
+from geraft.objects.omitted import OmittedEntries, explain, way_out
+from geraft.objects.replicated import RESERVED_NAMES, ReplicatedObject
+from geraft.objects.snapshots import (
+    GradualSnapshot,
+    GradualStateHash,
+    check_round_trip,
+    encode_context,
+    load,
+    own_record_head,
+    save,
+)
+from geraft.objects.values import DECODE_ERRORS, ClassMismatch, Malformed, Unserializable, unseal
+from geraft.replicated.background_work import STEP_SECONDS, BackgroundWork
+from geraft.replicated.unknown_commands import UnknownCommandGuard
 from geraft.rights import Key
 from geraft.simple import SimpleRaftApp
 from geraft.threads.signal_handlers import raised_by_signal_handler
 
 log = Logger(__name__)
 
-OF_THIS_NODE = (OSError, MemoryError, RecursionError, ImportError, GeraftError, ClassMismatch)
-"""What a method may raise here and not on another node: the entry is tried again, until this node is well."""
+LOCAL_ERRORS = (OSError, MemoryError, RecursionError, ImportError, GeraftError, ClassMismatch)
+"""Errors that a method may raise on this node only. The entry is retried until the node can apply it."""
 
 REPLAYED_BYTES = 64 * 1024
-"""After so many bytes of commands the state is written anew, or after twice the size it had, if that is more. What came
-since is what a failed command costs to undo."""
-EACH_BYTES = 64
-"""What a command takes beside its own bytes."""
-SENTENCE_CHARACTERS_MAX = 1000
+"""The state is copied after this many bytes of commands, or after twice the size of the last copy if that is more.
+Undoing a failed command replays the commands since the copy.
+"""
+COMMAND_OVERHEAD_BYTES = 64
+"""Memory of a command beside its own bytes."""
+CHANGES_AT_ONCE = 2000
+"""Changes or commands that are merged or dropped in one step, which takes less than a millisecond."""
+REST_SECONDS = 4 * STEP_SECONDS
+"""Time between two steps of a copy that is made between commands."""
+ERROR_CHARACTERS_MAX = 1000
+ANSWERS_BYTES_MAX = 64 * 1024 * 1024
+"""Maximum size of the results of a batch. Each result may be as large as a value of the state."""
+MANY_LOST = f"but what it returned is lost: the answers of calls made at once may have {ANSWERS_BYTES_MAX:,} bytes"
+WORK_MAX = 500_000_000
+"""When the calls of a batch have done this much work, as counted by Context, the rest is refused: it takes some
+seconds.
+"""
+LEVEL_CHANGE = -1
+"""Replaces the index in `_since` where the feature level was raised."""
 UNKNOWN: tuple[Any, int] = None, 0
-NO_PLAIN_CALL = (*WRONG, LookupError)
-"""What Python and msgpack raise about bytes that are none."""
+UNPACK_ERRORS = (*DECODE_ERRORS, LookupError, Malformed)
+"""What Python and msgpack raise for invalid bytes."""
+
+
+class GradualCopy:
+    """A copy of the state that is encoded while later commands change it. level: the feature level at its entry.
+
+    since_bytes: size of the commands between the copy before and this one.
+    """
+
+    def __init__(self, snapshot: GradualSnapshot, context: bytes, level: int, since_bytes: int) -> None:
+        self.snapshot = snapshot
+        self.level = level
+        self.since_bytes = since_bytes
+        self.pieces = [context]
 
 
 class ObjectApp(SimpleRaftApp):
-    """Runs replicated objects on a node that you make yourself: RaftNode(to_raft_app(ObjectApp(Bank)), ...).
+    """Runs a replicated object on a node that you create yourself: RaftNode(to_raft_app(ObjectApp(Bank)), ...).
 
-    geraft.open does this by itself. make: the class, or a function that makes the object as it is at first, the same on
-    every node.
+    geraft.open does this for you. make: the class, or a function that returns the initial object, the same on every
+    node.
 
-    A command either is done or leaves nothing behind. Refused is the method's own word that it changed nothing. After
-    any other exception the state is made again, out of its last copy and the commands since. That takes time, and
-    memory for the copy, and costs nothing where methods don't fail.
+    A command is applied completely or not at all. If a method raises Refused, it states that it has changed nothing.
+    After any other exception, the state is rebuilt from its last copy and the commands since. That takes time, and
+    memory for the copy; while no method fails, it costs nothing.
     """
 
     def __init__(self, make: Callable[[], ReplicatedObject]) -> None:
@@ -73,43 +122,60 @@ class ObjectApp(SimpleRaftApp):
         self.kind = kind = type(state)
         self._name = kind._geraft_name
         self._initial = frozenset(vars(state))
-        if taken := sorted(self._initial.intersection(RESERVED)):
+        if taken := sorted(self._initial.intersection(RESERVED_NAMES)):
             raise ConfigError(f"{kind.__name__}.{taken[0]}: geraft needs this name itself, choose another one")
         try:
             save(state, self._name, self._initial)
-            look_for_what_changes(state)
-        except Unfit as error:
+            check_round_trip(state)
+        except Unserializable as error:
             raise ConfigError(
                 f"a {kind.__name__} can't be kept in snapshots: {error}. Or write snapshot() and restore() yourself"
             ) from None
         methods = kind._geraft_methods.values()
         self._methods = {seal_method(self._name, one): (one, 1 + len(one.parameters)) for one in methods}
-        """By its sealed names; and how long a call of it is."""
+        """Each method and the length of its calls, by its sealed names."""
         self._commands = {sealed: known for sealed, known in self._methods.items() if known[0].noun == "command"}
-        """Those of them that change the state, for the short way."""
+        """The commands among them, for the fast path."""
+        self._checks = kind._geraft_check is not ReplicatedObject._geraft_check
+        self._fit: set[tuple[Any, ...]] = set()
+        """Commands with argument types for which the checks need not be repeated."""
         self._time_passed: Callable[[Any], None] | None = getattr(kind, "time_passed", None)
         self._next_deadline: Callable[[Any], float | None] | None = getattr(kind, "next_deadline", None)
         self._state_hash: Callable[[Any, bool], bytes] | None = getattr(kind, "state_hash", None)
         if self._state_hash is not None:
             self.state_hash_version = getattr(kind, "state_hash_version", 1)
             self.state_hash = self._hash_state  # type: ignore[method-assign]  # else this app has none
-        self._left_out = LeftOut(log)
-        self._is_compared = False  # whether anybody wants the hash
-        # As users' code has it, so in a patched process it is a patched one: all that takes it is in one hub there.
+        self._left_out = UnknownCommandGuard(log)
+        self._omitted = OmittedEntries() or None
+        self._newest = 0, b""  # the entry that was begun last
+        self._is_compared = False  # whether the hash was ever requested
+        self._is_hashing = False  # whether a hash is being computed beside commands
+        # A patched lock in a patched process, where all its users run in one hub.
         self._lock = threading.Lock()
         self._become(state, None)
 
     def _become(self, state: Any, copy: bytes | None) -> None:
         self._go_on_with(state)
         self._knows_any = copy is not None
-        """Whether the state has come of anything in the log."""
-        self._copy = copy
-        """The state in bytes, as it was before the commands in `since`; None: as it is made."""
-        self._since: list[tuple[int, bytes | LogTime]] = []
-        """Commands that were done, by the index of their entries, and the times that were told; of those that the
-        object has not heard, or failed to take, the index is 0."""
+        """Whether the state contains anything from the log."""
+        self._copy: Sequence[bytes] | None = None if copy is None else [copy]
+        """The serialised state before the commands in `_older` and `_since`; None: the initial state."""
+        self._since: list[tuple[int, bytes | LogTime | int]] = []
+        """Applied commands and log times since the copy, by the index of their entries. Index 0: a time that the object
+        did not process.
+        """
+        self._older: list[tuple[int, bytes | LogTime | int]] = []
+        """Those before the copy that is being made; it replaces them."""
+        self._copying: ref[GradualCopy] | None = None
+        """The copy that is being made; it ends when nothing refers to it."""
+        self._renewal: Iterator[None] | None = None
+        """The steps of a copy that is made between commands."""
+        self._renew_at = 0.0
+        """When the next of these steps is due."""
         self._since_bytes = 0
         self._copy_at_bytes = 2 * len(copy) if copy is not None else 0
+        self._copy_level = 1
+        """The feature level at the time of the copy."""
 
     def _go_on_with(self, state: Any) -> None:
         self._state = state
@@ -124,76 +190,115 @@ class ObjectApp(SimpleRaftApp):
             if self._half_changed:
                 self._undo()
             self._context.begin(entry_index)
-            try:  # most calls have plain arguments alone, and are read in half the time
-                call = msgpack.unpackb(request)
-                method, length = self._commands.get(call[0], UNKNOWN)
-                is_plain = len(call) == length and FLAT.issuperset(map(type, call))
-            except NO_PLAIN_CALL:
-                is_plain = False
+            if self._omitted is not None:
+                self._omitted.check(entry_index, request, self._context.omitted)
+            self._newest = entry_index, request
+            is_plain = is_fit = False
+            checks_arguments = self._checks and self._context.feature_level > 1
+            if len(request) <= CONTAINERS_MAX:
+                try:  # most calls have plain arguments only, and are decoded in half the time
+                    if len(request) > UNCHECKED_BYTES_MAX:
+                        check_lengths(request)
+                    call = msgpack.unpackb(request)
+                    method, length = self._commands.get(call[0], UNKNOWN)
+                    if checks_arguments:
+                        kinds = (method, *map(type, call))
+                        is_fit = kinds in self._fit
+                    is_plain = is_fit or (len(call) == length and SCALAR_TYPES.issuperset(map(type, call)))
+                except UNPACK_ERRORS:
+                    pass
             if not is_plain:
                 try:
-                    call = read_call(request)
-                    if call[0] == AT_ONCE:
-                        return self._run_at_once(entry_index, request, self._read_at_once(call))
+                    check_lengths(request)
+                    reader = BoundedReader() if self._context.feature_level > 1 else None
+                    call = read_call(request, reader.unpack) if reader else read_call(request)
+                    if call[0] == BATCH:
+                        return self._run_at_once(entry_index, request, self._read_at_once(call, reader))
                     method = self._find("command", call)
+                except TooCostly as error:
+                    raise Refused(f"a call can't have {error}") from None
+                except MemoryError as error:
+                    explain(error, entry_index, request)
+                    raise
                 except Malformed as error:
                     self._leave_out(error)
                     raise Refused(f"this is no command of a {self._name}: {error}") from None
+            if checks_arguments and not is_fit and self._state._geraft_check(method, call[1:]) and is_plain:
+                self._fit.add(kinds)
             call[0] = self._state
             if method.version > 1:
                 self._context.note_version(method.name, method.version)
             try:
                 result = method.run(*call)
             except Refused:
-                self._done(entry_index, request)  # it should have changed nothing, but all nodes must have what it did
+                self._done(entry_index, request)  # it should have changed nothing; if it did, replay has to repeat that
                 raise
             except BaseException as error:
+                explain(error, entry_index, request)
                 return self._failed(method, error)
-            answer = NOTHING if result is None else pack_result(method, result)
+            answer = NONE_RESULT if result is None else pack_result(method, result)
             self._knows_any = True
             self._done(entry_index, request)
             return answer
 
+    def _geraft_way_out(self) -> str:
+        return way_out(*self._newest)
+
     def _leave_out(self, error: Malformed) -> None:
-        """Callers ask before they write, so most often it is of this class, as it was called before."""
+        """Record an unknown command. Callers check that a command exists before they write it, so most often the class
+        was renamed.
+        """
         name = self._name
-        self._left_out.tell(
+        self._left_out.report(
             f"it is none of a {name}: {error}",
             f"If the class was renamed, give it the name that it had: class {name}(ReplicatedObject, name=...). If this"
             " is another one, stop this node, and open its directory with the right class",
             knows_any=self._knows_any,
         )
 
-    def _read_at_once(self, calls: list[Any]) -> list[tuple[Method[..., Any], list[Any]]]:
-        """All of them before the first one runs: if one can't be run here, none is."""
-        read = [read_call(call) for call in calls[1:]]
+    def _read_at_once(
+        self, calls: list[Any], reader: BoundedReader | None = None
+    ) -> list[tuple[Method[..., Any], list[Any]]]:
+        """Decode all calls of a batch before the first one runs: if one can't run here, none does."""
+        read = [read_call(call, reader.unpack) if reader else read_call(call) for call in calls[1:]]
         return [(self._find("command", call), call) for call in read]
 
     def _run_at_once(self, index: int, request: bytes, calls: list[tuple[Method[..., Any], list[Any]]]) -> bytes:
         answers = []
+        room = ANSWERS_BYTES_MAX
         for place, (method, call) in enumerate(calls):
             call[0] = self._state
             if method.version > 1:
                 self._context.note_version(method.name, method.version)
             try:
-                answers.append(pack_result(method, method.run(*call)))
+                if self._context.feature_level > 1:
+                    if self._context.work > WORK_MAX:
+                        raise Refused("the calls made at once before this one took too long: make fewer at a time")
+                    self._state._geraft_check(method, call[1:])
+                result = method.run(*call)
+                if room > 0 or self._context.feature_level < 2 or result is None:
+                    answers.append(pack_result(method, result))
+                    room -= len(answers[-1])
+                else:
+                    answers.append(pack_failure(LOST, f"{method.attribute} was applied, {MANY_LOST}"))
             except Refused as refused:
-                answers.append(pack_sentence(REFUSED, _in_short(str(refused))))
+                answers.append(pack_failure(REFUSED, _shorten(str(refused))))
             except BaseException as error:
+                explain(error, index, request)
                 return self._failed(method, error, place)
         self._knows_any = True
         self._done(index, request)
-        return pack_each(answers)
+        return pack_batch_result(answers)
 
     def process_read(self, request: bytes) -> bytes:
         with self._lock:
             if self._half_changed:
                 self._undo()
             try:
-                call = read_call(request)
-                if call[0] == WHAT_IS_KNOWN:
+                call = read_call(request, unpack_bounded)
+                if call[0] == CHECK_METHODS:
                     return pack_value([self._why_not(sealed) for sealed in call[1:]])
-                if call[0] == WHAT_IS_USED:
+                if call[0] == NEWEST_VERSION_USED:
                     return pack_value(self._context.versions.get(call[1], 0))
                 method = self._find("query", call)
             except (Malformed, ClassMismatch) as error:
@@ -208,14 +313,15 @@ class ObjectApp(SimpleRaftApp):
                 raise ReadFailed(f"{method.attribute} raised {error!r}") from error
 
     def keys_of(self, request: bytes, is_command: bool) -> list[Key] | None:
-        """What a call is about, as geraft.rights wants it, if the class knows that; None for any other object."""
+        """Return the keys that a call accesses, for the rules of geraft.rights; None if the class defines none."""
         try:
-            call = read_call(request)
-            if call[0] in (WHAT_IS_KNOWN, WHAT_IS_USED) and not is_command:
+            reader = BoundedReader()
+            call = read_call(request, reader.unpack)
+            if call[0] in (CHECK_METHODS, NEWEST_VERSION_USED) and not is_command:
                 return []
             noun = "command" if is_command else "query"
             keys: list[Key] = []
-            for one in [read_call(part) for part in call[1:]] if call[0] == AT_ONCE else [call]:
+            for one in [read_call(part, reader.unpack) for part in call[1:]] if call[0] == BATCH else [call]:
                 about = self.kind._geraft_keys_of(self._find(noun, one), one[1:])
                 if about is None:
                     return None
@@ -225,7 +331,7 @@ class ObjectApp(SimpleRaftApp):
         return keys
 
     def _why_not(self, sealed: Any) -> str:
-        """What keeps this node from running a method, "" if nothing does."""
+        """Return the reason why this node can't run a method, "" if it can."""
         try:
             if sealed not in self._methods:
                 self._look_up(sealed)
@@ -234,7 +340,7 @@ class ObjectApp(SimpleRaftApp):
         return ""
 
     def _find(self, noun: str, call: list[Any]) -> Method[..., Any]:
-        """The method that is meant. Raises Malformed, and ClassMismatch if a newer or older class would have it."""
+        """Return the called method. Raises Malformed, and ClassMismatch if a newer or older class would have it."""
         known = self._methods.get(call[0])
         if known is None:
             known = self._methods[call[0]] = self._look_up(call[0])
@@ -267,7 +373,15 @@ class ObjectApp(SimpleRaftApp):
             " with the newer class"
         )
 
-    # Time
+    # Feature level and time
+
+    def feature_level_raised(self, level: int) -> None:
+        """Apply the entries that follow by the rules of this feature level; see RaftApp.feature_level_raised."""
+        with self._lock:
+            if self._half_changed:
+                self._undo()
+            self._context.feature_level = level
+            self._since.append((LEVEL_CHANGE, level))
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
         with self._lock:
@@ -307,18 +421,31 @@ class ObjectApp(SimpleRaftApp):
                 self._undo()
             return self._next_deadline(self._state)
 
-    def _hash_state(self, entry_index: int, anew: bool) -> bytes:
+    def _hash_state(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
         assert self._state_hash is not None
         self._is_compared = True
+        if self._is_hashing and not anew:
+            return None
         with self._lock:
             if self._half_changed:
                 self._undo()
-            return self._state_hash(self._state, anew)
+            gradual: GradualStateHash | None = self._state._geraft_begin_hash(anew)
+            if gradual is None:
+                return self._state_hash(self._state, anew)
+        self._is_hashing = True
 
-    # Leaving nothing behind
+        def complete() -> bytes:
+            try:
+                return gradual.complete(self._lock, BackgroundWork().pause_if_due)
+            finally:
+                self._is_hashing = False
+
+        return complete
+
+    # Undoing failed commands
 
     def _failed(self, method: Method[..., Any], error: BaseException, place: int = 0) -> bytes:
-        """Undo what the method has done before it raised; the answer for its caller, the same on every node."""
+        """Undo a method that raised, and return the answer for its caller, which is the same on every node."""
         sentence, seconds = self._undone(method.attribute, error)
         log.warning(
             "%s: %s. It was undone, which took %.3f s; raise geraft.Refused for what callers may do wrong, before"
@@ -328,30 +455,35 @@ class ObjectApp(SimpleRaftApp):
             seconds,
             exc_info=error,
         )
-        return pack_sentence(FAILED, sentence, place)
+        return pack_failure(FAILED, sentence, place)
 
     def _undone(self, attribute: str, error: BaseException) -> tuple[str, float]:
-        """Undo what a method has done before it raised; what it raised, and the seconds that took.
+        """Undo a method that raised; return a description of the error, and the duration in seconds.
 
-        Raises the error itself if the method may do better when it is called again.
+        Raises the error itself if the method may succeed when it is called again.
         """
         self._half_changed = True
-        if not isinstance(error, Exception) or isinstance(error, OF_THIS_NODE) or raised_by_signal_handler(error):
+        if not isinstance(error, Exception) or isinstance(error, LOCAL_ERRORS) or raised_by_signal_handler(error):
             raise error
         seconds = self._undo()
         try:
             said = repr(error)
         except Exception:
             said = type(error).__name__
-        return _in_short(f"{attribute} raised {said}"), seconds
+        return _shorten(f"{attribute} raised {said}"), seconds
 
     def _undo(self) -> float:
-        """Make the state again, as it was after the last command that was done. Gives the seconds it took."""
+        """Rebuild the state as it was after the last applied command. Returns the duration in seconds."""
         started = time.perf_counter()
-        state = self._make() if self._copy is None else load(self._make, self._name, self._copy)
+        state = self._make() if self._copy is None else load(self._make, self._name, b"".join(self._copy))
         context = state.context
         context.follow_log()
-        for index, done in self._since:
+        context.feature_level = self._copy_level
+        context.omitted = self._context.omitted
+        for index, done in chain(self._older, self._since):
+            if isinstance(done, int):
+                context.feature_level = done
+                continue
             if isinstance(done, LogTime):
                 context.time = done
                 if index and self._time_passed is not None:
@@ -360,7 +492,7 @@ class ObjectApp(SimpleRaftApp):
                 continue
             context.begin(index)
             one = read_call(done)
-            calls = self._read_at_once(one) if one[0] == AT_ONCE else [(self._find("command", one), one)]
+            calls = self._read_at_once(one) if one[0] == BATCH else [(self._find("command", one), one)]
             for method, call in calls:
                 call[0] = state
                 if method.version > 1:
@@ -371,43 +503,135 @@ class ObjectApp(SimpleRaftApp):
         return time.perf_counter() - started
 
     def _done(self, index: int, done: bytes | LogTime) -> None:
-        """Remember the command until the next copy, which is made now if enough has come."""
+        """Keep the command or log time for a replay from the last copy of the state. Renews the copy if that is due."""
         self._since.append((index, done))
-        self._since_bytes += len(done) + EACH_BYTES
+        self._since_bytes += len(done) + COMMAND_OVERHEAD_BYTES
         if self._since_bytes > self._copy_at_bytes:
             self._renew_copy()
 
     def _renew_copy(self) -> None:
-        """From the first command on, so that a state which can't be kept is told at once."""
-        size_bytes = self._since_bytes
+        """Copy the state. The first copy follows the first command, so that unserialisable state is reported early.
+
+        A copy that takes long is made in steps, between this command and later ones.
+        """
         try:
-            copy = self._save()
-            if self._copy_at_bytes < REPLAYED_BYTES:  # the first few times, when the state is small
-                look_for_what_changes(self._state)
+            if self._renewal is None:
+                if self._copying is not None and self._copying() is not None:
+                    return  # a snapshot is being made, which renews the copy
+                copying = self._begin_copy(check_hashes=False)
+                if copying is None:
+                    self._save()
+                if self._copy_at_bytes < REPLAYED_BYTES:  # only while the state is small
+                    check_round_trip(self._state)
+                if copying is None:
+                    return
+                self._renewal = self._make_copy(copying, contextlib.nullcontext())
+            elif time.perf_counter() < self._renew_at:
+                return
+            until = time.perf_counter() + STEP_SECONDS
+            for _ in self._renewal:
+                if time.perf_counter() > until:
+                    self._renew_at = until + REST_SECONDS
+                    return
+            self._renewal = None
         except Exception as error:
             log.error("%s can't be kept in snapshots any more, so the log will only grow: %s", self._name, error)
-            self._copy_at_bytes = 2 * size_bytes + REPLAYED_BYTES
-        else:
-            self._copy_at_bytes = max(min(2 * size_bytes + 1000, REPLAYED_BYTES), 2 * len(copy))
+            self._renewal = None
+            self._copy_at_bytes = 2 * self._since_bytes + REPLAYED_BYTES
 
     # Snapshots
 
     def _save(self) -> bytes:
+        """Copy the state at once."""
+        self._renewal = self._copying = None
         copy = save(self._state, self._name, self._initial)
-        self._copy, self._since, self._since_bytes = copy, [], 0
+        self._older = []
+        self._since, since_bytes = [], self._since_bytes
+        self._renewed([copy], self._context.feature_level, since_bytes)
         return copy
+
+    def _renewed(self, copy: Sequence[bytes], level: int, since_bytes: int) -> None:
+        self._copy, self._copy_level = copy, level
+        self._since_bytes -= since_bytes
+        size_bytes = sum(map(len, copy))
+        self._copy_at_bytes = max(min(2 * since_bytes + 1000, REPLAYED_BYTES), 2 * size_bytes)
+
+    def _begin_copy(self, *, check_hashes: bool) -> GradualCopy | None:
+        """Begin a copy of the present state; None if the object can only be copied at once."""
+        self._renewal = None  # which ends an earlier copy of this kind
+        snapshot = self._state._geraft_begin_snapshot(check_hashes)
+        if snapshot is None:
+            return None
+        context = encode_context(self._state, self._name)
+        copying = GradualCopy(snapshot, context, self._context.feature_level, self._since_bytes)
+        self._copying = ref(copying)
+        self._older += self._since
+        self._since = []
+        return copying
+
+    def _make_copy(self, copying: GradualCopy, guard: AbstractContextManager[Any]) -> Iterator[None]:
+        """Complete a copy in steps of about a millisecond. guard: the lock of the commands, if it is not held."""
+        snapshot, encoded = copying.snapshot, []
+        for piece in snapshot.pieces(guard):
+            encoded.append(piece)
+            yield
+        copying.pieces += [own_record_head(sum(map(len, encoded))), *encoded]
+        replaced: list[Any] = []
+        with guard:
+            snapshot.end()
+            if self._copying is not None and self._copying() is copying:
+                self._copying = None
+                replaced, self._older = self._older, replaced
+                self._renewed(copying.pieces, copying.level, copying.since_bytes)
+        is_merged = False
+        while not is_merged:
+            with guard:
+                is_merged = snapshot.merge(CHANGES_AT_ONCE)
+            yield
+        while replaced:
+            del replaced[-CHANGES_AT_ONCE:]
+            yield
 
     def snapshot(self) -> bytes:
         with self._lock:
             if self._half_changed:
                 self._undo()
             if self._state_hash is not None and self._is_compared:
-                self._state_hash(self._state, True)  # so it is found out if something in it has changed by itself
+                self._state_hash(self._state, True)  # a full hash detects changes outside of commands
             return self._save()
+
+    def _geraft_prepare_snapshot(self) -> bool:
+        """Return whether a snapshot can begin without holding up commands. Else continue the copy that is under way."""
+        with self._lock:
+            if self._renewal is None or self._half_changed:
+                return True
+            self._renew_at = 0.0
+            self._renew_copy()
+            return self._renewal is None
 
     def begin_snapshot(self) -> Callable[[], bytes | Iterable[bytes]]:
         self._left_out.check_snapshot(knows_any=self._knows_any)
-        return super().begin_snapshot()
+        with self._lock:
+            if self._half_changed:
+                self._undo()
+            copying = self._begin_copy(check_hashes=self._is_compared)
+        if copying is None:
+            return super().begin_snapshot()
+
+        def make() -> Sequence[bytes]:
+            work = BackgroundWork()
+            try:
+                for _ in self._make_copy(copying, self._lock):
+                    work.pause_if_due()
+            except BaseException:
+                with self._lock:
+                    copying.snapshot.end()
+                    if self._copying is not None and self._copying() is copying:
+                        self._copying = None
+                raise
+            return copying.pieces
+
+        return make
 
     def restore(self, snapshot: bytes | None) -> None:
         state = self._make() if snapshot is None else load(self._make, self._name, snapshot)
@@ -418,6 +642,6 @@ class ObjectApp(SimpleRaftApp):
         raise NotImplementedError("the commands alone don't tell their times and indexes: the state is copied instead")
 
 
-def _in_short(sentence: str) -> str:
-    """Fit to travel, whatever it says."""
-    return sentence[:SENTENCE_CHARACTERS_MAX].encode(errors="replace").decode()
+def _shorten(sentence: str) -> str:
+    """Limit the length, and replace characters that can't be encoded."""
+    return sentence[:ERROR_CHARACTERS_MAX].encode(errors="replace").decode()

@@ -1,4 +1,4 @@
-"""Sender: commands whose callers do not wait go out together, in the order in which they were made."""
+"""BatchSender: sends commands whose callers do not wait, in batches and in the order of the calls."""
 
 from __future__ import annotations
 
@@ -8,51 +8,53 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from geraft.errors import CommandFailed, GeraftError, ProposalDropped
-from geraft.objects.calls import pack_at_once, read_answer
-from geraft.objects.command_future import Later
+from geraft.objects.calls import pack_batch, read_answer
+from geraft.objects.command_future import CommandFuture
 from geraft.threads.native import monotonic, native_lock, start_native_thread
 
-TOGETHER_BYTES = 256 * 1024
-"""The size of the calls that go out as one entry."""
-TOGETHER_MAX = 1000
+BATCH_BYTES = 256 * 1024
+"""Maximum size of the calls that are sent as one log entry."""
+BATCH_CALLS_MAX = 1000
 WAITING_BYTES_MAX = 16 * 1024 * 1024
-"""Who calls while more than this waits is held up until some of it is answered."""
+"""A caller blocks while more than this is pending, until some of it is answered."""
 
 
-class _Waiting(NamedTuple):
-    """A call that waits to go out. confirm: gives it as the cluster can run it, and raises if it can't."""
+class _QueuedCall(NamedTuple):
+    """A pending call. confirm: returns the call in a version that the cluster can run, and raises if there is none."""
 
     call: bytes
     confirm: Callable[[], bytes]
     until: float
-    later: Later[Any]
+    later: CommandFuture[Any]
 
 
-class Sender:
-    """Sends calls in a thread of its own, which lives while there are some: all that wait go out in one entry."""
+class BatchSender:
+    """Sends pending calls in a thread of its own, which lives while there are any. All pending calls become one log
+    entry.
+    """
 
     def __init__(self, apply: Callable[..., bytes], timeout_seconds: float) -> None:
         self._apply = apply
         self._timeout_seconds = timeout_seconds
-        self._calls: deque[_Waiting] = deque()
+        self._calls: deque[_QueuedCall] = deque()
         self._bytes = 0
         self._lock = native_lock()
         self._at_work = False
-        self._work: Later[None] = Later()
-        """Done when nothing waits any more; another one each time that the thread begins."""
+        self._work: CommandFuture[None] = CommandFuture()
+        """Done when no call is pending; replaced each time the thread starts."""
         self.pid = os.getpid()
-        """Of the process that it is for: a forked child has no thread that sends, and can't tell who holds the lock."""
+        """The process that it works in. A forked child lacks the thread, and can't know who holds the lock."""
 
-    def send(self, call: bytes, confirm: Callable[[], bytes]) -> Later[Any]:
-        later: Later[Any] = Later()
-        waiting = _Waiting(call, confirm, monotonic() + self._timeout_seconds, later)
+    def send(self, call: bytes, confirm: Callable[[], bytes]) -> CommandFuture[Any]:
+        later: CommandFuture[Any] = CommandFuture()
+        waiting = _QueuedCall(call, confirm, monotonic() + self._timeout_seconds, later)
         with self._lock:
             self._calls.append(waiting)
             self._bytes += len(call)
             too_much = self._calls[0] if self._bytes > WAITING_BYTES_MAX else None
             begins, self._at_work = not self._at_work, True
             if begins:
-                self._work = Later()
+                self._work = CommandFuture()
         if begins:
             try:
                 start_native_thread(self._run, name="geraft later")
@@ -63,7 +65,7 @@ class Sender:
         return later
 
     def finish(self) -> None:
-        """Block until all calls have been answered, for as long as a call may take."""
+        """Block until all calls have been answered, for at most the time limit of a call."""
         with self._lock:
             work = self._work if self._at_work else None
         if work is not None:
@@ -78,14 +80,14 @@ class Sender:
                     if not waiting.later.done:
                         waiting.later.end(None, error)
 
-    def _take(self) -> list[_Waiting]:
-        """The next calls that go out together; none: the thread ends."""
-        taken: list[_Waiting] = []
+    def _take(self) -> list[_QueuedCall]:
+        """Return the next batch; an empty one ends the thread."""
+        taken: list[_QueuedCall] = []
         size_bytes = 0
         with self._lock:
-            while self._calls and len(taken) < TOGETHER_MAX:
+            while self._calls and len(taken) < BATCH_CALLS_MAX:
                 size_bytes += len(self._calls[0].call)
-                if taken and size_bytes > TOGETHER_BYTES:
+                if taken and size_bytes > BATCH_BYTES:
                     break
                 taken.append(self._calls.popleft())
             self._bytes -= sum(len(waiting.call) for waiting in taken)
@@ -94,14 +96,14 @@ class Sender:
                 self._work.end(None)
         return taken
 
-    def _send(self, calls: list[_Waiting]) -> None:
+    def _send(self, calls: list[_QueuedCall]) -> None:
         while ready := [(call, waiting) for waiting in calls if (call := self._confirmed(waiting))]:
             calls = [waiting for _, waiting in ready]
-            packed = pack_at_once([call for call, _ in ready])
+            packed = pack_batch([call for call, _ in ready])
             try:
                 answer = self._apply(packed, timeout_seconds=max(calls[0].until - monotonic(), 0.0))
                 outcomes = read_answer(answer)
-            except CommandFailed as error:  # so none of them is applied: the others go again
+            except CommandFailed as error:  # none of the batch was applied: send the others again
                 failed = calls.pop(error.position)
                 failed.later.end(None, error)
                 continue
@@ -112,12 +114,14 @@ class Sender:
                     waiting.later.end(outcome)
             return
 
-    def _confirmed(self, waiting: _Waiting) -> bytes:
-        """What is to be sent; "" if there is no time left or the cluster can't run it, which its caller is told."""
+    def _confirmed(self, waiting: _QueuedCall) -> bytes:
+        """Return the bytes to send; empty if the time limit has passed or the cluster can't run the call, which gets
+        the error.
+        """
         try:
             call = waiting.confirm()
             if waiting.until <= monotonic():
-                raise ProposalDropped("the call's time was up before it could be sent")
+                raise ProposalDropped("the time limit of the call passed before it could be sent")
         except GeraftError as error:
             waiting.later.end(None, error)
             return b""

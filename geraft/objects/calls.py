@@ -1,21 +1,22 @@
-"""Calls of methods as the bytes that stand in the log, and their answers.
+"""Encoding of method calls as log entries, and of their results.
 
-A call is a list: the sealed names of its method, then the arguments. Several calls made at once are such bytes in a
-list of their own. An answer is a byte that says what it is, and a value.
+A call is a list: the sealed names of its method, then the arguments. A batch is a list of such calls as bytes. A result
+starts with a byte for its kind, followed by a value.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from geraft.errors import AnswerLost, ArgumentRefused, CommandFailed, Refused
+from geraft.objects.bounded import TooCostly, check_parts, unpack_bounded
 from geraft.objects.methods import Method
 from geraft.objects.values import (
     PLAIN,
     ClassMismatch,
     Malformed,
-    Unfit,
+    Unserializable,
     is_too_deep,
     may_be_deep,
     pack,
@@ -25,40 +26,45 @@ from geraft.objects.values import (
     unseal,
 )
 
-AT_ONCE = seal("at once")
-"""Stands where one call has the names of its method."""
+BATCH = seal("at once")
+"""Stands where a single call has the names of its method."""
 
-WHAT_IS_KNOWN = seal("what is known")
-"""Begins a request to read, which names methods: whether the node's class has them."""
+CHECK_METHODS = seal("what is known")
+"""Starts a read request that asks whether the node's class has the given methods."""
 
-WHAT_IS_USED = seal("what is used")
-"""Begins a request to read, which names a command: the newest version that was ever called, 0 if none was."""
+NEWEST_VERSION_USED = seal("what is used")
+"""Starts a read request for the newest version in which a command was ever called, 0 if it never was."""
 
-FLAT = frozenset(PLAIN)
-"""Types without parts: if all arguments have one of these, nobody need look how deep they are."""
+SCALAR_TYPES = frozenset(PLAIN)
+"""Types without parts. Calls with only these need no check for nesting."""
 
-RESULT, FAILED, LOST, EACH, REFUSED = range(5)
-"""The first byte of an answer."""
+RESULT, FAILED, LOST, BATCH_RESULT, REFUSED = range(5)
+"""The first byte of a result."""
 _RESULT = bytes([RESULT])
-NOTHING = _RESULT + pack(None)
+NONE_RESULT = _RESULT + pack(None)
 
 
 def seal_method(owner: str, method: Method[..., Any]) -> bytes:
-    """What the calls of the method begin with. owner: the name of its class."""
+    """Return the sealed names with which calls of the method begin. owner: the name of its class."""
     return seal(method.noun, owner, method.name, method.version, len(method.parameters))
 
 
 def pack_call(sealed: bytes, method: Method[..., Any], arguments: Sequence[Any]) -> bytes:
-    """Raises ArgumentRefused."""
+    """Encode a call. Raises ArgumentRefused."""
     parts = [sealed, *arguments]
     try:
-        if FLAT.issuperset(map(type, arguments)):
+        if SCALAR_TYPES.issuperset(map(type, arguments)):
             return pack_plain(parts)
         packed = pack(parts)
-    except Unfit as error:
+    except Unserializable as error:
         raise ArgumentRefused(f"{method.attribute}: {_blame(method, arguments) or error}") from None
-    if may_be_deep(packed) and is_too_deep(parts):
-        raise ArgumentRefused(f"{method.attribute}: too many lists and dicts stand within one another")
+    if may_be_deep(packed):
+        if is_too_deep(parts):
+            raise ArgumentRefused(f"{method.attribute}: too many lists and dicts stand within one another")
+        try:
+            check_parts(packed, parts)
+        except TooCostly as error:
+            raise ArgumentRefused(f"{method.attribute}: an argument can't have {error}") from None
     return packed
 
 
@@ -66,43 +72,46 @@ def _blame(method: Method[..., Any], arguments: Sequence[Any]) -> str:
     for name, argument in zip(method.parameters, arguments, strict=False):
         try:
             pack(argument)
-        except Unfit as error:
+        except Unserializable as error:
             return f"{name}: {error}"
     return ""
 
 
-def pack_at_once(calls: Iterable[bytes]) -> bytes:
-    return pack([AT_ONCE, *calls])
+def pack_batch(calls: Iterable[bytes]) -> bytes:
+    return pack([BATCH, *calls])
 
 
-def ask_what_is_known(sealed: Iterable[bytes]) -> bytes:
-    """The request for read_answer to give, for each of the methods, "" or why the node can't run it."""
-    return pack([WHAT_IS_KNOWN, *sealed])
+def pack_method_check(sealed: Iterable[bytes]) -> bytes:
+    """Encode the question whether a node can run these methods. The result has "" or the reason for each."""
+    return pack([CHECK_METHODS, *sealed])
 
 
-def ask_what_is_used(name: str) -> bytes:
-    return pack([WHAT_IS_USED, name])
+def pack_version_query(name: str) -> bytes:
+    return pack([NEWEST_VERSION_USED, name])
 
 
-def read_call(packed: bytes) -> list[Any]:
-    """The sealed names, then the arguments; or AT_ONCE, then calls. Raises Malformed and ClassMismatch."""
+def read_call(packed: bytes, unpack: Callable[[bytes], Any] = unpack) -> list[Any]:
+    """Return the sealed names and the arguments; or BATCH and its calls. Raises Malformed and ClassMismatch.
+
+    unpack: that of a BoundedReader, for data from clients.
+    """
     parts = unpack(packed)
     if type(parts) is not list or not parts or type(parts[0]) is not bytes:
         raise Malformed("no call of a method")
-    if parts[0] == AT_ONCE:
+    if parts[0] == BATCH:
         if not all(type(part) is bytes for part in parts):
             raise Malformed("no calls of methods")
-    elif not FLAT.issuperset(map(type, parts)) and may_be_deep(packed) and is_too_deep(parts):
+    elif not SCALAR_TYPES.issuperset(map(type, parts)) and may_be_deep(packed) and is_too_deep(parts):
         raise Malformed("too many lists and dicts stand within one another")
     return parts
 
 
-def in_words(command: bytes) -> str | None:
-    """The command as one would write it in Python, for people; None if it is none. Needs no class for it."""
+def describe_call(command: bytes) -> str | None:
+    """Return the command as Python source, for people; None if it is not a call. Does not need its class."""
     try:
-        sealed, *parts = read_call(command)
-        if sealed == AT_ONCE:
-            return "; ".join(in_words(part) or "?" for part in parts)
+        sealed, *parts = read_call(command, unpack_bounded)  # the log contains refused calls, too
+        if sealed == BATCH:
+            return "; ".join(describe_call(part) or "?" for part in parts)
         _, owner, name, version, _ = unseal(sealed)
     except ClassMismatch as error:
         return f"a call with what this process can't show: {error}"
@@ -112,41 +121,41 @@ def in_words(command: bytes) -> str | None:
     return shown if version == 1 else f"{shown}, version {version}"
 
 
-# Answers -------------------------------------------------------------------------------------------------------------
+# Results -------------------------------------------------------------------------------------------------------------
 
 
 def pack_result(method: Method[..., Any], result: Any) -> bytes:
-    """Never raises: by now the command is applied."""
+    """Encode the result of a method. Never raises, as the command has been applied."""
     if result is None:
-        return NOTHING
+        return NONE_RESULT
     try:
         return pack_value(result)
     except Exception as error:
-        reason = error if isinstance(error, Unfit) else type(error).__name__
-        return pack_sentence(LOST, f"{method.attribute} was applied, but what it returned is lost: {reason}")
+        reason = error if isinstance(error, Unserializable) else type(error).__name__
+        return pack_failure(LOST, f"{method.attribute} was applied, but what it returned is lost: {reason}")
 
 
 def pack_value(value: Any) -> bytes:
     return _RESULT + pack(value)
 
 
-def pack_sentence(kind: int, sentence: str, position: int = 0) -> bytes:
+def pack_failure(kind: int, sentence: str, position: int = 0) -> bytes:
     return bytes([kind]) + pack([sentence, position])
 
 
-def pack_each(answers: list[bytes]) -> bytes:
-    return bytes([EACH]) + pack(answers)
+def pack_batch_result(answers: list[bytes]) -> bytes:
+    return bytes([BATCH_RESULT]) + pack(answers)
 
 
 def read_answer(answer: bytes) -> Any:
-    """What the method returned; raises what became of it instead."""
-    if answer == NOTHING:
+    """Return the result of the method, or raise the error that the answer contains."""
+    if answer == NONE_RESULT:
         return None
     try:
         value = unpack(answer[1:])
         if answer[0] == RESULT:
             return value
-        if answer[0] == EACH:
+        if answer[0] == BATCH_RESULT:
             return _read_each(value)
         sentence, position = value
         kind = answer[0]

@@ -1,4 +1,4 @@
-"""Later: the answer of a command whose caller does not wait for it."""
+"""CommandFuture: the pending result of a command that was sent in the background."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from geraft.threads.waiters import Waiter, finish
 R_co = TypeVar("R_co", covariant=True)
 
 
-class Later(Generic[R_co]):
-    """The answer of a command that is on its way."""
+class CommandFuture(Generic[R_co]):
+    """The pending result of a command. Returned by `later`."""
 
     def __init__(self) -> None:
         self._lock = native_lock()
@@ -23,24 +23,24 @@ class Later(Generic[R_co]):
 
     @property
     def done(self) -> bool:
-        """Whether get() gives or raises at once."""
+        """Whether get() returns or raises at once."""
         return self._done
 
     def get(self, timeout_seconds: float | None = None) -> R_co:
-        """Block until the command is applied, and give its answer, or raise what calling it would have raised.
+        """Block until the command is applied, and return its result, or raise the error of the call.
 
-        It ends in any case once the time of the call is up. timeout_seconds: look no longer than this; then it raises
-        OutcomeUnknown, and may be asked again. Any thread, any number of times.
+        Ends at the latest when the time limit of the call has passed. timeout_seconds: wait no longer than this; then
+        it raises OutcomeUnknown, and can be called again. Any thread may call it, any number of times.
         """
         if not self.wait(timeout_seconds):
-            raise OutcomeUnknown(f"no answer yet after {timeout_seconds} s: ask again")
+            raise OutcomeUnknown(f"no answer after {timeout_seconds} s: call get() again")
         if self._error is not None:
-            raise self._error.with_traceback(None)  # whoever asks adds his own frames
+            raise self._error.with_traceback(None)  # each caller adds its own frames
         value: R_co = self._value
         return value
 
     def wait(self, timeout_seconds: float | None = None) -> bool:
-        """Block until it is done, at most so long; whether it is."""
+        """Block until the command is done, for at most timeout_seconds; return whether it is."""
         with self._lock:
             if self._done:
                 return True
@@ -49,7 +49,7 @@ class Later(Generic[R_co]):
         return waiter.wait(timeout_seconds)
 
     def end(self, value: Any, error: BaseException | None = None) -> None:
-        """Any thread, once."""
+        """Set the result or the error. Any thread, once."""
         with self._lock:
             self._value, self._error, self._done = value, error, True
             waiting, self._waiting = self._waiting, []

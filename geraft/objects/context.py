@@ -1,4 +1,4 @@
-"""Context: what a replicated object may know of time, chance and its place in the log."""
+"""Context: log time, log index, random numbers and new ids for the methods of replicated objects."""
 
 from __future__ import annotations
 
@@ -16,51 +16,65 @@ if TYPE_CHECKING:
 class Context:
     """What the methods of a replicated object use in place of clocks, random numbers and new ids.
 
-    All of it comes from the log, so it is the same on every node, and again when the log is applied once more.
+    All values are derived from the log, so they are the same on every node, and when an entry is applied again.
 
-    time: of the entry that is being applied; in a query, of the one applied last. index: of that entry. Calls made by
-    `many` are one entry.
+    time: log time of the entry that is being applied; in a query, of the last applied one. index: the index of that
+    entry. Calls made with `many` share one entry.
 
-    A plain object, as in a test, has a time and an index of its own: each command is the next entry, and time passes
-    when pass_time says so.
+    A plain object, as in a test, has its own time and index: each command is the next entry, and time advances only
+    through pass_time.
     """
 
-    __slots__ = ("_of", "_on_node", "_purpose", "_random", "_within", "index", "time", "versions")
+    __slots__ = (
+        *("_of", "_on_node", "_purpose", "_random", "_within", "feature_level", "index", "omitted", "time", "versions"),
+        "work",
+    )
 
     def __init__(self, of: Any) -> None:
         self.time = LogTime()
         self.index = 0
+        self.feature_level = 1
+        """The feature level of the cluster; geraft's structures process commands by its rules."""
+        self.omitted: set[str] = set()
+        """Entries that were omitted on every node; see OmittedEntries."""
+        self.work = 0
+        """Approximate number of items that geraft's structures have read or moved for this entry."""
         self.versions: dict[str, int] = {}
-        """The newest version of each command that was ever called, by name; those that only have a first one are not
-        there."""
+        """The newest version called of each command, by name; without commands that were called in version 1 only."""
         self._of = of
         self._on_node = False
-        self._within = False  # an entry, whose index stays as it is
+        self._within = False  # whether an entry has begun, which later commands belong to
         self._purpose = ""
         self._random: Random | None = None
 
     @property
     def elapsed_seconds(self) -> float:
-        """For so long the cluster has had a leader: for everything that has a duration, as the end of a lease."""
+        """The time for which the cluster has had a leader. Use it for durations, such as the end of a lease."""
         return self.time.elapsed_seconds
 
     @property
     def generation(self) -> int:
-        """Rises when the cluster is made anew, of one store or of a backup; then indexes and counters recur.
+        """A number that rises when the cluster is recovered from one store or restored from a backup, as indexes then
+        recur.
 
-        A fencing token is (generation, a number that only grows in the state).
+        A fencing token is (generation, a number of the state that only grows).
         """
         return self.time.generation
 
     def now(self) -> datetime:
-        """Date and time in UTC, for calendars. Never goes back; may stand still while the leader's clock is behind."""
+        """Return date and time in UTC, by the clocks of a majority of the nodes.
+
+        They may go back when wrong clocks are corrected. For durations use elapsed_seconds.
+        """
         return datetime.fromtimestamp(self.time.wall_seconds, UTC)
 
     @property
     def random(self) -> Random:
-        """Random numbers, other ones for each entry. Ask for it anew each time: what it gives is for this entry alone.
+        """A random number generator, seeded anew for each entry. Read this property in each command; do not store its
+        value.
 
-        They are no secret: whoever reads the log can work them out. All nodes need the same version of Python for them.
+        The numbers are not secret: they can be computed from the log. All nodes need the same version of Python for
+        them.
         """
         if self._random is None:
             from random import Random
@@ -70,17 +84,21 @@ class Context:
         return self._random
 
     def new_id(self) -> str:
-        """An id of 32 hexadecimal digits that never recurs, also after the cluster was made anew. Not for queries."""
+        """Return a unique id of 32 hexadecimal digits; it never recurs, also after a recovery. Not available in
+        queries.
+        """
         if self._purpose == QUERY:
-            raise RuntimeError("a query changes nothing, so the id that it would get is given to others, too")
+            raise RuntimeError(
+                "new_id is not available in a query: it records nothing, so the same id would be returned again"
+            )
         return f"{self.random.getrandbits(128):032x}"
 
     def pass_time(self, seconds: float) -> None:
-        """Let so much time pass on a plain object, and call its time_passed, if it has one. For tests."""
+        """Advance the time of a plain object, and call its time_passed, if it has one. For tests."""
         if self._on_node:
             raise RuntimeError("on a node time passes by itself: pass_time is for plain objects, in tests")
         if not seconds >= 0:
-            raise ValueError(f"time never goes back, so not {seconds!r} seconds")
+            raise ValueError(f"seconds must be 0 or more, not {seconds!r}")
         elapsed_seconds, wall_seconds, generation = self.time
         self.time = LogTime(elapsed_seconds + seconds, wall_seconds + seconds, generation)
         time_passed = getattr(self._of, "time_passed", None)
@@ -89,30 +107,31 @@ class Context:
                 self.begin(self.index, TIME)
                 time_passed()
 
-    # What runs the object calls
+    # Called by the app that runs the object
 
     def begin(self, index: int, purpose: str = "") -> None:
-        """The method that comes next belongs to the entry at index."""
+        """Start the entry at index: the next method call belongs to it."""
         self.index = index
+        self.work = 0
         self._purpose = purpose
         self._random = None
 
     def note_version(self, name: str, version: int) -> None:
-        """A command is called in that version."""
+        """Record that a command was called in this version."""
         self.versions[name] = max(version, self.versions.get(name, 0))
 
     def follow_log(self) -> None:
-        """From now on somebody else says what time it is, and which entry."""
+        """Take time and index from the log from now on."""
         self._on_node = self._within = True
 
     @property
     def within_entry(self) -> bool:
-        """Whether a command that is called now belongs to an entry that has begun."""
+        """Whether a command called now belongs to an entry that has begun."""
         return self._within
 
     @contextmanager
     def next_entry(self) -> Iterator[None]:
-        """All commands of a plain object that are called within it are one entry."""
+        """Run all commands of a plain object that are called inside this context as one entry."""
         self.begin(self.index + 1)
         self._within = True
         try:
@@ -122,4 +141,4 @@ class Context:
 
 
 TIME, QUERY = "time", "query"
-"""What a method is called for, if it is no command."""
+"""The purpose of a method call that is not a command."""

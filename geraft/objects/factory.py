@@ -1,4 +1,4 @@
-"""From the factory that a user gives to an app for a node, and from the node to the object."""
+"""Creates the app for a node from the factory that a user passes, and the object for its caller."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 from geraft.app import DiskRaftApp, RaftApp, handle_class
 from geraft.errors import ConfigError
-from geraft.objects.replicated import ReplicatedObject, stand_in
+from geraft.objects.replicated import ReplicatedObject, make_stand_in
 
 if TYPE_CHECKING:
     from geraft.node.opened_node import OpenedNode
 
 
-def app_of(factory: Callable[[], Any]) -> Any:
-    """What the factory makes; if that is a replicated object, the app that runs it."""
+def app_from_factory(factory: Callable[[], Any]) -> Any:
+    """Call the factory, and return the app. For a replicated object, that is the app that runs it."""
     handle = handle_class(factory)
     if handle is not None:
         return handle.make_app()
@@ -26,10 +26,10 @@ def app_of(factory: Callable[[], Any]) -> Any:
     return ObjectApp(factory)
 
 
-def open_anew(app: RaftApp) -> Callable[[], None]:
-    """Open an app that no node runs, if it has its state on a disk of its own; gives what closes it.
+def open_empty(app: RaftApp) -> Callable[[], None]:
+    """Open an app outside of a node, if it keeps its state on disk; return a function that closes it.
 
-    Raises ConfigError for one that finds the state of a node there, which would be lost.
+    Raises ConfigError if the app finds the state of a node there, which would be lost.
     """
     if not isinstance(app, DiskRaftApp):
         return lambda: None
@@ -42,9 +42,9 @@ def open_anew(app: RaftApp) -> Callable[[], None]:
     return app.close
 
 
-def object_of(node: OpenedNode, kind: type[ReplicatedObject]) -> ReplicatedObject:
-    """The object of this class that the node holds. At the end of a with block over it the node stops."""
-    from geraft.objects.link import Link
+def object_on_node(node: OpenedNode, kind: type[ReplicatedObject]) -> ReplicatedObject:
+    """Return a stand-in for the object of this class on the node. The end of a with block over it stops the node."""
+    from geraft.objects.link import ClusterLink
 
-    made: ReplicatedObject = stand_in(kind, Link.to(node, kind, owned=True))
+    made: ReplicatedObject = make_stand_in(kind, ClusterLink.to(node, kind, owned=True))
     return made

@@ -1,19 +1,21 @@
-"""Calls of replicated objects as they stand in the log: for feeds, which give commands as bytes."""
+"""method_calls: decodes the commands of replicated objects that feeds return as bytes."""
 
 from __future__ import annotations
 
 from typing import Any, NamedTuple
 
 from geraft.errors import GeraftError
-from geraft.objects.calls import AT_ONCE, EACH, read_answer, read_call
+from geraft.objects.bounded import unpack_bounded
+from geraft.objects.calls import BATCH, BATCH_RESULT, read_answer, read_call
 from geraft.objects.values import ClassMismatch, Malformed, unpack, unseal
 
 
 class MethodCall(NamedTuple):
-    """A command that somebody has called.
+    """A call of a command, as it stands in the log.
 
-    owner: the name of its class. name: of the command. arguments: all that were passed, in their order. is_known:
-    whether it is known what came of it; then it is what the method returned, or the error that its caller got.
+    owner: the name of its class. name: the name of the command. arguments: all arguments that were passed, in order.
+    is_known: whether the outcome is known; then `returned` is the result of the method, or `error` the error of its
+    caller.
     """
 
     owner: str
@@ -25,20 +27,20 @@ class MethodCall(NamedTuple):
 
 
 def method_calls(command: bytes, result: bytes | GeraftError | None = None) -> list[MethodCall]:
-    """The calls that a command of the log stands for: one, or those that were made at once. None if it is no call.
+    """Return the calls that a command from the log contains: one, or a batch. An empty list if it is not a call.
 
         for item in bank.node.feed("search"):
             for call in method_calls(item.command, item.result):
 
-    result: as a feed gives it. A call with an error has changed nothing. Needs no class, but the types that were
-    registered for its arguments.
+    result: from the feed. A call with an error has changed nothing. The class of the object is not needed, but the
+    types that were registered for its arguments are.
     """
     try:
-        parts = read_call(command)
-        if parts[0] != AT_ONCE:
+        parts = read_call(command, unpack_bounded)  # the log contains refused calls, too
+        if parts[0] != BATCH:
             _, owner, name, *_ = unseal(parts[0])
             return [MethodCall(owner, name, tuple(parts[1:]), *_outcome(result))]
-        results = unpack(result[1:]) if isinstance(result, bytes) and result[:1] == bytes([EACH]) else None
+        results = unpack(result[1:]) if isinstance(result, bytes) and result[:1] == bytes([BATCH_RESULT]) else None
     except (ClassMismatch, Malformed, ValueError):
         return []
     found: list[MethodCall] = []

@@ -1,4 +1,4 @@
-"""How an object that stands for one in a cluster reaches it, and what its methods do."""
+"""ClusterLink: how a stand-in reaches the cluster; RemoteCommand and RemoteQuery, its methods."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, cast
 from weakref import WeakSet
 
 from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, GeraftError, ReadFailed, Refused
-from geraft.objects.batch_sender import Sender
+from geraft.objects.batch_sender import BatchSender
 from geraft.objects.calls import (
-    ask_what_is_known,
-    ask_what_is_used,
-    pack_at_once,
+    pack_batch,
     pack_call,
+    pack_method_check,
+    pack_version_query,
     read_answer,
     seal_method,
 )
-from geraft.objects.command_future import Later
+from geraft.objects.command_future import CommandFuture
 from geraft.objects.methods import Arguments, Command, CommandCall, Method, Query, QueryCall, all_or_raise
-from geraft.objects.versions import AGAIN_SECONDS, Versions, call_as, known_of
+from geraft.objects.versions import AGAIN_SECONDS, VersionSelector, call_as, capabilities_of
 from geraft.threads.native import fork_lock, monotonic
 from geraft.threads.single_flight import SingleFlight
 from geraft.threads.waiters import check_timeout
@@ -32,10 +32,12 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 
-SOON_SECONDS = 0.25
-"""For so long a first call waits for what each of the members knows; one that says nothing is taken to know all."""
-LATER_SECONDS = 5.0
-"""How long a call for later may take if nobody says so, as that of a node."""
+MEMBER_ANSWER_SECONDS = 0.25
+"""How long a first call waits for the capabilities of the members. A member that does not answer is assumed to have
+all.
+"""
+DEFAULT_CALL_SECONDS = 5.0
+"""Default time limit of a background call, that of a node."""
 CONSISTENCIES = ("linearizable", "lease", "stale")
 
 
@@ -49,22 +51,24 @@ class Cluster(Protocol):
     def read(self, request: bytes, /) -> bytes: ...
 
 
-class _Way:
-    """What all objects share that came from one: the cluster, and a session in it. owned: end the node with it."""
+class _SharedLink:
+    """What all objects from the same open() or over() share: the cluster, and a session. owned: stop the node with the
+    object.
+    """
 
     def __init__(self, cluster: Any, owned: bool) -> None:
         self.cluster = cluster
         self.owned = owned
         self.sealed: dict[Method[..., Any], bytes] = {}
-        known = known_of(cluster)
+        known = capabilities_of(cluster)
         self.known, self.shorter = known.commands, known.shorter
         self.kept: dict[str, Any] = {}
-        self.versions: dict[type, Versions] = {}
-        self.senders: WeakSet[Sender] = WeakSet()
+        self.versions: dict[type, VersionSelector] = {}
+        self.senders: WeakSet[BatchSender] = WeakSet()
         self._session: Any = None
 
     def session(self) -> Any:
-        """For writes that are applied once: the node's, opened by the first, or the client itself, which has one."""
+        """Return the session for exactly-once writes: one of the node, opened at first use, or the client itself."""
         if not hasattr(self.cluster, "session"):
             if self.cluster.exactly_once:
                 return self.cluster
@@ -79,19 +83,19 @@ class _Way:
             senders = list(self.senders)
         for sender in senders:
             if sender.pid == os.getpid():
-                sender.finish()  # or what nobody waits for would be lost without a word
+                sender.finish()  # pending calls would be lost without an error
         if self._session is not None:
             self._session.close()
         if self.owned:
             self.cluster.stop()
 
 
-class Link:
-    """The cluster that holds the object, and how its methods are to be called there."""
+class ClusterLink:
+    """The connection of a stand-in to the cluster, with its call options."""
 
     def __init__(
         self,
-        way: _Way,
+        way: _SharedLink,
         kind: Any,
         timeout_seconds: float | None,
         consistency: str,
@@ -108,7 +112,7 @@ class Link:
         self._consistency = consistency
         self._exactly_once = exactly_once
         self._freshness = freshness or {}
-        """What stale queries must have seen: a min_index, a max_age_seconds, or both."""
+        """What stale queries have to include: min_index, max_age_seconds, or both."""
         writer = way.session() if exactly_once else way.cluster
         limit = {} if timeout_seconds is None else {"timeout_seconds": timeout_seconds}
         self._apply = apply = writer.apply
@@ -119,7 +123,7 @@ class Link:
         self.kept = way.kept
         self._choosing = SingleFlight()
         self._has_chosen = False
-        self._sender: Sender | None = None
+        self._sender: BatchSender | None = None
 
     @classmethod
     def to(
@@ -132,10 +136,10 @@ class Link:
         *,
         owned: bool = False,
     ) -> Self:
-        """The link by which objects of that class reach the cluster. owned: the node ends with the object."""
+        """Return the link through which objects of the class reach the cluster. owned: stop the node with them."""
         if not all(callable(getattr(cluster, name, None)) for name in ("apply", "commit", "read")):
             raise ConfigError(f"{kind.__name__}.over takes a RaftNode or a Client, not {cluster!r}")
-        return cls(_Way(cluster, owned), kind, timeout_seconds, consistency, exactly_once)
+        return cls(_SharedLink(cluster, owned), kind, timeout_seconds, consistency, exactly_once)
 
     def changed(
         self,
@@ -144,8 +148,8 @@ class Link:
         exactly_once: bool | None,
         min_index: int | None,
         max_age_seconds: float | None,
-    ) -> Link:
-        """The same way, with these options where they are given."""
+    ) -> ClusterLink:
+        """Return a link to the same cluster with the given options changed."""
         given = {"min_index": min_index or None, "max_age_seconds": max_age_seconds}
         freshness = {name: value for name, value in given.items() if value is not None}
         if consistency is None:
@@ -153,7 +157,7 @@ class Link:
         if consistency == "stale":
             kept = {name: value for name, value in self._freshness.items() if name != "min_index" or min_index is None}
             freshness = {**kept, **freshness}
-        return Link(
+        return ClusterLink(
             self._way,
             self._kind,
             self._timeout_seconds if timeout_seconds is None else timeout_seconds,
@@ -169,7 +173,7 @@ class Link:
         return applied
 
     def catch_up(self) -> None:
-        """Block until the node here has applied all that was answered before."""
+        """Block until the local node has applied all writes that were answered before."""
         limit = {} if self._timeout_seconds is None else {"timeout_seconds": self._timeout_seconds}
         cluster = self._way.cluster
         cluster.wait_until_applied(cluster.read_index(**limit), **limit)
@@ -181,42 +185,59 @@ class Link:
             )
         return cast("RaftNode | OpenedNode", self._way.cluster)
 
+    def leader_elsewhere(self) -> Any:
+        """Return a client for the leader; None if the leader runs in this process, or can't be asked directly."""
+        cluster = self._way.cluster
+        if hasattr(cluster, "leader_elsewhere"):
+            return cluster.leader_elsewhere()
+        return None if hasattr(cluster, "session") else cluster
+
+    @property
+    def call_seconds(self) -> float:
+        """The time limit of a call."""
+        if self._timeout_seconds is not None:
+            return self._timeout_seconds
+        seconds: float = getattr(self._way.cluster, "_timeout_seconds", DEFAULT_CALL_SECONDS)
+        return seconds
+
     @property
     def reached(self) -> str:
-        """Through what, for people."""
+        """A description of the node or client, for people."""
         return repr(self._way.cluster)
 
     def close(self) -> None:
         self._way.close()
 
-    def send(self, call: bytes, confirm: Callable[[], bytes]) -> Later[Any]:
-        """Have the call made beside what the caller does next."""
+    def send(self, call: bytes, confirm: Callable[[], bytes]) -> CommandFuture[Any]:
+        """Send the call in the background."""
         with fork_lock():
             sender = self._sender
             if sender is None or sender.pid != os.getpid():
-                seconds = LATER_SECONDS if self._timeout_seconds is None else self._timeout_seconds
-                sender = self._sender = Sender(self._apply, seconds)
+                seconds = DEFAULT_CALL_SECONDS if self._timeout_seconds is None else self._timeout_seconds
+                sender = self._sender = BatchSender(self._apply, seconds)
                 self._way.senders.add(sender)
         return sender.send(call, confirm)
 
     def seal(self, method: Method[..., Any]) -> bytes:
-        """What calls of the method begin with; the same for all objects of this way."""
+        """Return the sealed names of the method, cached for all objects that share this link."""
         sealed = self._way.sealed.get(method)
         if sealed is None:
             sealed = self._way.sealed[method] = seal_method(self._kind._geraft_name, method)
         return sealed
 
     def choose(self, method: Method[..., Any]) -> Method[..., Any]:
-        """The version of a command that the cluster can run now. Raises Refused if it can run none.
+        """Return the version of a command that the cluster can run now. Raises Refused if there is none.
 
-        An entry that the class of the nodes lacks would hold up all of them, as none may leave it out: a caller with a
-        newer class must not be able to write one by mistake. Of many first calls at once, one asks the members.
+        An entry that the nodes' class lacks would block all of them, as no node may skip it. So a caller with a newer
+        class must not write one by mistake. Of many first calls at the same time, one asks the members.
         """
-        if self._has_chosen:  # by now it is about one command that not all members know
+        if self._has_chosen:  # after the first call, only commands that some members lack get here
             return self._choose(method)
-        seconds = LATER_SECONDS if self._timeout_seconds is None else self._timeout_seconds
+        seconds = DEFAULT_CALL_SECONDS if self._timeout_seconds is None else self._timeout_seconds
         chosen: list[Method[..., Any]] = []
-        if not self._choosing.run(lambda: chosen.append(self._choose(method)), min(2 * SOON_SECONDS, seconds / 10)):
+        if not self._choosing.run(
+            lambda: chosen.append(self._choose(method)), min(2 * MEMBER_ANSWER_SECONDS, seconds / 10)
+        ):
             return method if self.seal(method) in self.known else self._choose(method)
         self._has_chosen = True
         return chosen[0]
@@ -225,22 +246,22 @@ class Link:
         older = self._older(method)
         if not older:
             return self._confirmed(method)
-        versions = self._way.versions.setdefault(self._kind, Versions(self.seal, self._ask_members))
-        chosen = versions.choose([method, *older], lambda: self._ask_leader(ask_what_is_used(method.name)))
+        versions = self._way.versions.setdefault(self._kind, VersionSelector(self.seal, self._ask_members))
+        chosen = versions.choose([method, *older], lambda: self._ask_leader(pack_version_query(method.name)))
         if chosen is method:
             self._way.known.add(self.seal(method))
         return chosen
 
     def _older(self, method: Method[..., Any]) -> list[Method[..., Any]]:
-        """The versions of it before this one that the class still has, the newest first."""
+        """Return the earlier versions of the command that the class still has, the newest first."""
         name = method.noun, method.name
         same = (one for one in self._kind._geraft_methods.values() if (one.noun, one.name) == name)
         return sorted((one for one in same if one.version < method.version), key=lambda one: -one.version)
 
     def _confirmed(self, method: Method[..., Any]) -> Method[..., Any]:
-        """The command as the members have it: all its parameters, or without those that some of them lack yet.
+        """Return the command as the members have it: with all parameters, or without those that some members lack.
 
-        They are asked once for all commands. Raises Refused if the leader has no such command.
+        The members are asked once for all commands. Raises Refused if the leader lacks the command.
         """
         shorter, until = self._way.shorter.get(method, (method, 0.0))
         if monotonic() < until:
@@ -259,25 +280,27 @@ class Link:
                 return one
         if of_leader[method]:
             raise Refused(f"the leader can't run {method.attribute}, so nothing was written: {of_leader[method]}")
-        return method  # it is quite new, and who lacks it waits for the newer class
+        return method  # a new command: members that lack it wait at the entry for the newer class
 
     def _why_not(self, methods: Sequence[Method[..., Any]]) -> tuple[dict[Any, str], dict[Any, str]]:
-        """What keeps the leader from running each of them, and what keeps another member that answers soon; or ""."""
-        request = ask_what_is_known([self.seal(one) for one in methods])
+        """Return for each method why the leader can't run it, and why another member that answers soon can't; or ""."""
+        request = pack_method_check([self.seal(one) for one in methods])
         try:
             of_leader = dict(zip(methods, self._ask_leader(request), strict=True))
         except (TypeError, ValueError) as error:
             raise self._holds_another(error) from None
-        told = [read_answer(one) for one in self._ask_members(request, SOON_SECONDS).values() if type(one) is bytes]
+        told = [
+            read_answer(one) for one in self._ask_members(request, MEMBER_ANSWER_SECONDS).values() if type(one) is bytes
+        ]
         return of_leader, {one: max((each[place] for each in told), default="") for place, one in enumerate(methods)}
 
     def _ask_leader(self, request: bytes) -> Any:
-        options: dict[str, Any] = {"consistency": "lease"}  # which only the leader answers, and not whoever is asked
+        options: dict[str, Any] = {"consistency": "lease"}  # only the leader answers such reads
         if self._timeout_seconds is not None:
             options["timeout_seconds"] = self._timeout_seconds
         try:
             return read_answer(self._way.cluster.read(request, **options))
-        except (ReadFailed, AnswerLost) as error:  # whatever another app makes of the question
+        except (ReadFailed, AnswerLost) as error:  # another app may answer anything
             raise self._holds_another(error) from None
 
     def _holds_another(self, error: Exception) -> Refused:
@@ -285,22 +308,22 @@ class Link:
 
     def _ask_members(self, request: bytes, timeout_seconds: float = 1.0) -> Mapping[str, bytes | GeraftError]:
         ask = getattr(self._way.cluster, "read_everywhere", None)
-        if ask is None:  # one that is no cluster, as in tests
+        if ask is None:  # a test double
             return {"": self._way.cluster.read(request, consistency="lease")}
         answers: Mapping[str, bytes | GeraftError] = ask(request, timeout_seconds)
         return answers
 
     def command(self, method: Command[P, R]) -> CommandCall[P, R]:
-        return SentCommand(self, method)
+        return RemoteCommand(self, method)
 
     def query(self, method: Query[P, R]) -> QueryCall[P, R]:
-        return SentQuery(self, method)
+        return RemoteQuery(self, method)
 
 
-class SentCommand(CommandCall[P, R]):
-    """A command that the cluster runs."""
+class RemoteCommand(CommandCall[P, R]):
+    """A command that is sent to the cluster."""
 
-    def __init__(self, link: Link, method: Command[P, R]) -> None:
+    def __init__(self, link: ClusterLink, method: Command[P, R]) -> None:
         self._apply = link.apply
         self._link = link
         self._method = method
@@ -314,7 +337,7 @@ class SentCommand(CommandCall[P, R]):
         return f"<{self._method.attribute} of {self._link.reached}>"
 
     def _as_known(self, call: bytes, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
-        """The call in the version that the cluster can run now. Raises Refused if it can run none."""
+        """Return the call in a version that the cluster can run now. Raises Refused if there is none."""
         if self._sealed in self._known:
             return call
         method = self._link.choose(self._method)
@@ -343,7 +366,7 @@ class SentCommand(CommandCall[P, R]):
         if not packed:
             return []
         packed = [(self._as_known(*one), *one[1:]) for one in packed]
-        return all_or_raise(read_answer(self._apply(pack_at_once([call for call, *_ in packed]))))
+        return all_or_raise(read_answer(self._apply(pack_batch([call for call, *_ in packed]))))
 
     def _pack_one(self, place: int, one: Arguments) -> tuple[bytes, tuple[Any, ...], Mapping[str, Any]]:
         try:
@@ -358,15 +381,15 @@ class SentCommand(CommandCall[P, R]):
             f" {type(one).__name__}, as call {place} is: for one argument write (argument,)"
         )
 
-    def later(self, *args: P.args, **kwargs: P.kwargs) -> Later[R]:
+    def later(self, *args: P.args, **kwargs: P.kwargs) -> CommandFuture[R]:
         call = self._pack(args, kwargs)
         return self._link.send(call, partial(self._as_known, call, args, kwargs))
 
 
-class SentQuery(QueryCall[P, R]):
-    """A query that a node answers."""
+class RemoteQuery(QueryCall[P, R]):
+    """A query that is sent to a node."""
 
-    def __init__(self, link: Link, method: Query[P, R]) -> None:
+    def __init__(self, link: ClusterLink, method: Query[P, R]) -> None:
         self._read = link.read
         self._link = link
         self._method = method
@@ -379,7 +402,7 @@ class SentQuery(QueryCall[P, R]):
         method = self._method
         if len(args) == method.positional and not kwargs:
             request = pack_call(self._sealed, method, args)
-        else:  # the node that answers may not know yet what is left out
+        else:  # the answering node may lack the parameters that are left out
             count = method.count_given(args, kwargs)
             request = pack_call(self._link.seal(method.before(count)), method, method.bind(args, kwargs)[:count])
         result: R = read_answer(self._read(request))

@@ -1,4 +1,4 @@
-"""command and query: what makes a method of a replicated object one that the cluster runs."""
+"""The decorators command and query, and the behaviour of their methods on a plain object."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, PartlyApplie
 from geraft.objects.context import Context
 
 if TYPE_CHECKING:
-    from geraft.objects.command_future import Later
+    from geraft.objects.command_future import CommandFuture
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -20,60 +20,62 @@ R_co = TypeVar("R_co", covariant=True)
 F = TypeVar("F", bound=Callable[..., Any])
 
 LINK = "_geraft_link"
-"""The attribute that an object has if it stands for one in a cluster; one without it is the state itself."""
+"""The attribute that stand-ins have, and plain objects lack."""
 
 Arguments = tuple[Any, ...] | Mapping[str, Any]
 """The arguments of one call: in order, or by name."""
 
 
 class CommandCall(Generic[P, R_co]):
-    """What `bank.deposit` is: called, it changes the object on every node and gives the method's answer."""
+    """A command of an object, such as `bank.deposit`: calling it changes the object on every node."""
 
     @abstractmethod
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
-        """Blocks until the command is applied, and gives what the method returned.
+        """Block until the command is applied, and return the result of the method.
 
-        Raises what RaftNode.apply and Client.apply raise; Refused if the method did; CommandFailed if it raised
-        anything else, which has changed nothing; ArgumentRefused if an argument can't be sent.
+        Raises the errors of RaftNode.apply and Client.apply: Refused if the method raised it; CommandFailed if it
+        raised anything else, which has changed nothing; ArgumentRefused if an argument can't be serialised.
         """
 
     @abstractmethod
     def commit(self, *args: P.args, **kwargs: P.kwargs) -> int:
-        """Blocks only until a quorum has the command on disk, and gives its index. It is applied later, whatever comes
-        of it."""
+        """Block only until a quorum has the command on disk, and return its log index.
 
-    @abstractmethod
-    def many(self, calls: Iterable[Arguments]) -> list[R_co]:
-        """Call it once for each tuple of arguments, or dict of them by name, in one entry of the log.
-
-            bank.deposit.many([("ann", 500), ("bob", 20)])
-
-        Costs one write, however many there are, and nothing comes between them. Gives the answers in order. Raises
-        PartlyApplied if some were refused, with the outcome of each; CommandFailed if one raised anything else: then
-        none is applied.
+        The command is applied later; its result is not returned.
         """
 
     @abstractmethod
-    def later(self, *args: P.args, **kwargs: P.kwargs) -> Later[R_co]:
-        """Call it beside what the caller does next; get() of what this gives blocks until the answer is there.
+    def many(self, calls: Iterable[Arguments]) -> list[R_co]:
+        """Call the command once for each tuple of arguments, or dict of them by name, in one log entry.
 
-        Calls that wait go out together, in the order in which they were made. Blocks only if very many wait. The end of
-        a with block over the object waits for all of them.
+            bank.deposit.many([("ann", 500), ("bob", 20)])
+
+        Costs one write, however many calls there are, and no other command comes between them. Returns the results in
+        order. Raises PartlyApplied if some calls were refused, with the outcome of each; CommandFailed if one raised
+        anything else: then none is applied.
+        """
+
+    @abstractmethod
+    def later(self, *args: P.args, **kwargs: P.kwargs) -> CommandFuture[R_co]:
+        """Send the command in the background. Returns a future at once, whose get() blocks until the result is there.
+
+        Pending calls are sent in batches, in the order in which they were made. Blocks only if a very large number is
+        pending. The end of a with block over the object waits for all of them.
         """
 
 
 class QueryCall(Generic[P, R_co]):
-    """What `bank.balance` is: called, it asks the object and changes nothing."""
+    """A query of an object, such as `bank.balance`: calling it changes nothing."""
 
     @abstractmethod
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
-        """Blocks until the method has answered. Raises what RaftNode.read and Client.read raise."""
+        """Block until the method has run, and return its result. Raises the errors of RaftNode.read and Client.read."""
 
 
 class Method(Generic[P, R]):
     """A method that the cluster runs.
 
-    name, version: what entries of the log call it. attribute: what the class calls it.
+    name, version: identify it in log entries. attribute: its name in the class.
     """
 
     noun = "method"
@@ -90,7 +92,7 @@ class Method(Generic[P, R]):
         self.version = version
         self.attribute = function.__name__
         self.__doc__ = function.__doc__
-        self.__wrapped__ = function  # what help() and inspect show
+        self.__wrapped__ = function  # for help() and inspect
         if not inspect.signature(function).parameters:
             raise ConfigError(f"{function.__qualname__} must take the object as its first argument: add self")
         _, *parameters = inspect.signature(function).parameters.values()
@@ -106,9 +108,11 @@ class Method(Generic[P, R]):
         self.required = sum(one.default is one.empty for one in parameters)
         self.by_name = tuple(one.name for one in parameters if one.kind is one.KEYWORD_ONLY)
         self.positional = -1 if self.by_name else len(self.parameters)
-        """So many arguments in order are all of them; -1 if some have to be named."""
+        """The number of arguments of a call with positional arguments only; -1 if the method has keyword-only ones."""
         self.run: Callable[..., R] = self._run_by_name if self.by_name else self.function
-        """Calls it on a state with what bind gave, or gave before parameters with defaults were added."""
+        """Calls the method on a state with the arguments from bind, also from a version of the class with fewer
+        parameters.
+        """
 
     def __set_name__(self, owner: type, attribute: str) -> None:
         self.attribute = attribute
@@ -117,7 +121,7 @@ class Method(Generic[P, R]):
         return f"<{self.noun} {self.function.__qualname__}, version {self.version}>"
 
     def before(self, count: int) -> Self:
-        """The method as it was with its first so many parameters, before the others were added."""
+        """Return the method as it was with only its first `count` parameters."""
         if count == len(self.parameters):
             return self
         older = self._before.get(count)
@@ -128,9 +132,10 @@ class Method(Generic[P, R]):
         return older
 
     def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, ...]:
-        """All arguments in order, with the defaults of today: so an entry means the same after they have changed.
+        """Return all arguments in order, including today's defaults, so that the entry means the same after they have
+        changed.
 
-        Raises ArgumentRefused, which is a TypeError, where Python would raise one.
+        Raises ArgumentRefused, a TypeError, where Python would raise a TypeError.
         """
         if len(args) == self.positional and not kwargs:
             return args
@@ -142,12 +147,12 @@ class Method(Generic[P, R]):
         return tuple(bound.arguments.values())
 
     def given(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """The arguments that a call names, by name, without defaults. Raises as bind."""
+        """Return the arguments that a call passes, by name, without defaults. Raises like bind."""
         self.bind(args, kwargs)
         return dict(self.signature.bind(*args, **kwargs).arguments)
 
     def count_given(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> int:
-        """How many parameters a call needs: without those at the end that it leaves to their defaults."""
+        """Return the number of parameters that a call needs, without trailing ones that are left to their defaults."""
         given = self.given(args, kwargs)
         return max([self.required, *(place + 1 for place, name in enumerate(self.parameters) if name in given)])
 
@@ -159,7 +164,7 @@ class Method(Generic[P, R]):
 
 
 class Command(Method[P, R]):
-    """What @command makes of a method."""
+    """The result of @command."""
 
     noun = "command"
 
@@ -175,16 +180,16 @@ class Command(Method[P, R]):
         if link is None:
             return DirectCommand(self, instance)
         call: CommandCall[P, R] = link.command(self)
-        attributes[self.attribute] = call  # where the next look finds it, without us
+        attributes[self.attribute] = call  # the next access finds it there, without this descriptor
         return call
 
 
 class Query(Method[P, R]):
-    """What @query makes of a method."""
+    """The result of @query."""
 
     noun = "query"
     of_node = False
-    """Whether a node answers it from a memory of its own, so that others may answer something else."""
+    """Whether a node answers from its own memory, so that other nodes may give different answers."""
 
     @overload
     def __get__(self, instance: None, owner: type) -> Self: ...
@@ -207,17 +212,18 @@ def command(method: Callable[Concatenate[Any, P], R], /) -> Command[P, R]: ...
 @overload
 def command(*, version: int = 1, name: str = "") -> Callable[[Callable[Concatenate[Any, P], R]], Command[P, R]]: ...
 def command(method: Any = None, /, *, version: int = 1, name: str = "") -> Any:
-    """Make a method one that changes a replicated object: it runs on every node, at the same place of the log.
+    """Make a method a command: it changes the replicated object, and runs on every node at the same position in the
+    log.
 
         @geraft.command
         def deposit(self, account: str, cents: int) -> int: ...
 
-    It may depend on nothing but the object and its arguments: no clock, no random numbers, no order of a set.
-    self.context has a time, random numbers and new ids that are the same on every node. raise geraft.Refused("why") for
-    what can't be done, before anything is changed.
+    The method must be deterministic: its effect may depend only on the object and the arguments, not on clocks, random
+    numbers or the order of a set. self.context supplies a time, random numbers and new ids that are the same on every
+    node. To reject a call, raise geraft.Refused("why") before you change anything.
 
-    version, name: what the log calls it. Raise the version when the same call shall do something else, and keep the old
-    method beside it for what was written before: docs/objects.md shows how.
+    version, name: identify the command in the log. When the same call shall do something else, raise the version, and
+    keep the old method for existing log entries: see docs/objects.md.
     """
     if method is None:
         return lambda method: Command(method, name, version)
@@ -229,7 +235,7 @@ def query(method: Callable[Concatenate[Any, P], R], /) -> Query[P, R]: ...
 @overload
 def query() -> Callable[[Callable[Concatenate[Any, P], R]], Query[P, R]]: ...
 def query(method: Any = None, /) -> Any:
-    """Make a method one that reads a replicated object. It must change nothing.
+    """Make a method a query: it reads the replicated object, and must not change it.
 
     @geraft.query
     def balance(self, account: str) -> int: ...
@@ -241,16 +247,16 @@ ON_CALLER = "_geraft_on_caller"
 
 
 def on_caller(function: F) -> F:
-    """Let a method run where it is called, in a cluster too: over commands and queries, without the state."""
+    """Let a method run in the caller's process, also on a stand-in. It can call commands and queries only."""
     setattr(function, ON_CALLER, True)
     return function
 
 
-# On the state itself --------------------------------------------------------------------------------------------------
+# On a plain object ----------------------------------------------------------------------------------------------------
 
 
 class DirectCommand(CommandCall[P, R]):
-    """A command of a plain object: a method as any other. So one can call another, and a test needs no cluster."""
+    """A command of a plain object: an ordinary method call. So commands can call each other, also in tests."""
 
     __slots__ = ("_method", "_state")
 
@@ -286,14 +292,14 @@ class DirectCommand(CommandCall[P, R]):
             for one in calls:
                 try:
                     outcomes.append(answer(one))
-                except Refused as refused:  # which leaves the others alone, as in a cluster
+                except Refused as refused:  # the other calls are applied, as in a cluster
                     outcomes.append(refused)
         return all_or_raise(outcomes)
 
-    def later(self, *args: P.args, **kwargs: P.kwargs) -> Later[R]:
-        from geraft.objects.command_future import Later
+    def later(self, *args: P.args, **kwargs: P.kwargs) -> CommandFuture[R]:
+        from geraft.objects.command_future import CommandFuture
 
-        later: Later[R] = Later()
+        later: CommandFuture[R] = CommandFuture()
         try:
             later.end(self(*args, **kwargs))
         except Exception as error:
@@ -302,7 +308,7 @@ class DirectCommand(CommandCall[P, R]):
 
 
 class DirectQuery(QueryCall[P, R]):
-    """A query of a plain object: a method as any other."""
+    """A query of a plain object: an ordinary method call."""
 
     __slots__ = ("_method", "_state")
 
@@ -316,7 +322,7 @@ class DirectQuery(QueryCall[P, R]):
 
 
 def all_or_raise(outcomes: list[Any]) -> list[Any]:
-    """The answers of calls made at once, if each has one."""
+    """Return the results of a batch of calls. Raises PartlyApplied if any call has none."""
     errors = [(place, one) for place, one in enumerate(outcomes) if isinstance(one, Refused | AnswerLost)]
     if not errors:
         return outcomes

@@ -1,4 +1,4 @@
-"""Which dataclasses and enums may stand in the calls, answers and snapshots of replicated objects."""
+"""register_type: the dataclasses and enums that may be used in calls, results and snapshots of replicated objects."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ Kind = TypeVar("Kind", bound=type)
 
 
 class Registered(NamedTuple):
-    """A class whose objects may stand in calls.
+    """A registered class.
 
-    name: what the log calls it. fields: of a dataclass, in order; None for an enum.
+    name: its name in the log. fields: those of a dataclass, in order; None for an enum.
     """
 
     kind: type[Any]
@@ -32,15 +32,16 @@ def register_type(kind: Kind, /) -> Kind: ...
 @overload
 def register_type(*, name: str) -> Callable[[Kind], Kind]: ...
 def register_type(kind: Any = None, /, *, name: str = "") -> Any:
-    """Let a dataclass or an enum be an argument, an answer and a part of the state of replicated objects.
+    """Allow a dataclass or an enum as argument, result and state of replicated objects.
 
         @geraft.register_type
         @dataclass
         class Account: ...
 
-    name: what the log and the snapshots call it, by default the name of the class: give the old one to a class that was
-    renamed. Each process that uses the object must register it. A dataclass is kept by its fields, and made again from
-    them without a call of __init__ or __post_init__; a field that is added later needs a default.
+    name: the name in log and snapshots, by default that of the class; keep the old one when you rename the class. Each
+    process that uses the object has to register the class. A dataclass is stored as its fields, and restored without
+    calling __init__ or __post_init__; a field that is added later needs a default.
+
     Raises ConfigError for other classes, and for a name that another class has.
     """
     if kind is None:
@@ -53,7 +54,7 @@ def _register(kind: Any, name: str) -> Any:
         raise ConfigError(f"register_type takes a dataclass or an enum, below its decorator @dataclass, not {kind!r}")
     name = name or kind.__name__
     taken = by_name.get(name)
-    if taken is not None and _place(taken.kind) != _place(kind):  # a module that is loaded anew registers its own again
+    if taken is not None and _place(taken.kind) != _place(kind):  # a reloaded module registers its classes again
         raise ConfigError(
             f"{_place(taken.kind)} is registered as {name!r}: register {_place(kind)} under another one, as"
             f' @register_type(name="...")'

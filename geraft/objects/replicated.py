@@ -1,4 +1,4 @@
-"""ReplicatedObject: a class whose methods are the commands of a cluster."""
+"""ReplicatedObject: the base class of objects whose methods are the commands and queries of a cluster."""
 
 from __future__ import annotations
 
@@ -14,17 +14,18 @@ from geraft.objects.methods import LINK, ON_CALLER, Method
 if TYPE_CHECKING:
     from geraft.node.opened_node import OpenedNode
     from geraft.node.raft_node import RaftNode
-    from geraft.objects.link import Cluster, Link
+    from geraft.objects.link import Cluster, ClusterLink
+    from geraft.objects.snapshots import GradualSnapshot, GradualStateHash
     from geraft.rights import Key
 
-RESERVED = ("context", "node", "over", "wait_until_applied", "with_options")
-"""What the base class has: a state can't use these names."""
-CALLED = ("time_passed", "next_deadline", "state_hash")
-"""Methods that a class may have, for the node to call."""
+RESERVED_NAMES = ("context", "node", "over", "wait_until_applied", "with_options")
+"""Attributes of the base class, which a subclass can't use for its state."""
+NODE_HOOKS = ("time_passed", "next_deadline", "state_hash")
+"""Optional methods of a class that the nodes call."""
 
 
 class ReplicatedObject:
-    """An object that every node of a cluster holds alike. Its methods are its commands and queries.
+    """An object that is replicated on every node of a cluster. Its methods are its commands and queries.
 
         class Bank(geraft.ReplicatedObject):
             def __init__(self) -> None:
@@ -38,37 +39,45 @@ class ReplicatedObject:
         bank = geraft.open("n1", Bank, id="n1", members={...})
         bank.deposit("ann", 500)
 
-    geraft.open and Bank.over give a Bank that stands for the one in the cluster: it has the same methods, and no state
-    of its own. Bank() is a plain object, the state: each node makes one, and tests may. Commands and queries run one at
-    a time, so they need no locks.
+    geraft.open and Bank.over return a stand-in: a Bank with the same methods and no state of its own, which sends each
+    call to the cluster. Bank() is a plain object with the state; each node creates one, and tests can do so as well.
+    Commands and queries run one at a time, so they need no locks.
 
-    Snapshots hold the attributes, which may be whatever may be an argument (docs/objects.md lists it). A class may have
-    methods of its own instead: snapshot(self) -> bytes, and restore(self, snapshot: bytes) -> None for a new object.
+    Snapshots contain the attributes; these may have any type that is allowed for arguments (see docs/objects.md). A
+    class may define its own snapshot(self) -> bytes, and restore(self, snapshot: bytes) -> None, which is called on a
+    new object.
 
-    Some more are called on every node, if the class has them. time_passed(self) -> None comes before the commands of an
-    entry with a later time than the one before, for what expires. next_deadline(self) -> float | None says at which
-    context.elapsed_seconds that is wanted next though nobody calls a command; None for never. state_hash(self, anew:
-    bool) -> bytes gives a hash by which the nodes find out whether their states differ, as RaftApp.state_hash does.
+    Optional methods, called on every node:
 
-    class Bank(ReplicatedObject, name="Bank"): what log and snapshots call the class, for one that was renamed.
+    time_passed(self) -> None: called before the commands of an entry whose log time is later than that of the entry
+    before, to remove what has expired.
+
+    next_deadline(self) -> float | None: the context.elapsed_seconds at which time_passed has to be called next, even if
+    there are no commands; None for never.
+
+    state_hash(self, anew: bool) -> bytes: a hash by which nodes detect that their states differ; see
+    RaftApp.state_hash.
+
+    class Bank(ReplicatedObject, name="Bank"): the name of the class in log and snapshots; keep it when you rename the
+    class.
     """
 
-    __slots__ = ("__dict__", "__weakref__", "_geraft_context")  # which so is no attribute of the state
+    __slots__ = ("__dict__", "__weakref__", "_geraft_context")  # a slot, so that it is not an attribute of the state
 
     _geraft_context: Context
     _geraft_name: ClassVar[str] = ""
     _geraft_methods: ClassVar[Mapping[str, Method[..., Any]]] = {}
-    """The methods by attribute."""
+    """The commands and queries by attribute."""
 
     def __init_subclass__(cls, *, name: str = "", **others: Any) -> None:
         super().__init_subclass__(**others)
         if LINK in vars(cls):
-            return  # what stands for an object is of its class in all but the state
+            return  # a stand-in has the methods of its class already
         cls._geraft_name = name or cls.__name__
         cls._geraft_methods = _methods_of(cls)
         if hasattr(cls, "snapshot") != hasattr(cls, "restore"):
             raise ConfigError(f"{cls.__name__} needs both snapshot() and restore(), or neither of them")
-        for called in CALLED:
+        for called in NODE_HOOKS:
             if isinstance(getattr(cls, called, None), Method):
                 raise ConfigError(f"{cls.__name__}.{called} is called by the nodes: take its decorator away")
         if "__slots__" in vars(cls) and not hasattr(cls, "snapshot"):
@@ -83,16 +92,16 @@ class ReplicatedObject:
         consistency: str = "linearizable",
         exactly_once: bool = False,
     ) -> Self:
-        """The object of this class that the cluster holds, reached through a node or a client.
+        """Return the object of this class that the cluster holds, reached through a node or a client.
 
             bank = Bank.over(Client("10.0.0.1:7001,10.0.0.2:7001"))
 
-        cluster: a RaftNode, one of a RaftHost's group, or a Client; it stays yours to close. The options hold for every
-        call, as with_options tells. Asks nobody yet. Raises ConfigError.
+        cluster: a RaftNode, a node of a RaftHost's group, or a Client; the caller has to close it. For the options see
+        with_options; they apply to every call. Sends nothing. Raises ConfigError.
         """
-        from geraft.objects.link import Link
+        from geraft.objects.link import ClusterLink
 
-        return cast(Self, stand_in(cls, Link.to(cluster, cls, timeout_seconds, consistency, exactly_once)))
+        return cast(Self, make_stand_in(cls, ClusterLink.to(cluster, cls, timeout_seconds, consistency, exactly_once)))
 
     def with_options(
         self,
@@ -103,47 +112,72 @@ class ReplicatedObject:
         min_index: int | None = None,
         max_age_seconds: float | None = None,
     ) -> Self:
-        """The same object, called in another way: bank.with_options(timeout_seconds=2.0).deposit("ann", 500).
+        """Return the same object with other call options: bank.with_options(timeout_seconds=2.0).deposit("ann", 500).
 
-        timeout_seconds: how long a call may block; by default as long as the node's or client's. consistency: of
-        queries, "linearizable", "lease" or "stale", as in RaftNode.read. exactly_once: repeat a command whose outcome
-        is unknown, and have it applied once all the same, by a session of the node; a Client is made so. min_index:
-        have queries answered by the node that is asked, once it has applied that entry: with what deposit.commit gave,
-        they see that command on any node. max_age_seconds: the same for all commands that were answered so long ago.
-        What is not given stays as it is. On a plain object nothing changes.
+        timeout_seconds: the time limit of a call; by default that of the node or client. consistency: of queries,
+        "linearizable", "lease" or "stale", as in RaftNode.read. exactly_once: repeat commands whose outcome is unknown,
+        and apply them once nevertheless, with a session of the node; for a Client, set this when you create it.
+        min_index: let the asked node answer queries itself once it has applied this entry; with the result of
+        deposit.commit, queries see that command on any node. max_age_seconds: let the asked node answer queries itself,
+        including all commands that were answered at least this long ago.
+
+        Omitted options keep their values. On a plain object this has no effect.
         """
         link = self._geraft_link_or_none()
         if link is None:
             return self
         changed = link.changed(timeout_seconds, consistency, exactly_once, min_index, max_age_seconds)
-        return cast(Self, stand_in(type(self), changed))
+        return cast(Self, make_stand_in(type(self), changed))
 
     def wait_until_applied(self, index: int, timeout_seconds: float | None = None) -> int:
-        """Block until the node has applied the command at index, as deposit.commit gives it; gives how far it is then.
+        """Block until the node has applied the entry at index, as returned by deposit.commit; return its last applied
+        index.
 
-        timeout_seconds: by default as for every call. Raises NothingHappened errors, as ReadTimeout. A plain object has
-        applied all that it was told.
+        timeout_seconds: by default that of the calls. Raises NothingHappened errors, such as ReadTimeout. On a plain
+        object this returns at once.
         """
         link = self._geraft_link_or_none()
         return self.context.index if link is None else link.wait_until_applied(index, timeout_seconds)
 
     @classmethod
     def _geraft_keys_of(cls, method: Method[..., Any], arguments: Sequence[Any]) -> list[Key] | None:
-        """What a call is about, as geraft.rights wants it. None, as an object has no keys that we know of."""
+        """Return the keys that a call accesses, for the rules of geraft.rights; None if unknown, as for all objects of
+        users.
+        """
+        return None
+
+    def _geraft_check(self, method: Method[..., Any], arguments: Sequence[Any]) -> bool:
+        """Raise Refused for a call that must not run on this state. Classes of users do that in their commands.
+
+        Returns whether the result holds for every call with plain arguments of the same types.
+        """
+        return True
+
+    def _geraft_begin_snapshot(self, check_hashes: bool) -> GradualSnapshot | None:
+        """Begin a snapshot of the present state that commands need not wait for; None if the object has none.
+
+        check_hashes: whether it has to detect changes outside of commands, by a hash of the whole state.
+        """
+        return None
+
+    def _geraft_begin_hash(self, anew: bool) -> GradualStateHash | None:
+        """Begin a hash of the present state that commands need not wait for; None if state_hash takes little time."""
         return None
 
     @property
     def context(self) -> Context:
-        """The time, a place in the log, random numbers and new ids, for the methods of the class: the same on every
-        node. Only the state has it."""
+        """Log time, log index, random numbers and new ids for the methods of the class: the same on every node.
+
+        Only the state has a context; a stand-in does not.
+        """
         context = getattr(self, "_geraft_context", None)
         if not isinstance(context, Context):
-            context = self._geraft_context = Context(self)  # refused by an object that stands for the state
+            context = self._geraft_context = Context(self)  # a stand-in refuses the assignment
         return context
 
     @property
     def node(self) -> RaftNode | OpenedNode:
-        """The node through which the object is reached: for its status, its members, its snapshots.
+        """The node through which the object is reached, for its status, members and snapshots.
 
         Raises ConfigError if there is none: the object is plain, or reached through a client.
         """
@@ -158,20 +192,24 @@ class ReplicatedObject:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Wait for calls that were made for later. Then stop the node, if geraft.open started it for this object; what
-        was given to over() stays as it is."""
+        """Wait for pending asynchronous commands. Then stop the node, if geraft.open started it for this object.
+
+        A node or client that was passed to over() stays open.
+        """
         link = self._geraft_link_or_none()
         if link is not None:
             link.close()
 
     def _geraft_kept(self) -> dict[str, Any]:
-        """What callers keep beside the object in their process: one dict for all that came from one open or over."""
+        """Return a dict for data that callers keep in their process; shared by all objects from the same open() or
+        over().
+        """
         link = self._geraft_link_or_none()
         kept: dict[str, Any] = vars(self).setdefault("_geraft_beside", {}) if link is None else link.kept
         return kept
 
-    def _geraft_link_or_none(self) -> Link | None:
-        link: Link | None = vars(self).get(LINK)
+    def _geraft_link_or_none(self) -> ClusterLink | None:
+        link: ClusterLink | None = vars(self).get(LINK)
         return link
 
 
@@ -186,7 +224,7 @@ def _methods_of(kind: type) -> dict[str, Method[..., Any]]:
                     f"{base.__name__}.{attribute} stands in place of a {methods[attribute].noun}: put its decorator"
                     " above it, too"
                 )
-            if attribute in RESERVED and base is not ReplicatedObject and issubclass(base, ReplicatedObject):
+            if attribute in RESERVED_NAMES and base is not ReplicatedObject and issubclass(base, ReplicatedObject):
                 raise ConfigError(f"{base.__name__}.{attribute}: geraft needs this name itself, choose another one")
     taken: dict[tuple[str, str, int], str] = {}
     for attribute, method in methods.items():
@@ -199,15 +237,17 @@ def _methods_of(kind: type) -> dict[str, Method[..., Any]]:
     return methods
 
 
-# Standing for an object in a cluster ----------------------------------------------------------------------------------
+# Stand-ins: objects that send their calls to the cluster --------------------------------------------------------------
 
 
-class _OfTheState:
-    """In place of what only the state has: to read a default of the class here would be a wrong answer."""
+class _StateAttribute:
+    """Replaces an attribute of the state in a stand-in, where reading the default of the class would give a wrong
+    value.
+    """
 
     def __init__(self, owner: str, attribute: str) -> None:
         self._sentence = (
-            f"{owner}.{attribute} belongs to the state, which the nodes hold: reach it by a @query or a @command"
+            f"{owner}.{attribute} belongs to the state, which is on the nodes: access it with a @query or a @command"
         )
 
     def __get__(self, instance: object, owner: type) -> Any:
@@ -217,12 +257,24 @@ class _OfTheState:
         raise AttributeError(self._sentence)
 
 
-def _refuse_attribute(self: object, attribute: str, *_: object) -> Any:
+def _refuse_attribute(self: object, attribute: str, *value: object) -> Any:
+    kind = type(self)
     if attribute in ("close", "stop"):
-        raise AttributeError(f"{type(self).__name__}.{attribute}: leave the with block, or call .node.stop()")
+        raise AttributeError(f"{kind.__name__}.{attribute}: leave the with block, or call .node.stop()")
+    meant = [] if value or attribute[0] == "_" or hasattr(kind, attribute) else _like(kind, attribute)
+    cause = f"did you mean {meant[0]}? This" if meant else "this"
     raise AttributeError(
-        f"{type(self).__name__}.{attribute}: this object stands for the one that the nodes hold, and has no state:"
-        " reach it by a @query or a @command"
+        f"{kind.__name__}.{attribute}: {cause} object stands for the one on the nodes, and has no state:"
+        " access it with a @query or a @command"
+    )
+
+
+def _like(kind: type[Any], attribute: str) -> list[str]:
+    """Return the method that was probably meant, if there is one."""
+    from difflib import get_close_matches
+
+    return get_close_matches(
+        attribute, [name for name in dir(kind) if name in RESERVED_NAMES or _runs_on_caller(kind, name)], 1
     )
 
 
@@ -230,18 +282,20 @@ def _repr_of_stand_in(self: Any) -> str:
     return f"<{type(self).__name__} of {self._geraft_link_or_none().reached}>"
 
 
-OWN_WAYS: dict[str, Any] = {
+STAND_IN_METHODS: dict[str, Any] = {
     "__repr__": _repr_of_stand_in,
     "__str__": object.__str__,
     "__eq__": object.__eq__,
     "__hash__": object.__hash__,
     "__bool__": lambda self: True,
 }
-"""What Python asks of any object, a prompt and a debugger too: a dataclass, say, would answer out of the state."""
+"""Methods that Python, a prompt or a debugger calls on any object. Those of a dataclass, for example, would read the
+state.
+"""
 
 
-def _runs_here(kind: type[Any], name: str) -> bool:
-    """Whether the class has a method of the name that needs no state where it is called."""
+def _runs_on_caller(kind: type[Any], name: str) -> bool:
+    """Return whether the class has a method of this name that a stand-in can run without the state."""
     found = getattr_static(kind, name, None)
     return isinstance(found, Method) or hasattr(found, ON_CALLER)
 
@@ -249,8 +303,8 @@ def _runs_here(kind: type[Any], name: str) -> bool:
 _stand_ins: dict[type, type] = {}
 
 
-def stand_in(kind: type[Any], link: Link) -> Any:
-    """An object of the class that has its commands and queries, and nothing of the state."""
+def make_stand_in(kind: type[Any], link: ClusterLink) -> Any:
+    """Return an object of the class that has its commands and queries, and no state."""
     of_calls = _stand_ins.get(kind)
     if of_calls is None:
         of_calls = _stand_ins[kind] = kind if LINK in vars(kind) else _without_state(kind)
@@ -260,8 +314,12 @@ def stand_in(kind: type[Any], link: Link) -> Any:
 
 
 def _without_state(kind: type[Any]) -> type:
-    """A class like it, whose objects have its commands and queries, its constants, and classes within it."""
-    from geraft.threads.per_process import OfOneProcess  # with gevent, which a plain object has no use for
+    """Create a subclass whose objects have the commands, queries, constants and nested classes of the class, and no
+    state.
+    """
+    from geraft.threads.per_process import (
+        ProcessBound,
+    )  # imported here, as it loads gevent, which plain objects do not need
 
     hidden: dict[str, Any] = {}
     for base in kind.__mro__:
@@ -271,15 +329,15 @@ def _without_state(kind: type[Any]) -> type:
             stays = isinstance(value, Method | staticmethod | classmethod | type) or attribute.isupper()
             stays = stays or hasattr(value, ON_CALLER)
             if not stays and not attribute.startswith(("__", "_geraft_")):
-                hidden[attribute] = _OfTheState(kind.__name__, attribute)
+                hidden[attribute] = _StateAttribute(kind.__name__, attribute)
     about = {f"__{name}__": getattr(kind, f"__{name}__") for name in ("module", "qualname", "doc")}
     refusing = {
         "__getattr__": _refuse_attribute,
         "__setattr__": _refuse_attribute,
-        "__copy__": OfOneProcess.__copy__,
-        "__reduce_ex__": OfOneProcess.__reduce_ex__,
+        "__copy__": ProcessBound.__copy__,
+        "__reduce_ex__": ProcessBound.__reduce_ex__,
     }
-    own_ways = {name: way for name, way in OWN_WAYS.items() if not _runs_here(kind, name)}
-    if _runs_here(kind, "__len__"):
+    own_ways = {name: way for name, way in STAND_IN_METHODS.items() if not _runs_on_caller(kind, name)}
+    if _runs_on_caller(kind, "__len__"):
         own_ways.pop("__bool__", None)
     return type(kind.__name__, (kind,), {**hidden, **about, **refusing, **own_ways, LINK: None})

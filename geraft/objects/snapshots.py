@@ -1,49 +1,68 @@
-"""The state of a replicated object as bytes: its attributes, or what its own snapshot method gives.
+"""Serialisation of a replicated object: its attributes, or the result of its own snapshot method.
 
-A snapshot is a series of small MessagePack values, so that other threads get their turn while a large one is written or
-read: the node's heartbeats are among them.
+A snapshot is a sequence of small MessagePack values, so that other threads, such as those of heartbeats, can run while
+a large one is written or read.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from io import BytesIO
 from itertools import chain, islice
-from typing import Any
+from typing import Any, Protocol
 
 from geraft.app import LogTime
 from geraft.errors import StorageCorrupt, StorageForeign
-from geraft.objects.values import PLAIN, Malformed, Unfit, pack, parts_of, unpack_stream
+from geraft.objects.values import PLAIN, Malformed, Unserializable, pack, parts_of, unpack_stream
 
 FORMAT = 1
 ITEMS = 1000
-"""So many items of a dict or list stand in one piece."""
+"""Maximum number of items of a dict or list in one piece."""
 
 SET, ADD, DELETE, OWN = "set", "add", "delete", "own"
 TIME = "log time"
 VERSIONS = "versions in use"
-"""Under these names, which no attribute can have, time and versions stand among them."""
+OMITTED = "entries left out"
+"""Names of the records with the data of the context. No attribute can have such a name."""
+
+
+class GradualSnapshot(Protocol):
+    """The snapshot of an object's own methods, made in steps of a millisecond while commands change it."""
+
+    def pieces(self, guard: AbstractContextManager[Any]) -> Iterator[bytes]:
+        """Encode the state as it was at the beginning. guard: the lock that commands run under."""
+
+    def end(self) -> None:
+        """Nothing reads the state at the beginning any more. Call it between two commands, as merge."""
+
+    def merge(self, changes_max: int) -> bool:
+        """Undo what the snapshot needed, for at most this many changes of commands; return whether all is done."""
+
+
+class GradualStateHash(Protocol):
+    """The hash of an object's state at one moment, computed while commands change it."""
+
+    def complete(self, guard: AbstractContextManager[Any], pause: Callable[[], None]) -> bytes:
+        """Return the hash. guard: the lock that commands run under. pause: called between two steps."""
 
 
 def save(state: Any, name: str, initial: frozenset[str]) -> bytes:
-    """The snapshot of an object, and of what its context knows.
+    """Return the snapshot of an object and its context.
 
-    name: of its class. initial: what a new one has. Raises Unfit, naming the attribute.
+    name: that of its class. initial: the attributes of a new object. Raises Unserializable, naming the attribute.
     """
     return b"".join(_pieces(state, name, initial))
 
 
 def _pieces(state: Any, name: str, initial: frozenset[str]) -> Iterator[bytes]:
-    yield pack([FORMAT, name])
-    if state.context.time != LogTime():
-        yield pack([SET, TIME, list(state.context.time)])
-    if state.context.versions:
-        yield pack([SET, VERSIONS, state.context.versions])
-    if has_own_methods(type(state)):
+    yield encode_context(state, name)
+    if has_snapshot_methods(type(state)):
         own = state.snapshot()
         if not isinstance(own, bytes):
-            raise Unfit(f"{type(state).__name__}.snapshot must give bytes, not {type(own).__name__}")
-        yield pack([OWN, "", own])
+            raise Unserializable(f"{type(state).__name__}.snapshot must give bytes, not {type(own).__name__}")
+        yield own_record_head(len(own))
+        yield own
         return
     attributes = vars(state)
     for missing in sorted(initial - attributes.keys()):
@@ -51,8 +70,32 @@ def _pieces(state: Any, name: str, initial: frozenset[str]) -> Iterator[bytes]:
     yield from pieces_of(attributes)
 
 
+def encode_context(state: Any, name: str) -> bytes:
+    """Return the records with which each snapshot begins."""
+    context = state.context
+    records: list[Any] = [[FORMAT, name]]
+    if context.time != LogTime():
+        records.append([SET, TIME, list(context.time)])
+    if context.versions:
+        records.append([SET, VERSIONS, context.versions])
+    if context.omitted:
+        records.append([SET, OMITTED, sorted(context.omitted)])
+    return b"".join(map(pack, records))
+
+
+def own_record_head(size_bytes: int) -> bytes:
+    """Return what precedes the result of a class's own snapshot method: the record [OWN, "", result] without its end.
+
+    Raises Unserializable if MessagePack can't hold that many bytes.
+    """
+    if size_bytes >= 2**32:
+        raise Unserializable(f"its snapshot has {size_bytes:,} bytes, and may have {2**32 - 1:,}")
+    length_bytes, code = next(one for one in ((1, 0xC4), (2, 0xC5), (4, 0xC6)) if size_bytes < 256 ** one[0])
+    return pack([OWN, "", None])[:-1] + bytes([code]) + size_bytes.to_bytes(length_bytes, "big")
+
+
 def pieces_of(attributes: Mapping[str, Any]) -> Iterator[bytes]:
-    """The values by name, in small pieces for take_piece. Raises Unfit, naming the attribute."""
+    """Encode attributes in small pieces for apply_piece. Raises Unserializable, naming the attribute."""
     for attribute in sorted(attributes):
         value = attributes[attribute]
         try:
@@ -67,24 +110,25 @@ def pieces_of(attributes: Mapping[str, Any]) -> Iterator[bytes]:
                     yield pack([ADD, attribute, value[start : start + ITEMS]])
             else:
                 yield pack([SET, attribute, value])
-        except Unfit as error:
-            raise Unfit(f"the attribute {attribute}: {error}") from None
+        except Unserializable as error:
+            raise Unserializable(f"the attribute {attribute}: {error}") from None
 
 
-def take_piece(attributes: dict[str, Any], kind: str, attribute: str, value: Any) -> None:
-    """Set or add what one piece of pieces_of holds. Raises Malformed, and what Python raises for wrong types."""
+def apply_piece(attributes: dict[str, Any], kind: str, attribute: str, value: Any) -> None:
+    """Apply one piece of pieces_of. Raises Malformed, and the errors of Python for wrong types."""
     if kind == SET:
         attributes[attribute] = value
-    elif kind == ADD and type(attributes[attribute]) is dict:
-        attributes[attribute].update(zip(value[::2], value[1::2], strict=True))
-    elif kind == ADD:
+    elif kind == ADD and type(attributes[attribute]) is list:
         attributes[attribute].extend(value)
+    elif kind == ADD:
+        attributes[attribute].update(zip(value[::2], value[1::2], strict=True))
     else:
         raise Malformed(f"a record of the kind {kind!r}")
 
 
 def load(make: Callable[[], Any], name: str, snapshot: bytes) -> Any:
-    """A new object in the state of the snapshot. Attributes that the class got since stay as __init__ made them.
+    """Return a new object with the state of the snapshot. Attributes that the class has gained keep their initial
+    values.
 
     Raises StorageForeign, StorageCorrupt, and ClassMismatch if a class or field is missing here.
     """
@@ -99,16 +143,18 @@ def load(make: Callable[[], Any], name: str, snapshot: bytes) -> Any:
                 state.context.time = LogTime(*value)
             elif attribute == VERSIONS:
                 state.context.versions = value
+            elif attribute == OMITTED:
+                state.context.omitted = set(value)
             elif kind == DELETE:
                 attributes.pop(attribute, None)
             elif kind == OWN and type(value) is bytes:
                 own = value
             else:
-                take_piece(attributes, kind, attribute, value)
+                apply_piece(attributes, kind, attribute, value)
     except (Malformed, ValueError, TypeError, KeyError, AttributeError) as error:
         raise StorageCorrupt(f"the snapshot of a {name} can't be read: {error}") from None
     if own is not None:
-        if not has_own_methods(type(state)):
+        if not has_snapshot_methods(type(state)):
             raise StorageForeign(
                 f"the snapshot was made by {name}.snapshot(), which this class no longer has: it needs restore() for it"
             )
@@ -126,17 +172,17 @@ def _check_owner(head: Any, name: str) -> None:
         )
 
 
-def has_own_methods(kind: type) -> bool:
+def has_snapshot_methods(kind: type) -> bool:
     return hasattr(kind, "snapshot")
 
 
 def items_of(snapshot: bytes) -> dict[str, Any]:
-    """The state by attribute, and by key of each dict, for who compares two of them."""
+    """Return the state by attribute, and by key of each dict, for a comparison of two snapshots."""
     items: dict[str, Any] = {}
     records = unpack_stream(BytesIO(snapshot))
     next(records, None)
     for kind, attribute, value in records:
-        if attribute in (TIME, VERSIONS):
+        if attribute in (TIME, VERSIONS, OMITTED):
             continue
         if kind == ADD and isinstance(value, list) and isinstance(items.get(attribute), dict):
             value = dict(zip(value[::2], value[1::2], strict=True))
@@ -150,12 +196,14 @@ def items_of(snapshot: bytes) -> dict[str, Any]:
     return items
 
 
-def look_for_what_changes(state: Any) -> None:
-    """Raises Unfit for what can be written, but comes back as another type. Looks at every part: for small states."""
+def check_round_trip(state: Any) -> None:
+    """Raises Unserializable for values that would be restored as another type. Visits all parts: for small states."""
     for attribute, value in vars(state).items():
         layer = [value]
         while layer:
             for part in layer:
                 if isinstance(part, bytearray | memoryview):
-                    raise Unfit(f"the attribute {attribute} holds a {type(part).__name__}, which would become bytes")
+                    raise Unserializable(
+                        f"the attribute {attribute} holds a {type(part).__name__}, which would become bytes"
+                    )
             layer = [part for whole in layer if type(whole) not in PLAIN for part in parts_of(whole)]

@@ -1,7 +1,7 @@
-"""Python values as MessagePack, and back: the same value gives the same bytes, and no bytes can do harm.
+"""Serialisation of Python values as MessagePack. Equal values give equal bytes, and decoding untrusted bytes is safe.
 
-What MessagePack lacks are extensions of it, one code for each type. Dataclasses and enums stand under the names by
-which they were registered. Nothing is ever pickled, and no code of the values' classes runs.
+Types that MessagePack lacks are extensions, with one code each. Dataclasses and enums are identified by their
+registered names. Nothing is pickled, and no code of the values' classes runs.
 """
 
 from __future__ import annotations
@@ -23,36 +23,38 @@ import msgpack
 from geraft.objects.registry import Registered, by_kind, by_name
 
 LEVELS_MAX = 32
-"""So many extensions may stand within one another."""
+"""Maximum nesting of extensions."""
+CALL_LEVELS_MAX = LEVELS_MAX - 2
+"""Maximum nesting of extensions in a call from feature level 2 on, as the state may wrap the arguments."""
 DEPTH_MAX = 64
-"""So many containers may in a call, so that a state that holds them can still be written."""
+"""Maximum nesting of containers in a call, so that a state that holds them can be serialised."""
 KEPT_BYTES_MAX = 64 * 1024
-"""A packer that has grown further is not used again."""
+"""Packers whose buffers have grown further are not reused."""
 
 
-class Unfit(Exception):
-    """The value can't be written; the message says which part of it, and what to do."""
+class Unserializable(Exception):
+    """The value can't be serialised; the message names the part, and says what to do."""
 
 
 class Malformed(Exception):
-    """The bytes are none that geraft has written. The same on every node."""
+    """The bytes were not written by geraft. The result is the same on every node."""
 
 
 class ClassMismatch(Exception):
-    """The bytes are sound, and this process lacks the class, version or field that they are about."""
+    """The bytes are valid, but this process lacks the class, version or field that they refer to."""
 
 
-# Names that prove to be ours -----------------------------------------------------------------------------------------
+# Names with a checksum -----------------------------------------------------------------------------------------------
 
 
 def seal(*names: str | int) -> bytes:
-    """The names with a checksum, which tells a class that is not known here from bytes that mean nothing."""
+    """Encode names with a checksum, which distinguishes an unknown class from corrupt bytes."""
     packed: bytes = msgpack.packb(names)
     return zlib.crc32(packed).to_bytes(4, "big") + packed
 
 
 def unseal(sealed: object) -> list[Any]:
-    """What was sealed. Raises Malformed."""
+    """Return the sealed names. Raises Malformed."""
     if type(sealed) is not bytes or zlib.crc32(sealed[4:]).to_bytes(4, "big") != sealed[:4]:
         raise Malformed("a name without its checksum")
     names = unpack(sealed[4:])
@@ -71,7 +73,7 @@ _DELTA = struct.Struct(">iII")
 
 
 def _offset_of(moment: datetime | time) -> bytes:
-    """The distance to UTC of an aware one; the name of its zone would mean other things on other machines."""
+    """Return the UTC offset of an aware time. Names of zones may have other meanings on other machines."""
     offset = moment.utcoffset()
     return b"" if offset is None else _OFFSET.pack(offset // timedelta(microseconds=1))
 
@@ -105,12 +107,12 @@ def _unpack_time(packed: bytes) -> time:
 
 
 def _pack_decimal(number: Decimal) -> bytes:
-    return str(number).upper().encode()  # the context may want a small e
+    return str(number).upper().encode()  # the decimal context may select a lower-case e
 
 
 def _unpack_decimal(packed: bytes) -> Decimal:
     number = Decimal(packed.decode("ascii"))
-    if _pack_decimal(number) != packed:  # a context may take what is no number for NaN
+    if _pack_decimal(number) != packed:  # the decimal context may turn invalid text into NaN
         raise Malformed("no decimal number")
     return number
 
@@ -132,7 +134,7 @@ _FLAT: dict[type, tuple[int, Callable[[Any], bytes], Callable[[bytes], Any]]] = 
     Decimal: (6, _pack_decimal, _unpack_decimal),
     UUID: (7, lambda name: name.bytes, lambda packed: UUID(bytes=packed)),
 }
-"""Types without parts: code, to bytes, and back."""
+"""Types without parts: code, encoder and decoder."""
 
 
 def _deque_of(parts: list[Any]) -> deque[Any]:
@@ -148,15 +150,18 @@ _CONTAINERS: dict[type, tuple[int, Callable[[Any, Callable[[Any], bytes]], list[
     OrderedDict: (20, lambda parts, _: [list(pair) for pair in parts.items()], OrderedDict),
     Counter: (21, lambda parts, _: [dict(parts)], lambda parts: Counter(*parts)),
 }
-"""Types with parts: code, to a list of these in an order that depends on them alone, and back."""
+"""Types with parts: code, function that returns the parts in an order that depends only on them, and constructor."""
 
-_ENUM, _DATACLASS = 32, 33
+INTEGER, ENUM, _DATACLASS = 1, 32, 33
+SETS = frozenset(_CONTAINERS[kind][0] for kind in (set, frozenset))
+"""Extensions whose parts become keys; in an OrderedDict, the first part of each pair does."""
+ORDERED_DICT = _CONTAINERS[OrderedDict][0]
 
-_flat_by_code = {code: back for code, _, back in _FLAT.values()}
+flat_by_code = {code: back for code, _, back in _FLAT.values()}
 _container_by_code = {code: back for code, _, back in _CONTAINERS.values()}
 
 PLAIN = (type(None), bool, int, float, str, bytes)
-KNOWN = (
+SUPPORTED_TYPES = (
     "None, bool, int, float, str, bytes, list, dict, tuple, set, frozenset, deque, OrderedDict, Counter, datetime,"
     " date, time, timedelta, Decimal, UUID, and the dataclasses and enums given to geraft.register_type"
 )
@@ -165,7 +170,8 @@ KNOWN = (
 # Dataclasses and enums -----------------------------------------------------------------------------------------------
 
 _schemas: dict[type, bytes] = {}  # of dataclasses: their sealed names and fields
-_makers: dict[bytes, tuple[type[Any], tuple[str, ...]]] = {}  # by schema: the class, and which fields come
+# By encoded schema: the class, and the names of the stored fields.
+_makers: dict[bytes, tuple[type[Any], tuple[str, ...]]] = {}
 _sealed_members: dict[tuple[type, Any], bytes] = {}
 _members: dict[bytes, Enum] = {}
 
@@ -182,7 +188,7 @@ def _seal_member(member: Enum, registered: Registered) -> bytes:
     return sealed
 
 
-def _find_member(sealed: bytes) -> Enum:
+def find_member(sealed: bytes) -> Enum:
     member = _members.get(sealed)
     if member is None:
         names = unseal(sealed)
@@ -201,7 +207,7 @@ def _find_member(sealed: bytes) -> Enum:
 
 
 def _fields_of(value: Any, registered: Registered) -> list[Any]:
-    """A dataclass as its schema and the values of its fields."""
+    """Return a dataclass as its schema and the values of its fields."""
     kind, fields = type(value), registered.fields or ()
     schema = _schemas.get(kind)
     if schema is None:
@@ -211,15 +217,17 @@ def _fields_of(value: Any, registered: Registered) -> list[Any]:
     if attributes is not None and len(attributes) > len(fields):
         for name in attributes.keys() - set(fields):
             if not isinstance(getattr(kind, name, None), cached_property):
-                raise Unfit(f"{kind.__name__}.{name} is no field of the dataclass, and would be lost: make it one")
+                raise Unserializable(
+                    f"{kind.__name__}.{name} is no field of the dataclass, and would be lost: make it one"
+                )
     try:
         return [schema, *[getattr(value, field) for field in fields]]
     except AttributeError as error:
-        raise Unfit(f"a {kind.__name__} lacks a field: {error}") from None
+        raise Unserializable(f"a {kind.__name__} lacks a field: {error}") from None
 
 
 def _make(parts: list[Any]) -> Any:
-    """The dataclass again, as it was: neither __init__ nor __post_init__ runs."""
+    """Restore a dataclass, without calling __init__ or __post_init__."""
     schema, *values = parts
     known = _makers.get(schema) if type(schema) is bytes else None
     kind, fields = known or _find_dataclass(schema)
@@ -249,7 +257,7 @@ def _find_dataclass(schema: object) -> tuple[type[Any], tuple[str, ...]]:
 
 
 def _add_defaults(made: Any, fields: Iterable[str]) -> None:
-    """Give the fields their defaults that were added to the class since the value was written."""
+    """Set the fields that the class has gained since the value was written to their defaults."""
     for field in dataclasses.fields(made):
         if field.name in fields:
             continue
@@ -265,25 +273,33 @@ def _add_defaults(made: Any, fields: Iterable[str]) -> None:
         object.__setattr__(made, field.name, value)
 
 
+def make_container(code: int, parts: Any) -> Any:
+    """Return the value with these parts. Raises Malformed for an unknown extension."""
+    container = _make if code == _DATACLASS else _container_by_code.get(code)
+    if container is None or type(parts) is not list:
+        raise Malformed("an extension that geraft does not write")
+    return container(parts)
+
+
 # To bytes and back ---------------------------------------------------------------------------------------------------
 
 
 class _Level:
-    """Writes and reads what stands within so many extensions; the parts of its own extensions are for the next one.
+    """Encodes and decodes values at one level of nesting; the parts of extensions belong to the next level.
 
-    So what recursion costs is bounded, for hostile bytes too, and does not depend on how deep the caller is.
+    So recursion is bounded, for malicious bytes too, and independent of the caller's stack depth.
     """
 
     def __init__(self, inner: _Level | None) -> None:
         self._inner = inner
-        self._idle: list[Any] = []  # packers: making one takes longer than what it is for, and two threads can't share
+        self._idle: list[Any] = []  # packers: creating one takes longer than packing, and threads can't share one
 
     def pack(self, value: Any) -> bytes:
         try:
             packer = self._idle.pop()
         except IndexError:
             packer = msgpack.Packer(default=self._extend, strict_types=True, buf_size=1024)
-        packed: bytes = packer.pack(value)  # one that raises is not used again
+        packed: bytes = packer.pack(value)  # a packer that raised is not reused
         if len(packed) <= KEPT_BYTES_MAX:
             self._idle.append(packer)
         return packed
@@ -292,61 +308,60 @@ class _Level:
         return msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=self.read_extension)
 
     def _extend(self, value: Any) -> msgpack.ExtType:
-        """What msgpack can't write by itself, as an extension."""
+        """Encode a type that msgpack lacks as an extension."""
         kind = type(value)
         flat = _FLAT.get(kind)
         if flat is not None:
             return msgpack.ExtType(flat[0], flat[1](value))
         registered = by_kind.get(kind)
         if registered is not None and registered.fields is None:
-            return msgpack.ExtType(_ENUM, _seal_member(value, registered))
+            return msgpack.ExtType(ENUM, _seal_member(value, registered))
         inner = self._inner
         container = _CONTAINERS.get(kind)
         if container is None and registered is None:
-            raise Unfit(_why_not(value))
+            raise Unserializable(_why_not(value))
         if inner is None:
-            raise Unfit(f"more than {LEVELS_MAX} tuples, sets and dataclasses stand within one another")
+            raise Unserializable(f"more than {LEVELS_MAX} tuples, sets and dataclasses stand within one another")
         if container is not None:
             return msgpack.ExtType(container[0], inner.pack(container[1](value, inner.pack)))
         assert registered is not None
         return msgpack.ExtType(_DATACLASS, inner.pack(_fields_of(value, registered)))
 
     def read_extension(self, code: int, packed: bytes) -> Any:
-        flat = _flat_by_code.get(code)
+        flat = flat_by_code.get(code)
         if flat is not None:
             return flat(packed)
-        if code == _ENUM:
-            return _find_member(packed)
-        container = _make if code == _DATACLASS else _container_by_code.get(code)
-        if container is None or self._inner is None:
-            raise Malformed("an extension that geraft does not write")
-        parts = self._inner.unpack(packed)
-        if type(parts) is not list:
-            raise Malformed("an extension without parts")
-        return container(parts)
+        if code == ENUM:
+            return find_member(packed)
+        if self._inner is None:
+            raise Malformed("too many extensions stand within one another")
+        return make_container(code, self._inner.unpack(packed))
 
 
-def _levels() -> _Level:
+def _levels(count: int) -> _Level:
     level = None
-    for _ in range(LEVELS_MAX + 1):
+    for _ in range(count + 1):
         level = _Level(level)
     assert level is not None
     return level
 
 
-_outermost = _levels()
+_outermost = _levels(LEVELS_MAX)
+_of_call = _levels(CALL_LEVELS_MAX)
 _pack, _read_extension = _outermost.pack, _outermost.read_extension
 
-WRONG = (ValueError, TypeError, ArithmeticError, struct.error)
-"""What constructors and msgpack raise about bytes that are nothing. Not MemoryError: that is no matter of the bytes."""
+DECODE_ERRORS = (ValueError, TypeError, ArithmeticError, struct.error)
+"""What constructors and msgpack raise for invalid bytes. MemoryError is not included: it does not depend on the bytes
+alone.
+"""
 
 
 def pack(value: Any) -> bytes:
-    """The value as bytes, the same in every process. Raises Unfit, which says what is wrong and what to do."""
+    """Serialise a value, to the same bytes in every process. Raises Unserializable with the reason and what to do."""
     try:
         return _pack(value)
     except (ValueError, TypeError, OverflowError) as error:
-        raise Unfit(_in_words(error)) from None
+        raise Unserializable(_in_words(error)) from None
 
 
 def _plain_packer() -> Callable[[Any], bytes]:
@@ -358,10 +373,10 @@ _idle_plain: list[Callable[[Any], bytes]] = []
 
 
 def pack_plain(values: list[Any]) -> bytes:
-    """As pack, and faster, for a list of nothing but PLAIN types.
+    """Serialise a list of PLAIN types, faster than pack.
 
-    Each call has a packer for itself: what can't be written raises in the midst of it, and with the exception Python
-    may collect garbage, whose finalizers let other threads run.
+    Each call uses its own packer: an unserialisable value raises in the middle of packing, where garbage collection may
+    run finalizers, and these let other threads run.
     """
     try:
         packer = _idle_plain.pop()
@@ -370,32 +385,40 @@ def pack_plain(values: list[Any]) -> bytes:
     try:
         packed = packer(values)
     except Exception:
-        return pack(values)  # a number beyond 64 bits; or it says what is wrong
+        return pack(values)  # handles integers beyond 64 bits, and raises a clear error for the rest
     if len(packed) <= KEPT_BYTES_MAX:
         _idle_plain.append(packer)
     return packed
 
 
 def new_packer() -> Callable[[Any], bytes]:
-    """A pack for who calls it very often: for one thread at a time, and for values that are known to be fit."""
+    """Return a pack function for frequent use, in one thread at a time, and only for serialisable values."""
     packer: Callable[[Any], bytes] = msgpack.Packer(default=_outermost._extend, strict_types=True, buf_size=1024).pack
     return packer
 
 
 def unpack(packed: bytes) -> Any:
-    """The value again. Raises Malformed, and ClassMismatch if only a class is missing here."""
+    """Decode a value. Raises Malformed, and ClassMismatch if only a class is missing here."""
     try:
         return msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=_read_extension)
-    except WRONG as error:
+    except DECODE_ERRORS as error:
+        raise Malformed(f"no value: {type(error).__name__}") from None
+
+
+def unpack_call(packed: bytes) -> Any:
+    """Decode like unpack, with the lower nesting limit of calls."""
+    try:
+        return _of_call.unpack(packed)
+    except DECODE_ERRORS as error:
         raise Malformed(f"no value: {type(error).__name__}") from None
 
 
 def unpack_stream(file: Any) -> Iterator[Any]:
-    """The values in a file, one after the other. Raises as unpack."""
+    """Decode the values in a file, one after the other. Raises like unpack."""
     unpacker = msgpack.Unpacker(file, strict_map_key=False, timestamp=3, ext_hook=_read_extension, max_buffer_size=0)
     try:
         yield from unpacker
-    except WRONG as error:
+    except DECODE_ERRORS as error:
         raise Malformed(f"no value: {type(error).__name__}") from None
 
 
@@ -417,23 +440,25 @@ def _why_not(value: Any) -> str:
     for plain in (str, bytes, int, float, list, dict, set):
         if isinstance(value, plain):
             return f"a {name} would lose its type: pass {plain.__name__}(value)"
-    return f"a value of the type {name} can't be sent or kept; what can: {KNOWN}"
+    return f"a value of the type {name} can't be sent or kept; what can: {SUPPORTED_TYPES}"
 
 
-# How deep ------------------------------------------------------------------------------------------------------------
+# Nesting -------------------------------------------------------------------------------------------------------------
 
 _BEGINS = {*range(0x80, 0xA0), *range(0xDC, 0xE0), *range(0xC7, 0xCA), *range(0xD4, 0xD9)}
 _BEGINS_NOTHING = bytes(byte for byte in range(256) if byte not in _BEGINS)
-"""All bytes but those with which a list, dict or extension begins."""
+"""All bytes except those with which a list, dict or extension begins."""
 
 
 def may_be_deep(packed: bytes) -> bool:
-    """False if there are not even DEPTH_MAX bytes with which a container could begin: then nobody need look further."""
+    """Return False if there are at most DEPTH_MAX bytes with which a container could begin, so that no further check is
+    needed.
+    """
     return len(packed.translate(None, _BEGINS_NOTHING)) > DEPTH_MAX
 
 
 def is_too_deep(value: Any) -> bool:
-    """Whether more than DEPTH_MAX containers stand within one another. Looks at every part."""
+    """Return whether containers are nested more than DEPTH_MAX deep. Visits all parts."""
     layer, depth = [value], 0
     while layer := [part for whole in layer for part in parts_of(whole)]:
         depth += 1
@@ -443,7 +468,7 @@ def is_too_deep(value: Any) -> bool:
 
 
 def parts_of(value: Any) -> Iterable[Any]:
-    """What stands directly in a container; nothing for everything else."""
+    """Return the direct parts of a container; nothing for other values."""
     kind = type(value)
     if kind in PLAIN:
         return ()

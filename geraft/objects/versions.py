@@ -1,4 +1,4 @@
-"""Which version of a command callers use while the nodes are restarted with a newer class, one after the other."""
+"""Chooses the version of a command to send during a rolling upgrade, while some nodes have an older class."""
 
 from __future__ import annotations
 
@@ -7,39 +7,44 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from geraft.errors import GeraftError, Refused
-from geraft.objects.calls import ask_what_is_known, read_answer
+from geraft.objects.calls import pack_method_check, read_answer
 from geraft.objects.methods import Method
 from geraft.threads.native import fork_lock, monotonic
 
 AGAIN_SECONDS = 5.0
-"""How often the members are asked while the newest version is not for use yet."""
+"""How often the members are asked while the newest version can't be used yet."""
 
 AnyMethod = Method[..., Any]
 
 
-class Known:
-    """What the members of a cluster have said of themselves, for all objects that are reached by one node or client."""
+class MemberCapabilities:
+    """What the members of a cluster can run, for all objects that are reached through one node or client."""
 
     def __init__(self) -> None:
         self.commands: set[bytes] = set()
-        """Sealed names of those that they can run."""
+        """Sealed names of the commands that they can run."""
         self.shorter: dict[AnyMethod, tuple[AnyMethod, float]] = {}
-        """What is called for a command with parameters that not every member knows yet, and until when."""
+        """For a command with parameters that some members lack: the form to call instead, and until when."""
 
 
-_known: WeakKeyDictionary[Any, Known] = WeakKeyDictionary()
+_known: WeakKeyDictionary[Any, MemberCapabilities] = WeakKeyDictionary()
 
 
-def known_of(cluster: Any) -> Known:
-    """The same for as long as this node or client is there."""
+def capabilities_of(cluster: Any) -> MemberCapabilities:
+    """Return the capabilities known for this node or client, which are kept as long as it exists."""
     with fork_lock():
-        return _known.setdefault(cluster, Known())
+        return _known.setdefault(cluster, MemberCapabilities())
 
 
-class Versions:
-    """The newest version that every member knows, and never an older one than was used before. Any thread.
+class ParameterMissing(Refused):
+    """Some members lack a parameter that the call passes. Nothing was written."""
 
-    seal: what calls of a method begin with. ask_members: gives each member's answer to a request, or its error, by id.
+
+class VersionSelector:
+    """Selects the newest version that every member knows, but none older than was ever used. Safe in any thread.
+
+    seal: returns the sealed names of a method. ask_members: returns each member's answer to a request, or its error, by
+    id.
     """
 
     def __init__(
@@ -48,11 +53,13 @@ class Versions:
         self._seal = seal
         self._ask_members = ask_members
         self._chosen: dict[AnyMethod, tuple[AnyMethod, float]] = {}
-        """What is called for the newest version, and until when."""
+        """The version to call in place of the newest one, and until when."""
 
     def choose(self, versions: Sequence[AnyMethod], in_use: Callable[[], int]) -> AnyMethod:
-        """The one to call now. versions: of one command, the newest first. in_use: asks the leader for the newest that
-        was ever called. Raises Refused if there is none, and as these questions do.
+        """Return the version to call now.
+
+        versions: those of one command, the newest first. in_use: asks the leader for the newest version that was ever
+        called. Raises Refused if there is none, and the errors of these requests.
         """
         newest = versions[0]
         chosen, until = self._chosen.get(newest, (newest, 0.0))
@@ -66,8 +73,10 @@ class Versions:
         return chosen
 
     def _known_to_all(self, versions: Sequence[AnyMethod]) -> AnyMethod:
-        """A member that does not answer may have the older class still, so the newest has to wait for it."""
-        answers = self._ask_members(ask_what_is_known([self._seal(one) for one in versions]))
+        """Return the newest version that all members know. A member that does not answer may still have the older
+        class.
+        """
+        answers = self._ask_members(pack_method_check([self._seal(one) for one in versions]))
         why_not = {id: answer for id, answer in answers.items() if isinstance(answer, GeraftError)}
         heard = {id: read_answer(answer) for id, answer in answers.items() if not isinstance(answer, GeraftError)}
         for place, method in enumerate(versions):
@@ -79,12 +88,12 @@ class Versions:
 
 
 def call_as(older: AnyMethod, newer: AnyMethod, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, ...]:
-    """The arguments of a call of the newer version, for the older one. Raises Refused if that lacks one of them."""
+    """Convert the arguments of a call to an older version. Raises ParameterMissing if that lacks one of them."""
     given = newer.given(args, kwargs)
     for name in given:
         if name not in older.parameters:
             wanted = f"version {newer.version} of it" if newer.version > older.version else "the class that knows it"
-            raise Refused(
+            raise ParameterMissing(
                 f"{newer.attribute} can't be called with {name} before every member has {wanted}: nothing was written,"
                 " leave it out until then"
             )

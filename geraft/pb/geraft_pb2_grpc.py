@@ -175,67 +175,67 @@ class RaftServicer:
     """Missing associated documentation comment in .proto file."""
 
     def RequestVote(self, request, context):
-        """Ask for a vote, or, in a pre-vote, whether one would be given.
+        """Request a vote; in a pre-vote, ask whether it would be granted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SendAppendEntry(self, request_iterator, context):
-        """The replication stream from a leader to one peer: appends one way, acknowledgements the other, pipelined.
-        It is opened with a Header (without a term) in the metadata geraft-header-bin, and accepted with the receiver's id in
-        the initial metadata geraft-node-bin; a refusal ends it with FAILED_PRECONDITION instead. So is SendHeartbeat.
+        """The replication stream from a leader to one peer: pipelined appends one way, acknowledgements the other. The caller
+        sends a Header without a term in the metadata geraft-header-bin. The receiver accepts with its id in the initial
+        metadata geraft-node-bin, or ends the stream with FAILED_PRECONDITION. SendHeartbeat works alike.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SendHeartbeat(self, request_iterator, context):
-        """Heartbeats on a stream of their own, so that a large entry on the replication stream does not delay them.
+        """Heartbeats have a stream of their own, so that a large entry on the replication stream does not delay them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Carry(self, request_iterator, context):
-        """Between two processes with many groups each: what SendAppendEntry, SendHeartbeat and RequestVote are between two
-        servers, for all of the groups. Opened twice: for appends, and for what must not wait behind them.
+        """Carries SendAppendEntry, SendHeartbeat and RequestVote between two processes that share many groups. Opened twice:
+        once for appends, once for messages that must not wait behind them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetSnapshot(self, request, context):
-        """A member pulls a snapshot from the leader that offered it: the record first, then the app's bytes in chunks.
-        NOT_FOUND if the receiver does not hold it (any more).
+        """A member fetches a snapshot that the leader has offered: first its record, then the app's bytes in chunks. The
+        status is NOT_FOUND if the receiver does not hold the snapshot.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TimeoutNow(self, request, context):
-        """The leader asks the receiver to start an election at once.
+        """The leader tells the receiver to start an election at once.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RequestApply(self, request, context):
-        """A write (mutation) answered once applied, or a read. Forwarded once to the leader if needed.
+        """A write (mutation), answered once it is applied, or a read. Forwarded to the leader once if needed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RequestCommit(self, request, context):
-        """A write answered once committed.
+        """A write, answered once it is committed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def OpenSession(self, request, context):
-        """A session for exactly-once writes is opened, or closed. Forwarded once to the leader if needed.
+        """Open or close a session for exactly-once writes. Forwarded to the leader once if needed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -248,99 +248,100 @@ class RaftServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ReadFeed(self, request, context):
-        """The next entries of a feed: what was committed and applied, with what came of it. Waits for more if there are none.
+        """Return the next entries of a feed: applied commands with their replies. Waits if there are none.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadSignals(self, request, context):
-        """What the receiver tells its own process by signals, for other processes of its machine. Waits for more if there is none.
+        """Return the signals that the receiver sends in its own process, for other processes of its machine. Waits if there
+        are none.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Call(self, request_iterator, context):
-        """Many calls of one caller over one stream, each answered under its number in any order.
+        """Many calls of one client on one stream. Answers carry the number of their call and come in any order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RequestClusterInfo(self, request, context):
-        """Who leads and who is a member, as far as the receiver knows.
+        """Return the leader and the members, as far as the receiver knows them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TakeSnapshot(self, request, context):
-        """The receiver shall make a snapshot of its app's state now.
+        """Make a snapshot of the receiver's app now.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Backup(self, request, context):
-        """For whoever keeps backups: the receiver makes a snapshot now and sends it as GetSnapshot does.
+        """Make a snapshot now and return it as GetSnapshot does, for a backup.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Status(self, request, context):
-        """The receiver's own state.
+        """Return the state of the receiver.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Measure(self, request, context):
-        """How long the receiver takes for what it does. The first one who asks makes it begin to count.
+        """Return latencies and counts of the receiver. It measures latencies from the first call on.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Reach(self, request, context):
-        """Whom the receiver can't reach.
+        """Return the members that the receiver can't reach.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetConfig(self, request, context):
-        """The receiver's settings.
+        """Return the receiver's settings.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TuneConfig(self, request, context):
-        """Change settings of the receiver, all that are named or none; they are in force when it answers.
+        """Change settings of the receiver: all that are named or none. They are in force when the call is answered.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetAccess(self, request, context):
-        """Which clients have rules for keys, and what they may do by them.
+        """Return the access rules of clients.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetAccess(self, request, context):
-        """Give a client a rule, in the place of the one that he has, or drop that. In force when it is answered.
+        """Set, replace or delete the access rule of a client. In force when the call is answered.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddServer(self, request, context):
-        """Changes of the membership, answered once complete. Forwarded once to the leader if needed.
-        Let a server in, as a learner first. One that asks for itself names its store; a member only moves its address so.
+        """Membership changes, answered once complete. Forwarded to the leader once if needed. AddServer adds a server, first
+        as a learner. A server that adds itself names its store; if it is a member already, only its address changes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -353,14 +354,14 @@ class RaftServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ChangeMembership(self, request, context):
-        """Promote or demote one member, or replace them all.
+        """Promote or demote one member, or replace all members.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeadership(self, request, context):
-        """Hand leadership over, answered once a later term began. Forwarded once to the leader if needed.
+        """Transfer leadership; answered once a later term has begun. Forwarded to the leader once if needed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -207,21 +207,25 @@ class List(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    BYTES_MAX_FIELD_NUMBER: _builtins.int
     prefix: _builtins.str
     limit: _builtins.int
     """At most this many; 0 for all."""
     after: _builtins.str
-    """Only keys that come after this one, which may be the empty one."""
+    """Only keys after this one, which may be the empty key."""
+    bytes_max: _builtins.int
+    """End with the pair that reaches this size in bytes; 0 for no limit."""
     def __init__(
         self,
         *,
         prefix: _builtins.str = ...,
         limit: _builtins.int = ...,
         after: _builtins.str | None = ...,
+        bytes_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "limit", b"limit", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "bytes_max", b"bytes_max", "limit", b"limit", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__after: _TypeAlias = _typing.Literal["after"]  # noqa: Y015
     _WhichOneofArgType__after: _TypeAlias = _typing.Literal["_after", b"_after"]  # noqa: Y015
@@ -231,7 +235,7 @@ Global___List: _TypeAlias = List  # noqa: Y015
 
 @_typing.final
 class Changes(_message.Message):
-    """What has changed since a place, for who watches. Without one, changes are remembered from now on."""
+    """Request for the changes since a place, for a watch. Without a place, changes are recorded from now on."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -256,7 +260,7 @@ Global___Changes: _TypeAlias = Changes  # noqa: Y015
 
 @_typing.final
 class Place(_message.Message):
-    """How far somebody has seen the changes, as geraft/watches/changes.py tells."""
+    """Position of a watch in the changes: see geraft/watches/changes.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -289,19 +293,22 @@ class QueryReply(_message.Message):
     DELETED_FIELD_NUMBER: _builtins.int
     PLACE_FIELD_NUMBER: _builtins.int
     FORGOTTEN_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
     forgotten: _builtins.bool
-    """For Changes: some of them may be forgotten, and none is told."""
+    """For Changes: some of them may have been dropped, so none is returned."""
+    more: _builtins.bool
+    """For List with bytes_max: more keys follow."""
     @_builtins.property
     def pairs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Pair]:
-        """For Changes: those that have another value now."""
+        """For Changes: the changed keys with their values."""
 
     @_builtins.property
     def deleted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For Changes: those that are there no more."""
+        """For Changes: the deleted keys."""
 
     @_builtins.property
     def place(self) -> Global___Place:
-        """For Changes: where the store is now."""
+        """For Changes: the present position."""
 
     def __init__(
         self,
@@ -310,12 +317,15 @@ class QueryReply(_message.Message):
         deleted: _abc.Iterable[_builtins.str] | None = ...,
         place: Global___Place | None = ...,
         forgotten: _builtins.bool = ...,
+        more: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["place", b"place"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_more", b"_more", "more", b"more", "place", b"place"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "forgotten", b"forgotten", "pairs", b"pairs", "place", b"place"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_more", b"_more", "deleted", b"deleted", "forgotten", b"forgotten", "more", b"more", "pairs", b"pairs", "place", b"place"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__more: _TypeAlias = _typing.Literal["more"]  # noqa: Y015
+    _WhichOneofArgType__more: _TypeAlias = _typing.Literal["_more", b"_more"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__more) -> _WhichOneofReturnType__more | None: ...
 
 Global___QueryReply: _TypeAlias = QueryReply  # noqa: Y015
 

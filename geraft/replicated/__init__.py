@@ -1,4 +1,12 @@
-"""Contents of entries and snapshots.
+"""The contents of log entries and snapshots beside the app's own state. They are equal on every node.
 
-Files: applied_time, encoding, sessions, state_hash, unknown_commands.
+encoding.py          entries, configurations and snapshot records as bytes
+sessions.py          client sessions, whose writes are applied exactly once; log time and feature level
+applied_time.py      log time as apps see it
+state_hash.py        a hash of the state that is updated with each change
+layered_dict.py      a dict that commands change while a snapshot reads its earlier content
+seeded_dict.py       a dict that no choice of keys makes slow
+background_work.py   pauses of long work beside the writes
+costly_commands.py   commands that the leader applies first, because they may exhaust the nodes
+unknown_commands.py  handling of commands that the app does not know
 """

@@ -1,4 +1,4 @@
-"""AppliedTime: what time it is for the app, which is that of the entry applied last."""
+"""Log time as apps see it: the time of the entry applied last."""
 
 from __future__ import annotations
 
@@ -10,16 +10,19 @@ from geraft.pb import geraft_pb2 as pb
 
 
 class AppliedTime:
-    """The time of the log after some entry: a part of the replicated state, as the table of sessions that holds it."""
+    """The log time after an entry. Part of the replicated state: the session table holds it."""
 
     def __init__(self) -> None:
         self.entry = NO_TIME
         self.generation = 0
-        self._begins = False  # another generation, with the next entry that has a time
+        self._begins = False  # whether the next entry with a time starts a new generation
 
-    def pass_to(self, time: EntryTime) -> bool:
-        """Go on to the time of the next batch; whether that is later."""
-        later = self.entry.or_later(time)
+    def advance_to(self, time: EntryTime, feature_level: int = 1) -> bool:
+        """Advance to the time of the next batch; return whether it is later.
+
+        From feature level 2 on the wall clock may go back. On lower levels each member keeps the later date and time.
+        """
+        later = max(self.entry, time) if feature_level > 1 else self.entry.or_later(time)
         if later == self.entry:
             return False
         self.entry = later
@@ -28,17 +31,20 @@ class AppliedTime:
         return True
 
     def begin_generation(self, generation: int) -> None:
-        """The cluster is made anew here. generation: Unix time in seconds, so that it differs each time."""
+        """Start a generation, because the cluster was recovered or restored.
+
+        generation: Unix time in seconds, so that each one differs.
+        """
         self.generation = max(self.generation + 1, generation)
         self._begins = False
 
     @property
     def log_time(self) -> LogTime:
-        """As apps are told it."""
+        """The time as apps get it."""
         return log_time_of(self.entry, self.generation)
 
     def encode(self) -> pb.AppliedTime | None:
-        """None for the time of a log without times."""
+        """Encode the time; None for a log without times."""
         if self.entry == NO_TIME and not self.generation and not self._begins:
             return None
         elapsed_us, wall_us = self.entry
@@ -46,7 +52,7 @@ class AppliedTime:
 
     @classmethod
     def decode(cls, record: pb.AppliedTime) -> AppliedTime:
-        """The time again; of an empty record that of a log without times."""
+        """Decode the time. An empty record stands for a log without times."""
         time = cls()
         time.entry = EntryTime(record.elapsed_us, record.wall_us)
         time.generation = record.generation
@@ -55,15 +61,15 @@ class AppliedTime:
 
 
 def log_time_of(time: EntryTime, generation: int) -> LogTime:
-    """The one place where seconds are made of it: equal on all nodes."""
+    """Convert to seconds. Only this function does so, so that all nodes compute equal values."""
     return LogTime(time.elapsed_us / 1_000_000, time.wall_us / 1_000_000, generation)
 
 
 def due_in_us(elapsed_seconds: float | None) -> int:
-    """The first whole microsecond that is not before that time; 0 for never. Raises ValueError and TypeError."""
+    """Return the first whole microsecond at or after that time; 0 for never. Raises ValueError and TypeError."""
     if elapsed_seconds is None or elapsed_seconds * 1_000_000 > INDEX_MAX:
         return 0
     due_us = max(math.ceil(elapsed_seconds * 1_000_000), 1)
-    while due_us / 1_000_000 < elapsed_seconds:  # it was rounded away
+    while due_us / 1_000_000 < elapsed_seconds:  # correct a rounding error
         due_us += 1
     return due_us

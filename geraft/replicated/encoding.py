@@ -1,22 +1,25 @@
-"""Log entries and configurations as bytes: the one encoding, shared by the wire and every store."""
+"""Log entries, configurations and snapshot records as bytes: one encoding for the wire and all stores."""
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
 from functools import lru_cache
+from typing import NamedTuple
 from zlib import crc32
 
 from google.protobuf.message import DecodeError
 
+from geraft.common.versions import FEATURE_LEVEL, __version__
 from geraft.core.entries import (
+    COMMAND_KINDS,
     HASH_VERSION_BYTES,
-    HOLDING_COMMANDS,
     INDEX_MAX,
     EntryBatch,
     EntryId,
     EntryKind,
     EntryTime,
+    Pieces,
     StateCheck,
     StateHash,
 )
@@ -27,23 +30,27 @@ from geraft.names import check_id, split_address
 from geraft.pb import geraft_pb2 as pb
 
 LARGE_BYTES = 128 * 1024
-"""From here on protobuf's several copies cost more than putting the bytes together ourselves, with one."""
+"""Size of a message from which on its large fields are encoded and decoded here. protobuf copies them several times."""
+BUFFER_BYTES = 16 * 1024
+"""Mean size of buffers from which on they stay separate. Joining smaller ones costs less than handling each."""
+OTHER_FIELDS_MAX = 32
+"""Fields of a large message beside its large ones."""
 
 
 STATE_HASH_BYTES_MAX = 128
 
 _check_address = lru_cache(1024)(split_address)
-"""Nearly all configurations name members whose addresses have been checked before."""
+"""Cached, because nearly all configurations name the same members."""
 
 
 class BadRecord(ValueError):
-    """Bytes that are no record of ours."""
+    """Bytes that geraft can't have written."""
 
 
-def encode_bytes_field(number: int, values: Iterable[bytes]) -> list[bytes]:
-    """A repeated bytes field as protobuf writes it, in pieces to be joined: for values too large to be copied often.
+def encode_bytes_field(number: int, values: Iterable[bytes | Pieces]) -> list[bytes]:
+    """Encode a repeated bytes field as protobuf does, in buffers to be sent or joined. For values too large for copies.
 
-    While bytes are copied the interpreter stands still, heartbeats included.
+    Copying holds the interpreter lock, which delays heartbeats.
     """
     pieces: list[bytes] = []
     for value in values:
@@ -52,19 +59,97 @@ def encode_bytes_field(number: int, values: Iterable[bytes]) -> list[bytes]:
             prefix.append(length & 0x7F | 0x80)
             length >>= 7
         prefix.append(length)
-        pieces += (bytes(prefix), value)
+        pieces.append(bytes(prefix))
+        if isinstance(value, Pieces):
+            pieces += value.buffers
+        else:
+            pieces.append(value)
     return pieces
 
 
+def join_small(buffers: list[bytes]) -> bytes | Pieces:
+    """Join the buffers unless they are large."""
+    pieces = Pieces(buffers)
+    return pieces if len(pieces) >= BUFFER_BYTES * len(buffers) else bytes(pieces)
+
+
+def crc32_of(encoded: bytes | Pieces) -> int:
+    """CRC-32 of an encoding."""
+    if isinstance(encoded, bytes):
+        return crc32(encoded)
+    value = 0
+    for buffer in encoded.buffers:
+        value = crc32(buffer, value)
+    return value
+
+
+def split_bytes_field(number: int, encoded: bytes | memoryview) -> tuple[bytes, list[memoryview], bytes] | None:
+    """Find the values of a repeated bytes field without copying them.
+
+    Returns the fields before them, the values, and the fields after them. None if protobuf must decode the message: it
+    is small or invalid, or has many small fields, or other fields between the values.
+    """
+    size = len(encoded)
+    if size < LARGE_BYTES:
+        return None
+    view, position, first, end = memoryview(encoded), 0, 0, 0
+    values: list[memoryview] = []
+    try:
+        for _ in range(size // BUFFER_BYTES + OTHER_FIELDS_MAX):
+            start = position
+            tag, position = _varint_at(view, position)
+            match tag & 7:
+                case 0:
+                    _, position = _varint_at(view, position)
+                case 1:
+                    position += 8
+                case 2:
+                    length, position = _varint_at(view, position)
+                    if tag >> 3 == number:
+                        if values and start != end:
+                            return None
+                        first, end = (first if values else start), position + length
+                        values.append(view[position:end])
+                    position += length
+                case 5:
+                    position += 4
+                case _:
+                    return None
+            if position >= size:
+                return (bytes(view[:first]), values, bytes(view[end:])) if values and position == size else None
+    except IndexError:
+        pass  # it ends within a field
+    return None
+
+
+def _varint_at(view: memoryview, position: int) -> tuple[int, int]:
+    """Return the number at this position, and the position behind it. Raises IndexError."""
+    value = shift = 0
+    while True:
+        byte = view[position]
+        position += 1
+        value |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return value, position
+        shift += 7
+        if shift > 63:
+            raise IndexError
+
+
 def encode_batch(batch: EntryBatch) -> bytes:
-    """The batch as bytes; made once, then kept with the batch."""
+    """Encode the batch."""
+    return bytes(encode_in_pieces(batch))
+
+
+def encode_in_pieces(batch: EntryBatch) -> bytes | Pieces:
+    """Encode the batch. The result is kept in the batch; in it, large commands are those of the batch itself."""
     encoded = batch.encoded
     if encoded is None:
         large = sum(map(len, batch.commands)) >= LARGE_BYTES
         record = pb.EntryBatch(
             term=batch.term,
             first_index=batch.first_index,
-            kind=int(batch.kind),  # type: ignore[arg-type]  # the enum's numbers are the wire's
+            kind=int(batch.kind),  # type: ignore[arg-type]  # the numbers of EntryKind are those of the protobuf enum
             commands=() if large else batch.commands,
             elapsed_us=batch.time.elapsed_us,
             wall_us=batch.time.wall_us,
@@ -75,22 +160,31 @@ def encode_batch(batch: EntryBatch) -> bytes:
         if batch.check is not None:
             agreed = batch.check.agreed
             record.check.CopyFrom(
-                pb.StateCheck(anew=batch.check.anew, agreed=None if agreed is None else encode_state_hash(agreed))
+                pb.StateCheck(anew=batch.check.full, agreed=None if agreed is None else encode_state_hash(agreed))
             )
         encoded = record.SerializeToString()
-        if large:  # fields may come in any order
-            encoded = b"".join([encoded, *encode_bytes_field(pb.EntryBatch.COMMANDS_FIELD_NUMBER, batch.commands)])
-        object.__setattr__(batch, "encoded", encoded)  # a cache: it is no part of the value
+        if large:  # protobuf accepts fields in any order
+            encoded = join_small([encoded, *encode_bytes_field(pb.EntryBatch.COMMANDS_FIELD_NUMBER, batch.commands)])
+        object.__setattr__(batch, "encoded", encoded)  # a cache, which is not part of the batch's value
     return encoded
 
 
-def decode_batch(encoded: bytes) -> EntryBatch:
-    """Raises BadRecord for anything that encode_batch could not have made."""
+def decode_batch(received: bytes | memoryview) -> EntryBatch:
+    """Decode a batch. Raises BadRecord for anything that encode_batch does not produce."""
+    number = pb.EntryBatch.COMMANDS_FIELD_NUMBER
+    split = split_bytes_field(number, received)
+    encoded: bytes | Pieces
     try:
-        record = pb.EntryBatch.FromString(encoded)
+        if split is not None and not split[2]:
+            record = pb.EntryBatch.FromString(split[0])
+            commands = tuple(map(bytes, split[1]))
+            encoded = Pieces([split[0], *encode_bytes_field(number, commands)])
+        else:
+            encoded = bytes(received)
+            record = pb.EntryBatch.FromString(encoded)
+            commands = tuple(record.commands)
     except DecodeError as error:
         raise BadRecord(f"not an entry batch: {error}") from None
-    commands = tuple(record.commands)
     if not commands:
         raise BadRecord("an entry batch without entries")
     if not 1 <= record.first_index <= INDEX_MAX - len(commands) or not 1 <= record.term <= INDEX_MAX:
@@ -102,7 +196,7 @@ def decode_batch(encoded: bytes) -> EntryBatch:
     if record.elapsed_us > INDEX_MAX or record.wall_us > INDEX_MAX:
         raise BadRecord(f"the time {record.elapsed_us}, {record.wall_us} is out of bounds")
     configuration = None
-    if kind not in HOLDING_COMMANDS and commands != (b"",):
+    if kind not in COMMAND_KINDS and commands != (b"",):
         raise BadRecord(f"a {kind.name} batch holds one empty command")
     if (kind is EntryKind.CONFIGURATION) != record.HasField("configuration"):
         raise BadRecord("a configuration belongs to an entry of that kind, and to no other")
@@ -110,6 +204,12 @@ def decode_batch(encoded: bytes) -> EntryBatch:
         configuration = decode_configuration(record.configuration)
     elif kind is EntryKind.SESSION:
         _check_session_commands(commands)
+    elif kind is EntryKind.LEVEL:
+        for command in commands:
+            decode_level(command)
+    elif kind is EntryKind.VERDICT:
+        for command in commands:
+            decode_verdict(command)
     check = None
     if kind is EntryKind.NOOP and record.HasField("check"):
         agreed = decode_state_hash(record.check.agreed) if record.check.HasField("agreed") else None
@@ -127,19 +227,67 @@ def decode_batch(encoded: bytes) -> EntryBatch:
     )
 
 
+def encode_level(level: int) -> bytes:
+    """Encode the command of a LEVEL entry, which raises the cluster's feature level."""
+    return pb.LevelCommand(level=level).SerializeToString()
+
+
+def decode_level(command: bytes) -> int:
+    """Return the level in a command. Raises BadRecord, also for a level that this release does not support."""
+    try:
+        level = pb.LevelCommand.FromString(command).level
+    except DecodeError as error:
+        raise BadRecord(f"not a feature level: {error}") from None
+    if not level:
+        raise BadRecord("an entry that raises the feature level to 0")
+    check_level(level)
+    return level
+
+
+def check_level(level: int) -> None:
+    """Raise BadRecord for a feature level that this release does not support."""
+    if level > FEATURE_LEVEL:
+        raise BadRecord(
+            f"feature level {level}: geraft {__version__} supports levels up to {FEATURE_LEVEL}, a later one wrote this"
+        )
+
+
+class Verdict(NamedTuple):
+    """Decision of a leader about a costly entry: whether all members apply it."""
+
+    entry_index: int
+    accepted: bool
+
+
+def encode_verdict(verdict: Verdict) -> bytes:
+    """Encode the command of a VERDICT entry."""
+    return pb.VerdictCommand(index=verdict.entry_index, accepted=verdict.accepted).SerializeToString()
+
+
+def decode_verdict(command: bytes) -> Verdict:
+    """Decode the command of a VERDICT entry. Raises BadRecord."""
+    try:
+        record = pb.VerdictCommand.FromString(command)
+    except DecodeError as error:
+        raise BadRecord(f"not a verdict: {error}") from None
+    if not 1 <= record.index <= INDEX_MAX:
+        raise BadRecord(f"a verdict about entry {record.index}")
+    return Verdict(record.index, record.accepted)
+
+
 def encode_state_hash(made: StateHash) -> pb.StateHash:
-    return pb.StateHash(index=made.index, hash=made.hash, anew=made.anew)
+    return pb.StateHash(index=made.index, hash=made.hash, anew=made.full)
 
 
 def decode_state_hash(record: pb.StateHash) -> StateHash:
-    """Raises BadRecord for what no server can have made."""
+    """Decode a state hash. Raises BadRecord for values that no server produces."""
     if not 1 <= record.index <= INDEX_MAX or not HASH_VERSION_BYTES < len(record.hash) <= STATE_HASH_BYTES_MAX:
         raise BadRecord(f"a hash of {len(record.hash)} bytes, of the state at {record.index}")
     return StateHash(record.index, record.hash, record.anew)
 
 
 def _check_session_commands(commands: Iterable[bytes]) -> None:
-    """What can't be decoded is refused before it is written, not when it is to be applied."""
+    """Raise BadRecord for an undecodable command now, before it is written, instead of when it is applied."""
     for command in commands:
         if not _command_start(command):
             try:
@@ -150,17 +298,18 @@ def _check_session_commands(commands: Iterable[bytes]) -> None:
                 raise BadRecord("a write of a session whose fields are not in order")
 
 
-# A write of a session, as protobuf writes it, but in a tenth of the time: its numbers have a fixed width.
+# The session write below has the encoding that protobuf would produce, in a tenth of the time: numbers have a fixed
+# width.
 
 _SHORT_WRITE = struct.Struct("<BQBQBQBB")
 _LONG_WRITE = struct.Struct("<BQBQBQB")
 _TAGS = (1 << 3 | 1, 2 << 3 | 1, 3 << 3 | 1, 4 << 3 | 2)
-"""The fields session, number, answered_below and command: their numbers and how they are written."""
+"""Tags (field number and wire type) of session, number, answered_below and command."""
 _SESSION, _NUMBER, _ANSWERED_BELOW, _COMMAND = _TAGS
 
 
 def encode_session_write(session: int, number: int, answered_below: int, command: bytes) -> bytes:
-    """The SessionCommand that has the app apply a command, once for each number of the session."""
+    """Encode a SessionCommand with a command for the app, which is applied once per session and number."""
     length = len(command)
     if length < 0x80:
         head = (_SESSION, session, _NUMBER, number, _ANSWERED_BELOW, answered_below, _COMMAND, length)
@@ -170,7 +319,7 @@ def encode_session_write(session: int, number: int, answered_below: int, command
 
 
 def decode_session_write(encoded: bytes) -> tuple[int, int, int, bytes] | None:
-    """Session, number, answered_below and command; None for another SessionCommand."""
+    """Return session, number, answered_below and command; None for any other SessionCommand."""
     start = _command_start(encoded)
     if not start:
         return None
@@ -179,7 +328,7 @@ def decode_session_write(encoded: bytes) -> tuple[int, int, int, bytes] | None:
 
 
 def _command_start(encoded: bytes) -> int:
-    """The start of the command of a write, which is all the rest; 0 if this is not what encode_session_write makes."""
+    """Return the offset of the command, which extends to the end; 0 if this is no result of encode_session_write."""
     size = len(encoded)
     place = _LONG_WRITE.size
     if size <= place or (encoded[0], encoded[9], encoded[18], encoded[27]) != _TAGS:
@@ -206,7 +355,7 @@ def encode_configuration(configuration: Configuration) -> pb.Configuration:
 
 
 def decode_configuration(record: pb.Configuration) -> Configuration:
-    """Raises BadRecord if there is no voter, or a member whose id or address is none, or one twice."""
+    """Decode a configuration. Raises BadRecord if it has no voters, a duplicate member, or an invalid id or address."""
     configuration = Configuration(
         voters=_decode_members(record.voters),
         learners=_decode_members(record.learners),
@@ -229,13 +378,21 @@ def encode_snapshot(snapshot: Snapshot) -> pb.Snapshot:
     )
 
 
-def time_in_sessions(encoded: bytes) -> pb.AppliedTime:
-    """The time that stands in an encoded table of sessions. Raises DecodeError."""
+def time_in_session_table(encoded: bytes) -> pb.AppliedTime:
+    """Return the log time in an encoded session table. Raises DecodeError."""
     return pb.SessionTable.FromString(encoded).time
 
 
+def level_in_session_table(encoded: bytes) -> int:
+    """Return the feature level in an encoded session table; 0 if it can't be decoded."""
+    try:
+        return pb.SessionTable.FromString(encoded).feature_level
+    except DecodeError:  # reported when the snapshot is restored
+        return 0
+
+
 def decode_snapshot(record: pb.Snapshot) -> Snapshot:
-    """All but the sessions, which travel apart. Raises BadRecord for what encode_snapshot could not have made."""
+    """Decode a snapshot record without its session table, which is sent separately. Raises BadRecord."""
     term, index = record.last_entry.term, record.last_entry.index
     if not (1 <= term <= INDEX_MAX and 1 <= index <= INDEX_MAX and record.size_bytes <= INDEX_MAX):
         raise BadRecord(f"a snapshot of term {term}, index {index} and {record.size_bytes} bytes")
@@ -257,7 +414,7 @@ def _encode_member(member: Member) -> pb.Member:
 def _decode_members(records: Iterable[pb.Member]) -> tuple[Member, ...]:
     members = tuple(sorted(Member(record.id, record.address, record.store_id) for record in records))
     if len({member.id for member in members}) < len(members):
-        raise BadRecord("a member stands twice in one configuration")
+        raise BadRecord("a configuration has a duplicate member")
     for member in members:
         try:
             check_id(member.id)

@@ -1,48 +1,90 @@
-"""KeptHash: the hash of a state of many parts, kept while they change."""
+"""A hash of the app's state that is updated with each change."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
+from contextlib import AbstractContextManager
+from typing import Any
+
+from geraft.replicated.layered_dict import seeded
 
 CHANGED_MAX = 100_000
-"""If so many parts have changed since anybody asked, it is made anew when somebody does."""
+"""Number of changed parts above which the hash is computed from all parts when it is next asked for."""
+HASHED_AT_ONCE = 500
+"""Number of parts that are hashed in one step, which takes less than a millisecond."""
+HASHED_WITHOUT_STEPS_MAX = 5000
+"""Maximum number of parts of a state that is hashed while writes wait."""
 
 
-class KeptHash:
-    """The sum of what each part counts by itself. So a change costs what it changes, however large the state is, and
-    the order in which the parts came means nothing.
+class IncrementalStateHash:
+    """The sum of the hashes of all parts of a state. A change costs only the changed parts, however large the state is,
+    and the order of the parts does not matter.
 
-    hash_of: what the part of a name counts now, 0 if it is not there. names: gives those of all parts. For one thread
-    at a time.
+    hash_of: returns the present hash of a part by its name, 0 if there is no such part. names: returns the names of all
+    parts. For one thread at a time.
     """
 
-    __slots__ = ("_before", "_hash_of", "_names", "_sum")
+    __slots__ = ("_before", "_gradual", "_hash_of", "_names", "_sum")
 
     def __init__(self, hash_of: Callable[[Hashable], int], names: Callable[[], Iterable[Hashable]]) -> None:
         self._hash_of = hash_of
         self._names = names
         self._sum = 0
         self._before: dict[Hashable, int] | None = None
-        """What the parts counted that have changed since; None until somebody asks, as it would be kept for nobody."""
+        """Hashes of changed parts before their change; None until the hash is first asked for."""
+        self._gradual: GradualHash | None = None
+        """Computes _sum, while that is not known."""
 
     def changes(self, name: Hashable) -> None:
-        """The part is about to change, to come or to go. To be told before."""
+        """Note that the part is about to change, appear or disappear. Must be called before the change."""
         before = self._before
         if before is not None and name not in before:
+            if type(name) is not str:
+                before = self._before = seeded(before, name)
             before[name] = self._hash_of(name)
-            if len(before) > CHANGED_MAX:
+            if len(before) > CHANGED_MAX and self._gradual is None:
                 self._before = None
 
-    def kept(self) -> int | None:
-        """The hash as it was kept while parts changed; None if it would have to be made anew."""
-        return self.value() if self._before is not None else None
+    def later(self) -> Callable[[Callable[[Hashable], int]], int] | None:
+        """Return a function that computes the present hash later, by the hashes of the parts as they are now.
+
+        None if the hash has to be computed from all parts.
+        """
+        if self._before is None or self._gradual is not None:
+            return None
+        sum_before, before = self._sum, self._before.copy()
+        return lambda hash_of: sum_before + sum(map(hash_of, before)) - sum(before.values())
+
+    def read_from(self, hash_of: Callable[[Hashable], int]) -> None:
+        """Use another function to hash the same parts."""
+        self._hash_of = hash_of
 
     def forget(self) -> None:
-        """Have the next one made of all parts."""
+        """Have the next hash computed from all parts."""
+        self._complete()
         self._before = None
 
+    @property
+    def is_gradual(self) -> bool:
+        """Whether the hash is being computed in steps. Until then `value` takes time for each part."""
+        return self._gradual is not None
+
+    def begin(self, parts_count: int, *, anew: bool) -> GradualHash | None:
+        """Begin to compute the present hash in steps; None if `value` takes little time. anew: as for `value`."""
+        if parts_count <= HASHED_WITHOUT_STEPS_MAX or (self._before is not None and not anew):
+            return None
+        self._complete()
+        self._before = {}
+        self._gradual = GradualHash(self, list(self._names()))
+        return self._gradual
+
+    def _complete(self) -> None:
+        while self._gradual is not None:
+            self._gradual.step()
+
     def value(self, *, anew: bool = False) -> int:
-        """The hash of all parts as they are now. anew: of each of them, and not of those alone that have changed."""
+        """Return the hash of the present state. anew: compute it from all parts, not only from changed ones."""
+        self._complete()
         hash_of = self._hash_of
         if anew or self._before is None:
             self._sum = sum(map(hash_of, self._names()))
@@ -52,10 +94,47 @@ class KeptHash:
         return self._sum
 
     def digest(self, *, anew: bool = False) -> bytes:
-        """The same in eight bytes."""
-        return (self.value(anew=anew) % 2**64).to_bytes(8, "big")
+        """The hash as eight bytes."""
+        return encode_hash(self.value(anew=anew))
 
 
-def spread(checksum: int) -> int:
-    """A checksum as what a part counts: sums of CRCs could be equal for parts that have changed places."""
+class GradualHash:
+    """Computes the hash of a state at one moment, while later commands change it.
+
+    The hash of a part that has changed since then was recorded before the change.
+    """
+
+    def __init__(self, owner: IncrementalStateHash, names: list[Hashable]) -> None:
+        self._owner = owner
+        self._left = names
+        self._sum = 0
+
+    def step(self) -> bool:
+        """Hash some parts; return whether all are hashed. Call it between two commands."""
+        owner = self._owner
+        if owner._gradual is self:
+            before, hash_of = owner._before, owner._hash_of
+            assert before is not None
+            names = self._left[-HASHED_AT_ONCE:]
+            del self._left[-HASHED_AT_ONCE:]
+            self._sum += sum([before[name] if name in before else hash_of(name) for name in names])
+            if not self._left:
+                owner._sum, owner._gradual = self._sum, None
+        return not self._left
+
+    def complete(self, guard: AbstractContextManager[Any], pause: Callable[[], None]) -> int:
+        """Compute the hash beside commands. guard: the lock that they run under. pause: called between two steps."""
+        while True:
+            with guard:
+                if self.step():
+                    return self._sum
+            pause()
+
+
+def encode_hash(hash: int) -> bytes:
+    return (hash % 2**64).to_bytes(8, "big")
+
+
+def mix_checksum(checksum: int) -> int:
+    """Return the hash of a part from its checksum. Sums of plain CRCs could be equal after parts exchange values."""
     return checksum * checksum + 1

@@ -1,4 +1,4 @@
-"""Commands in a log that are none of its app's."""
+"""Handling of log entries whose command the app does not know."""
 
 from __future__ import annotations
 
@@ -6,28 +6,29 @@ from geraft.common.logs import Logger
 from geraft.errors import StorageForeign
 
 
-class LeftOut:
-    """Tells once that an app has left out commands, and has them kept while it knows nothing else.
+class UnknownCommandGuard:
+    """Logs the first unknown command, and blocks snapshots until the app has applied a known one.
 
-    For then the directory is most likely that of another app. The log is cut behind a snapshot, so one that holds
-    nothing of it would lose all. knows_any: whether the state has come of anything in the log.
+    If an app knows no command at all, the data directory most likely belongs to another app. A snapshot would contain
+    nothing of the log, and compaction would then delete the log. knows_any: whether any command of the log has changed
+    the state.
     """
 
     def __init__(self, log: Logger) -> None:
         self._log = log
         self.reason = ""
-        """Why the first one was, "" if none was."""
+        """Why the first unknown command is unknown; "" if there was none."""
 
-    def tell(self, reason: str, what_to_do: str, *, knows_any: bool) -> None:
+    def report(self, reason: str, advice: str, *, knows_any: bool) -> None:
         if self.reason:
             return
         self.reason = reason
         kept = (
-            "" if knows_any else ". No snapshot is made before a command of its own comes: nothing is lost until then"
+            "" if knows_any else ". No snapshot is made until the app has applied a known command, so nothing is lost"
         )
-        self._log.error("the log has a command that is left out, as %s. %s%s", reason, what_to_do, kept)
+        self._log.error("the log contains a command that is left out, as %s. %s%s", reason, advice, kept)
 
     def check_snapshot(self, *, knows_any: bool) -> None:
-        """To be called before one is made that the log may be cut behind. Raises StorageForeign."""
+        """Raise StorageForeign if the log must not be compacted behind a snapshot. Call before making one."""
         if self.reason and not knows_any:
-            raise StorageForeign(f"the log seems to be that of another app, and nothing of it is lost: {self.reason}")
+            raise StorageForeign(f"the log seems to be that of another app, so it is not compacted: {self.reason}")

@@ -1,4 +1,4 @@
-"""What an app has on a disk of its own: up to which entry that reaches, and whether the log goes on from there."""
+"""AppDisk: resumes an app that stores its state on its own disk, if the log continues that state."""
 
 from __future__ import annotations
 
@@ -21,22 +21,21 @@ log = Logger(__name__)
 
 POSITION = "position"
 SESSIONS = "sessions/"
-"""The records: the one of this name, and those whose names begin so, which are the parts of the session table."""
+"""Names of the records that the app stores for the node: its position, and the parts of the session table."""
 
 
-class Found(NamedTuple):
-    """The state on the disk is that after last_entry. sessions: the encoded table then."""
+class AppDiskState(NamedTuple):
+    """State of the app as found on its disk, after last_entry. sessions: the encoded session table."""
 
     last_entry: EntryId
     sessions: bytes
 
 
 class AppDisk:
-    """Keeps the node's records beside the state of a DiskRaftApp. For the applier's thread.
+    """Stores the node's records together with the state of a DiskRaftApp. For the applier's thread.
 
-    The log and its snapshots can always make the state again. So what is on the app's disk serves only if it certainly
-    is what this log leads to: it comes from this store, and the log has its last entry. label: what the log calls the
-    node.
+    The log and its snapshots can always rebuild the state. So the state on disk is used only if it certainly belongs to
+    this log: it was written with the same store, and the log has its last entry. label: name of the node in the log.
     """
 
     def __init__(self, app: DiskRaftApp, label: str) -> None:
@@ -45,11 +44,11 @@ class AppDisk:
         self._store_id = ""
         self._opened = False
 
-    def open(self, state: StoredState) -> Found | None:
-        """What the app has, if the log of that state continues it; else None, and the app needs a snapshot.
+    def open(self, state: StoredState) -> AppDiskState | None:
+        """The app's state if the log continues it; None if the app needs a snapshot or the whole log.
 
-        Raises StorageForeign for the state of another log, and StorageCorrupt for one that has what nobody else has:
-        to go on without it would lose acknowledged writes in silence.
+        Raises StorageForeign for the state of another log. Raises StorageCorrupt if the state has entries that the log
+        has lost and no other voter holds: to go on without them would silently lose acknowledged writes.
         """
         assert state.identity is not None
         self._store_id = state.identity.store_id
@@ -62,7 +61,7 @@ class AppDisk:
         if position.store_id != self._store_id:
             raise StorageForeign(
                 f"the app's own state, up to entry {reached.index}, comes from another log than this one: put that log"
-                " back, or remove the state, which is then made again of this log and its snapshots"
+                " back, or remove the state, which is then rebuilt from this log and its snapshots"
             )
         held = Log(base=state.base, last_entry=state.last_entry, terms=state.terms, configurations=state.configurations)
         if reached.index > held.last_entry.index and held.configuration.voter_ids == {state.identity.node_id}:
@@ -76,10 +75,10 @@ class AppDisk:
             log.warning("%s: the app's own state reaches entry %d.%d, %s", self._label, *reached, why_not)
             return None
         parts = (part for name, part in sorted(records.items()) if name.startswith(SESSIONS))
-        return Found(reached, b"".join(parts))
+        return AppDiskState(reached, b"".join(parts))
 
     def writing(self, last_entry: EntryId, sessions: SessionTable) -> Callable[[], None]:
-        """What makes the app keep its state, which is that after last_entry; may be called until it succeeds."""
+        """A function that has the app store its state after last_entry; it may be called again if it raises."""
         position = pb.AppPosition(
             last_entry=pb.EntryId(term=last_entry.term, index=last_entry.index), store_id=self._store_id
         )
@@ -88,13 +87,13 @@ class AppDisk:
         return partial(self._write, records, last_entry.index)
 
     def commit(self, last_entry: EntryId, sessions: SessionTable) -> None:
-        """Make the app keep its state, or raise what it raises."""
+        """Have the app store its state. Raises what the app raises."""
         self.writing(last_entry, sessions)()
 
     def _write(self, records: Mapping[str, bytes | None], index: int) -> None:
         try:
             self._app.commit(records, index)
-        except Refused as refused:  # which would count as an answer
+        except Refused as refused:  # callers of process_write would take it for an answer
             raise RuntimeError(f"commit may not refuse: {refused}") from refused
 
     def close(self) -> None:
@@ -107,20 +106,20 @@ def _decoded(records: Mapping[str, bytes]) -> pb.AppPosition:
     try:
         return pb.AppPosition.FromString(records[POSITION])
     except DecodeError as error:
-        raise StorageCorrupt(f"the app has not kept what it was given: {error}") from None
+        raise StorageCorrupt(f"the app has not stored the records as it got them: {error}") from None
 
 
 def _why_not(reached: EntryId, held: Log, state: StoredState) -> str:
-    """Why the log does not continue the state that reaches so far; "" if it does."""
+    """Why the log does not continue the state after `reached`; "" if it does."""
     if reached.index > held.last_entry.index:
         return (
-            f"but the log ends at {held.last_entry.index}: it goes back to what the log has, and gets the rest from the"
-            " leader again"
+            f"but the log ends at {held.last_entry.index}: the app returns to the state of the log, and gets the rest"
+            " from the leader again"
         )
     if reached.index < held.base.index:
-        return f"but the log begins after {held.base.index}: it gets the newest snapshot"
+        return f"but the log begins after {held.base.index}: the app gets the newest snapshot"
     if held.term_at(reached.index) != reached.term:
-        return f"but the log has entry {reached.index} of another term: it is made again of the log"
+        return f"but the log has entry {reached.index} of another term: the state is rebuilt from the log"
     if state.snapshots and reached.index < state.snapshots[-1].index:
-        return f"which is older than the newest snapshot, {state.snapshots[-1].index}: it gets that"
+        return f"which is older than the newest snapshot, {state.snapshots[-1].index}: the app gets that"
     return ""

@@ -1,20 +1,21 @@
-"""Feeds committed entries to the app, answers their callers, and runs reads beside it."""
+"""Applier: feeds committed entries to the app and answers the writes that wait for them."""
 
 from __future__ import annotations
 
 import contextlib
 import logging
 from _queue import Empty
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from operator import length_hint
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import gevent
 import tenacity
 
-from geraft.app import DiskRaftApp, MakeSnapshot, RaftApp, hears_time
+from geraft.app import DiskRaftApp, MakeSnapshot, RaftApp, overrides_time_passed
 from geraft.common.logs import Logger
-from geraft.core.entries import HOLDING_COMMANDS, EntryBatch, EntryId, EntryKind, EntryTime, StateCheck, StateHash
+from geraft.core.entries import COMMAND_KINDS, EntryBatch, EntryId, EntryKind, EntryTime, StateCheck, StateHash
 from geraft.core.snapshots import Snapshot
 from geraft.errors import (
     AnswerLost,
@@ -24,70 +25,171 @@ from geraft.errors import (
     StorageCorrupt,
 )
 from geraft.replicated.applied_time import due_in_us
+from geraft.replicated.costly_commands import CostlyCommand
 from geraft.replicated.sessions import SessionTable
-from geraft.runtime.answers import answer_calls
 from geraft.runtime.app_disk import AppDisk
-from geraft.runtime.apply_work import ApplyWork, FetchWork, InstallWork, SnapshotNews, StateWanted
-from geraft.runtime.log_reader import read_log
+from geraft.runtime.callers import Proposal, answer_calls
+from geraft.runtime.costly_entries import ClusterView, CostlyEntries
+from geraft.runtime.log_io import read_log
 from geraft.runtime.recent_entries import RecentEntries
 from geraft.runtime.snapshot_fetch import FetchCancelled, SnapshotFetch
-from geraft.runtime.state_hash_checker import StateJudge
+from geraft.runtime.state_hash_checker import StateHashChecker
 from geraft.storage.base import RaftStorage, StoredState
-from geraft.threads.pool import Pool
-from geraft.threads.queues import Queue
+from geraft.threads.pool import ThreadPool
+from geraft.threads.queues import CooperativeQueue
 from geraft.threads.signal_handlers import raised_by_signal_handler
 from geraft.threads.waiters import fail
-from geraft.threads.worker import Worker
+from geraft.threads.worker import WorkerThread
 
 log = Logger(__name__)
 
+
+class ApplyWork(NamedTuple):
+    """Apply entries [first_index, last_index]. batches: the newest of them; the store holds the older ones.
+
+    proposals: the callers' writes among these entries.
+    """
+
+    first_index: int
+    last_index: int
+    batches: Sequence[EntryBatch]
+    proposals: list[Proposal]
+
+
+class InstallWork(NamedTuple):
+    """Install the snapshot in the app. proposals: the callers' writes that the snapshot covers."""
+
+    snapshot: Snapshot
+    proposals: list[Proposal]
+
+
+class FetchWork(NamedTuple):
+    """Have the app store a snapshot while it arrives from the leader."""
+
+    fetch: SnapshotFetch
+
+
+class AppliedStateRequest(NamedTuple):
+    """Call `answer` with the index of the last applied entry and the encoded session table after it."""
+
+    answer: Callable[[int, bytes], None]
+
+
+class SnapshotEvents(Protocol):
+    """What the applier reports about snapshots. Called on its thread; must not block for long."""
+
+    def log_grew(self, size_bytes: int) -> None:
+        """The app is about to apply a batch of this size."""
+
+    def copied(self, index: int, sessions: bytes, store: Callable[[], None] | None) -> None:
+        """The app has copied its state. store: makes the copy durable, on another thread; None if it already is."""
+
+    def copy_failed(self, index: int, error: Exception) -> None:
+        """The app could not copy its state."""
+
+    def fold_requested(self) -> None:
+        """The app asks for a folded snapshot."""
+
+    def arrives(self, index: int) -> None:
+        """The app is about to store a snapshot of the leader."""
+
+    def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
+        """The app has stored the snapshot; None: the fetch failed."""
+
+    def fetch_discarded(self, index: int) -> None:
+        """The fetch ended early: what the app has stored of the snapshot is useless."""
+
+    def installed(self, snapshot: Snapshot) -> None:
+        """The snapshot is the app's state now."""
+
+    def run_in_background(self, run: Callable[[], None]) -> None:
+        """Run something slow on another thread, while the applier goes on."""
+
+
+class IgnoredSnapshotEvents(SnapshotEvents):
+    """Ignores snapshot requests, for an app that is replayed without a node."""
+
+    def log_grew(self, size_bytes: int) -> None:
+        pass
+
+    def copied(self, index: int, sessions: bytes, store: Callable[[], None] | None) -> None:
+        pass
+
+    def copy_failed(self, index: int, error: Exception) -> None:
+        pass
+
+    def fold_requested(self) -> None:
+        pass
+
+    def arrives(self, index: int) -> None:
+        pass
+
+    def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
+        pass
+
+    def fetch_discarded(self, index: int) -> None:
+        pass
+
+    def installed(self, snapshot: Snapshot) -> None:
+        pass
+
+    def run_in_background(self, run: Callable[[], None]) -> None:
+        run()
+
+
 LOAD_BYTES = 4 * 1024 * 1024
-"""Read from the store at a time while catching up with it."""
+"""Bytes read from the store at a time, while the app catches up."""
 
 
 APP_ERRORS = (Exception, gevent.Timeout, gevent.GreenletExit)
-"""What keeps an app from taking an entry now. The last two are no Exceptions: a time limit of its own, and a kill."""
+"""Errors after which the same entry is retried. gevent.Timeout and GreenletExit are no subclasses of Exception."""
+
+INITIAL_LEVEL = 1
+"""Feature level by whose rules apps start; feature_level_raised announces higher ones. Level 0 has the same rules."""
 
 REFUSAL_CHARACTERS_MAX = 2000
-"""The longest sentence with which an app refuses: it is kept with the answers of sessions, and travels."""
+"""Maximum length of an app's refusal: sessions store it, and it is sent over the network."""
 
 
 def _refusal(raised: Refused) -> tuple[Refused, MakeSnapshot]:
-    """What the caller gets: the same on every node and over every way, whatever subclass the app has raised."""
+    """The refusal as every node stores and returns it, whatever subclass of Refused the app has raised."""
     sentence = str(raised)[:REFUSAL_CHARACTERS_MAX].encode(errors="replace").decode()
     return Refused(sentence), MakeSnapshot.NONE
 
 
 class _Stopped(Exception):
-    """The node stops while an entry is being retried."""
+    """The node stops while the app is being retried."""
 
 
 class _Diverged(Exception):
-    """The state is not that of a majority: no entry may follow it. index: of the last one applied."""
+    """The app's state differs from the majority's, so no further entry may be applied. index: the last applied one."""
 
     def __init__(self, index: int) -> None:
         super().__init__()
         self.index = index
 
 
-class HashMade(NamedTuple):
-    """A hash that was made beside the writes. state: as StateJudge counts them."""
+class StateHashReady(NamedTuple):
+    """A state hash that was computed in the background. state: value of StateHashChecker.states when the computation
+    began."""
 
     made: StateHash
     state: int
 
 
-class Applier(Worker):
-    """The one thread that changes the replicated state: the app's, and the table of sessions.
+class Applier(WorkerThread):
+    """The only thread that changes the replicated state: the app's state and the session table.
 
-    An exception of process_write is retried with growing pauses; the node goes on meanwhile. apply_error tells what it
-    said last, "" if the app is well. applied: tells the node loop how far the app is; apply_failed: tells of each
-    exception (index, attempt, error); deadline_told: tells what time it is for the app, and when, in elapsed_us, it
-    wants to hear the time again, 0 for never. Any thread. label: what the log calls the node.
+    Retries a process_write that raises, with growing pauses, while the rest of the node goes on. apply_error: the last
+    such error, "" if there is none. state_error: why the state is in quarantine, "" if it is not.
 
-    state_hashed: tells each hash of the state; state_diverged: tells once that the state is not that of a majority
-    (index of the last entry applied, of the last one at which it was, and a sentence, which is state_error from then
-    on). Without one the app goes on all the same, as in a replay.
+    The callbacks may be called on any thread:
+    applied: index up to which the app has applied the log. apply_failed: index, attempt and error of each exception.
+    deadline_changed: log time, and the elapsed_us at which the app wants time_passed to be called, 0 for never.
+    state_hashed: each hash of the state. state_diverged: called once when the state differs from the majority's, with
+    the index of the last applied entry, the index of the last check that matched, and the new state_error. Without this
+    callback the applier ignores the difference, as a replay does.
+    cluster: for verdicts about costly commands; None for a replay. label: name of the node in the log.
     """
 
     def __init__(
@@ -99,12 +201,13 @@ class Applier(Worker):
         retry_max_seconds: float,
         applied: Callable[[int], None],
         apply_failed: Callable[[int, int, BaseException], None],
-        snapshots: SnapshotNews,
+        snapshots: SnapshotEvents,
         on_crash: Callable[[BaseException], None],
-        deadline_told: Callable[[EntryTime, int], None] = lambda time, due_us: None,
+        deadline_changed: Callable[[EntryTime, int], None] = lambda time, due_us: None,
         state_hashed: Callable[[StateHash], None] = lambda made: None,
         state_diverged: Callable[[int, int, str], None] | None = None,
-        pool: Pool | None = None,
+        cluster: ClusterView | None = None,
+        pool: ThreadPool | None = None,
         label: str = "",
     ) -> None:
         super().__init__("geraft applier", on_crash, pool)
@@ -115,58 +218,72 @@ class Applier(Worker):
         self._storage = storage
         self._applied = applied
         self._apply_failed = apply_failed
-        self._deadline_told = deadline_told
+        self._deadline_changed = deadline_changed
         self._state_hashed = state_hashed
         self._state_diverged = state_diverged
-        self.judge = StateJudge(
-            app, lambda run: snapshots.run_beside(run), lambda made, state: self.queue.put(HashMade(made, state))
+        self.hash_checker = StateHashChecker(
+            app,
+            lambda run: snapshots.run_in_background(run),
+            lambda made, state: self.queue.put(StateHashReady(made, state)),
         )
-        self._hears_time = hears_time(app)
-        self._due_us = 0  # as it was told last
-        self._only_heard = False  # whether the app has heard the last time and got no command since
+        self._wants_time = overrides_time_passed(app)
+        self._due_us = 0  # as last reported
+        self._time_came_last = False  # whether the app has got no command since the last time_passed
         self._deadline_error = ""
         self.retry_seconds = retry_seconds
         self.retry_max_seconds = retry_max_seconds
         self._under_way: tuple[int, Iterator[bytes]] = 0, iter(())
         self._at_work = False
-        self._some_failed = False  # whether a reply of the work in hand is an error
+        self._some_failed = False  # whether a reply of the current work is an error
         self._giving_up = False
         self._dropping = False
         self._disk = AppDisk(app, label) if isinstance(app, DiskRaftApp) else None
+        self._batches: tuple[EntryBatch | None, EntryBatch | None] = None, None
+        """The current batch and the one before it; only for an app with its own disk."""
         self._restore_sessions(b"")
-        self._copy_wanted = False  # once the disk of the app has what it was given
+        self._copy_requested = False  # to be made after the next commit to the app's own disk
         self.recent = RecentEntries()
-        self._interrupt = Queue()
+        self._interrupt = CooperativeQueue()
         self.apply_error = ""
         self.state_error = ""
-        self._fetch_error = ""  # of the last fetch that failed
+        self._fetch_error = ""  # of the last failed fetch
+        self._postponed: deque[Any] = deque()  # items that were taken from the queue before their turn
+        self._costly = CostlyEntries(storage, cluster, self._pause_for_verdict)
+        if hasattr(app, "leader_first"):
+            app.leader_first = self._costly
 
     @property
     def position(self) -> int:
-        """Index of the entry that the app has now, or had last; 0 before the first. Any thread.
+        """Index of the entry that the app is applying or has applied last; 0 before the first. Any thread.
 
-        Told by how much of its batch is left, so that it costs nothing per entry.
+        Derived from how many commands of the batch are left, which costs nothing per entry.
         """
         last_index, commands = self._under_way
         return last_index - length_hint(commands)
 
     @property
+    def way_out(self) -> str:
+        """What an operator can do if all nodes hang at this entry; "" if the app does not know. Any thread."""
+        explain: Callable[[], str] | None = getattr(self._app, "_geraft_way_out", None)
+        return "" if explain is None else explain()
+
+    @property
     def done_index(self) -> int:
-        """Everything up to it has been applied. Ahead of what `applied` was told, by the work in hand. Any thread."""
+        """Index of the last entry that the app has applied, also within the current work. Any thread."""
         return self.position - self._at_work
 
     @property
     def applied_index(self) -> int:
-        """Everything up to it has been applied, before anybody was told. Any thread."""
+        """Index of the last entry whose work is complete, set before its callers are answered. Any thread."""
         return self._applied_index
 
     @property
     def sessions(self) -> SessionTable:
-        """As of the entry applied last. Of other threads only for what it says to be for any."""
+        """Session table after the last applied entry. Other threads may use only its members marked "any thread"."""
         return self._sessions
 
     def give_up_retries(self) -> None:
-        """The node ends: an entry that the app does not take now is left in the log, and all after it. Any thread."""
+        """Stop retrying, as the node ends. The failed entry and all later ones stay in the log. Any thread."""
         self._giving_up = True
         self._interrupt.put(None)
 
@@ -175,9 +292,18 @@ class Applier(Worker):
         super().end_soon(last)
 
     def drop_queue(self) -> None:
-        """Tell all who wait that the app will not come as far here. Any thread."""
+        """Fail all waiting calls: no further entry is applied here. Any thread."""
         self._dropping = True
+        with contextlib.suppress(IndexError):  # the deque is empty
+            while True:
+                self.drop(self._postponed.popleft())
         super().drop_queue()
+
+    def _take(self, item: Any) -> bool:
+        was_last = super()._take(item)
+        while self._postponed and not was_last:
+            was_last = super()._take(self._postponed.popleft())
+        return was_last
 
     def after_end(self) -> None:
         self.drop_queue()
@@ -185,10 +311,10 @@ class Applier(Worker):
         if self._disk is not None:
             self._disk.close()
 
-    def begin_on_disk(self, state: StoredState) -> bool:
-        """Go on from what the app has on a disk of its own; False if it has nothing that the log continues.
+    def resume_from_app_disk(self, state: StoredState) -> bool:
+        """Resume from the state on the app's own disk; False if there is none that this log continues.
 
-        state: of the log. On the applier's thread, before anything else. Raises as AppDisk.open.
+        state: what the log store holds. Call on the applier's thread before any work. Raises as AppDisk.open.
         """
         found = self._disk.open(state) if self._disk is not None else None
         if found is None:
@@ -196,40 +322,47 @@ class Applier(Worker):
         self._applied_index = found.last_entry.index
         self._under_way = self._applied_index, iter(())
         self._restore_sessions(found.sessions)
+        self._notify_feature_level()
         return True
 
-    def begin_after(self, snapshot: Snapshot | None) -> None:
-        """The app is the state of the snapshot: what is applied next follows it. On the applier's thread."""
+    def resume_from_snapshot(self, snapshot: Snapshot | None) -> None:
+        """Continue after the snapshot, which the app has installed. On the applier's thread."""
         if snapshot is not None:
             self._applied_index = snapshot.index
             self._under_way = snapshot.index, iter(())
             self._restore_sessions(snapshot.sessions)
+            self._notify_feature_level()
             if self._disk is not None:
                 self._disk.commit(snapshot.last_entry, self._sessions)
 
     def _session_state(self) -> bytes:
-        """The encoded state of the sessions after the entry applied last."""
+        """The session table after the last applied entry, encoded."""
         return self._sessions.encode()
 
     def _restore_sessions(self, encoded: bytes) -> None:
-        """Go on from what _session_state gave on another node, or in an earlier life."""
+        """Take over an encoded session table, of a snapshot or of the app's disk."""
         self._sessions = SessionTable.decode(encoded)
-        self._only_heard = False
+        self._time_came_last = False
         if self._disk is not None:
-            self._sessions.note_changes()
+            self._sessions.track_changes()
+
+    def _notify_feature_level(self) -> None:
+        """Tell the app the feature level by whose rules the next entries are applied."""
+        if self._sessions.feature_level > INITIAL_LEVEL:
+            self._app.feature_level_raised(self._sessions.feature_level)
 
     @property
     def time(self) -> EntryTime:
-        """That of the entry applied last."""
+        """Log time of the last applied entry."""
         return self._sessions.time.entry
 
     def drop(self, item: Any) -> None:
         if not isinstance(item, ApplyWork | InstallWork):
             return
         waiting = [call for proposal in item.proposals for call in proposal.waiting_for_app]
-        error = "the write is committed, but this node ends before its app applied it: it will when it runs again"
+        error = "the write is committed, but this node stops before its app applies it: it will after a restart"
         if self.state_error:
-            error = "the write is committed, but this node can't tell what came of it"
+            error = "the write is committed, but this node can't tell its result"
         fail(waiting, OutcomeUnknown(error + (f" ({self.apply_error})" if self.apply_error else "")))
 
     def work(self, item: Any) -> bool:
@@ -243,7 +376,7 @@ class Applier(Worker):
         replies: list[Any] | None = [] if work.proposals else None
         self._some_failed = False
         self._at_work = True
-        apply = self._apply_and_keep if self.recent.wanted else self._apply
+        apply = self._apply_and_record if self.recent.wanted else self._apply
         try:
             index = work.first_index
             in_memory_from = work.batches[0].first_index if work.batches else work.last_index + 1
@@ -260,7 +393,7 @@ class Applier(Worker):
             if self._disk is not None:
                 self._commit(batch.last_entry)
         except _Stopped:
-            self._dropping = True  # no later entry may be applied before this one
+            self._dropping = True  # entries are applied in order, so none may follow
             self.drop(work)
             return False
         except _Diverged as diverged:
@@ -272,27 +405,27 @@ class Applier(Worker):
             self.drop(work)
             raise
         self._at_work = False
-        self._applied_index = work.last_index  # first: who has his answer may read in his own thread at once
+        self._applied_index = work.last_index  # before the answers: a caller may read in its own thread at once
         if replies is not None:
             for proposal in work.proposals:
                 answer_calls(proposal, replies, work.first_index, some_failed=self._some_failed)
-        if self._hears_time:
-            self._ask_deadline()
+        if self._wants_time:
+            self._update_deadline()
         self._applied(work.last_index)
-        if self.recent.waited_for:
+        if self.recent.has_waiters:
             self.recent.wake()
         return False
 
     def _do_snapshot_work(self, item: Any) -> None:
         match item:
-            case StateWanted(answer=answer):
+            case AppliedStateRequest(answer=answer):
                 answer(self._applied_index, self._session_state())
             case InstallWork():
                 self._install(item)
             case FetchWork(fetch=fetch):
                 self._save_fetched(fetch)
-            case HashMade(made=made, state=state):
-                if state == self.judge.states and not self.state_error and self._take_hash(made):
+            case StateHashReady(made=made, state=state):
+                if state == self.hash_checker.states and not self.state_error and self._take_hash(made):
                     self._quarantine(self._applied_index)
             case _:
                 super().work(item)
@@ -304,46 +437,51 @@ class Applier(Worker):
         self._app.install_snapshot(snapshot.index)
         self.recent.forget()
         self._restore_sessions(snapshot.sessions)
-        self.judge.begin_anew()
+        self._notify_feature_level()
+        self.hash_checker.begin_anew()
         if self.state_error:
-            log.warning("%s: the state is that of another node now", self._label)
+            log.warning("%s: the state was replaced by that of another node", self._label)
             self.state_error = self.apply_error = ""
         if self._disk is not None:
             try:
                 self._commit(snapshot.last_entry)
             except _Stopped:
-                self._dropping = True  # the next start installs it again
+                self._dropping = True  # the next start installs the snapshot again
                 return
         self._applied_index = snapshot.index
         self._under_way = snapshot.index, iter(())
         log.info("%s: installed snapshot %d.%d, %d bytes", self._label, *snapshot.last_entry, snapshot.size_bytes)
-        self._due_us = -1  # tell it in any case: nobody else knows the time of the snapshot
-        self._ask_deadline()
+        self._due_us = -1  # report the deadline in any case: the log time has changed with the snapshot
+        self._update_deadline()
         self._applied(snapshot.index)
         self._snapshots.installed(snapshot)
         self.recent.wake()
 
-    def _save_fetched(self, fetch: SnapshotFetch) -> None:
-        """Blocks while the bytes come; nothing can be applied before they are here anyway."""
+    def _save_fetched(self, fetch: SnapshotFetch) -> Snapshot | None:
+        """Store a snapshot while it arrives; return it, or None if the fetch failed.
+
+        Blocks: until the snapshot is complete there is nothing to apply.
+        """
         self._snapshots.arrives(fetch.last_entry.index)
         try:
             snapshot = fetch.save(self._app.save_snapshot)
         except Exception as error:
-            self._snapshots.not_fetched(fetch.last_entry.index)
+            self._snapshots.fetch_discarded(fetch.last_entry.index)
             if isinstance(error, FetchCancelled):
-                log.info("%s: fetching snapshot %d.%d was given up", self._label, *fetch.last_entry)
-                return
+                log.info("%s: fetching snapshot %d.%d was cancelled", self._label, *fetch.last_entry)
+                return None
             fetch.cancel()
             fetch.error = str(error)
-            level = logging.INFO if fetch.error == self._fetch_error else logging.WARNING  # it is tried again and again
+            level = logging.INFO if fetch.error == self._fetch_error else logging.WARNING  # retries repeat the error
             self._fetch_error = fetch.error
-            sentence = "%s: snapshot %d.%d could not be had from %s: %s"
+            sentence = "%s: snapshot %d.%d could not be fetched from %s: %s"
             log.log(level, sentence, self._label, *fetch.last_entry, fetch.leader, error)
             with contextlib.suppress(_Stopped):
                 self._pause(self.retry_seconds)
             self._snapshots.fetched(fetch, None)
-        else:
-            self._snapshots.fetched(fetch, snapshot)
+            return None
+        self._snapshots.fetched(fetch, snapshot)
+        return snapshot
 
     def _load(self, first_index: int, last_index: int) -> list[EntryBatch]:
         batches = read_log(self._storage, first_index, last_index, LOAD_BYTES)
@@ -351,8 +489,8 @@ class Applier(Worker):
             raise StorageCorrupt(f"the log store no longer has the committed entry {first_index}")
         return batches
 
-    def _apply_and_keep(self, batch: EntryBatch, replies: list[Any] | None) -> None:
-        """As _apply, for somebody who will read what came of it."""
+    def _apply_and_record(self, batch: EntryBatch, replies: list[Any] | None) -> None:
+        """Apply the batch and keep it with its results, for feeds that read near the end of the log."""
         outcomes: list[Any] = []
         self._apply(batch, outcomes)
         self.recent.add(batch, outcomes)
@@ -361,11 +499,16 @@ class Applier(Worker):
 
     def _apply(self, batch: EntryBatch, replies: list[Any] | None) -> None:
         self._snapshots.log_grew(batch.size_bytes)
-        if self._sessions.time.pass_to(batch.time) and self._hears_time:
-            self._tell_time(batch.first_index)
-        self._only_heard = batch.kind not in HOLDING_COMMANDS
+        if self._disk is not None:
+            self._batches = batch, self._batches[0]
+        if self._sessions.time.advance_to(batch.time, self._sessions.feature_level) and self._wants_time:
+            self._notify_time_passed(batch.first_index)
+        self._time_came_last = batch.kind not in COMMAND_KINDS
         if batch.kind is EntryKind.SESSION:
             self._apply_sessions(batch, replies)
+            return
+        if batch.kind is EntryKind.LEVEL:
+            self._raise_level(batch, replies)
             return
         if batch.kind is not EntryKind.COMMAND:
             if batch.check is not None:
@@ -374,7 +517,7 @@ class Applier(Worker):
             if replies is not None:
                 replies.extend(batch.commands)
             return
-        process = self._turns.between(self._process)
+        process = self._yield_timer.yielding(self._process)
         index = batch.first_index
         commands = iter(batch.commands)
         self._under_way = batch.last_index, commands
@@ -386,39 +529,51 @@ class Applier(Worker):
                 replies.append(reply)
             index += 1
 
+    def _raise_level(self, batch: EntryBatch, replies: list[Any] | None) -> None:
+        """Apply the following entries by the rules of a higher feature level."""
+        for index, command in enumerate(batch.commands, batch.first_index):
+            if self._sessions.raise_level(command):
+                with contextlib.suppress(Refused):  # a refusal changes nothing, on any node
+                    self._retry_until_done("feature_level_raised", self._notify_feature_level, index)
+                level = self._sessions.feature_level
+                log.info("%s: the cluster has feature level %d from entry %d on", self._label, level, index)
+        self._under_way = batch.last_index, iter(())
+        if replies is not None:
+            replies.extend([b""] * len(batch.commands))
+
     def _check_state(self, check: StateCheck, entry: EntryId) -> None:
-        """The log tells what a majority has come to, and wants to know what we have. Raises _Diverged."""
-        if self.judge.is_wrong(self._sessions, check.agreed) and self._state_diverged is not None:
+        """Compare the state with the majority's hash, and compute the next hash. Raises _Diverged."""
+        if self.hash_checker.is_wrong(self._sessions, check.agreed) and self._state_diverged is not None:
             raise _Diverged(entry.index - 1)
-        if check.anew and self._disk is not None:
-            self._commit(entry)  # what is made beside the writes sees no open transaction
-        made = self.judge.make(entry.index, check.anew)
+        if check.full and self._disk is not None:
+            self._commit(entry)  # a hash in the background must see no open transaction
+        made = self.hash_checker.make(entry.index, check.full)
         if made is not None:
             self._take_hash(made)
 
     def _take_hash(self, made: StateHash) -> bool:
-        """Whether it shows that the state is wrong."""
-        wrong = self.judge.take(self._sessions, made)
+        """Record a hash of this node's state; True if it proves that the state is wrong."""
+        wrong = self.hash_checker.take(self._sessions, made)
         self._state_hashed(made)
         return wrong and self._state_diverged is not None
 
     def _quarantine(self, index: int) -> None:
-        """Nothing is answered from this state any more, and no entry follows it."""
+        """Stop applying entries and answering from a state that differs from the majority's."""
         assert self._state_diverged is not None
         self._applied_index = index
         self._under_way = index, iter(())
         self.state_error = self.apply_error = (
-            f"the state here is not that of a majority, as was found at entry {index + 1}: this node answers no reads"
-            " from it, gives no snapshots, and does not lead. Have it take the state of another node: `geraft snapshot`"
-            " with its address"
+            f"the state of this node differs from the majority's, as found at entry {index + 1}: the node answers no"
+            " reads from it, gives no snapshots, and leads only to hand over its log. To replace its state by another"
+            " node's, run `geraft snapshot` with its address"
         )
         log.error("%s: %s", self._label, self.state_error)
-        self._state_diverged(index, self.judge.sound_index, self.state_error)
+        self._state_diverged(index, self.hash_checker.sound_index, self.state_error)
 
     def _apply_sessions(self, batch: EntryBatch, replies: list[Any] | None) -> None:
-        """Commands of sessions: the table says which of them the app is given."""
+        """Apply commands of client sessions: the session table passes each write to the app once."""
         snapshot_request = MakeSnapshot.NONE
-        process = self._turns.between(self._process)
+        process = self._yield_timer.yielding(self._process)
 
         def write(command: bytes, index: int) -> bytes | GeraftError:
             nonlocal snapshot_request
@@ -429,18 +584,16 @@ class Applier(Worker):
         self._under_way = batch.last_index, commands
         for index, command in enumerate(commands, batch.first_index):
             outcome = self._sessions.apply(index, command, write)
-            if (
-                snapshot_request is not MakeSnapshot.NONE
-            ):  # after the table has the answer, which belongs to the snapshot
+            if snapshot_request is not MakeSnapshot.NONE:  # only now does the table have the answer, for the snapshot
                 self._snapshot_request(snapshot_request, index)
                 snapshot_request = MakeSnapshot.NONE
             if replies is not None:
                 replies.append(outcome)
 
     def _process(self, command: bytes, index: int) -> tuple[bytes | GeraftError, MakeSnapshot]:
-        """Have the app take the command, once: only what process_write raises itself is a reason to ask again.
+        """Have the app apply a command, and retry only what process_write itself raises.
 
-        Gives its reply, or the error that the caller gets in its place; in both cases the entry is applied.
+        Returns the app's reply, or the error that the caller gets instead. In both cases the entry counts as applied.
         """
         try:
             answer: Any = self._app.process_write(command, index)
@@ -448,8 +601,8 @@ class Applier(Worker):
             answer = _refusal(refused)
         except APP_ERRORS as error:
             if raised_by_signal_handler(error):
-                raise  # the app may have changed its state by then: to ask it again might apply the entry twice
-            answer = self._retry("process_write", lambda: self._app.process_write(command, index), index, error)
+                raise  # the app may have changed its state already, so a retry might apply the entry twice
+            answer = self._process_again(command, index, error)
         if type(answer) is tuple and len(answer) == 2 and isinstance(answer[1], MakeSnapshot):
             reply = answer[0]
             if type(reply) is bytes:
@@ -466,25 +619,75 @@ class Applier(Worker):
         sentence = f"entry {index} is applied, but its answer is lost: process_write must give bytes, not {given}"
         return AnswerLost(sentence), MakeSnapshot.NONE
 
-    def _tell_time(self, index: int) -> None:
-        """Let expire what is due, before the entry at index and those written with it are applied."""
+    def _process_again(self, command: bytes, index: int, error: BaseException) -> Any:
+        """Apply a command for which process_write has raised: a costly one as the log says, others with retries."""
+        self._commit_preceding(index)
+
+        def process() -> Any:
+            try:
+                return self._app.process_write(command, index)
+            except CostlyCommand as costly:
+                return self._apply_costly(costly, command, index)
+
+        if isinstance(error, CostlyCommand):
+            try:
+                return self._apply_costly(error, command, index)
+            except Refused as refused:
+                return _refusal(refused)
+            except APP_ERRORS as other:
+                if not _may_retry(other):
+                    raise
+                error = other
+        return self._retry("process_write", process, index, error)
+
+    def _apply_costly(self, costly: CostlyCommand, command: bytes, index: int) -> Any:
+        answer = self._costly.apply(costly, index, lambda: self._app.process_write(command, index))
+        if self._costly.is_refused(index):
+            self._sessions.refuse(index)
+        return answer
+
+    def _pause_for_verdict(self, seconds: float) -> Snapshot | None:
+        """Pause at a costly entry. Of the queued items only a fetch of a snapshot runs; the others wait."""
+        self._pause(seconds)
+        while (item := self.take_more()) is not None:
+            if isinstance(item, FetchWork):
+                return self._save_fetched(item.fetch)
+            self._postponed.append(item)
+        return None
+
+    def _commit_preceding(self, index: int) -> None:
+        """Commit all entries before index to the app's own disk, which frees the memory that the failed entry needs."""
+        batch, before = self._batches
+        if self._disk is None or batch is None:
+            return
+        if index > batch.first_index:
+            last_entry = EntryId(batch.term, index - 1)
+        elif before is not None and before.last_index == index - 1:
+            last_entry = before.last_entry
+        else:
+            return
+        self._retry_until_done("commit", self._disk.writing(last_entry, self._sessions), last_entry.index)
+        self._sessions.track_changes()  # the retried entry will change the table again
+
+    def _notify_time_passed(self, index: int) -> None:
+        """Have the app expire what is due, before the batch that begins at index."""
         time = self._sessions.time.log_time
         try:
-            self._until_done("time_passed", lambda: self._app.time_passed(time, index), index)
+            self._retry_until_done("time_passed", lambda: self._app.time_passed(time, index), index)
         except Refused:
-            pass  # as of a command: it has changed nothing, on any node
+            pass  # a refusal changes nothing, on any node
 
     def _commit(self, last_entry: EntryId) -> None:
-        """Have the app keep on its disk what it has applied up to last_entry, all at once. Raises _Stopped."""
+        """Have the app store its state up to last_entry on its own disk, atomically. Raises _Stopped."""
         assert self._disk is not None
         write = self._disk.writing(last_entry, self._sessions)
-        self._until_done("commit", write, last_entry.index)
-        if self._copy_wanted:
-            self._copy_wanted = False
+        self._retry_until_done("commit", write, last_entry.index)
+        if self._copy_requested:
+            self._copy_requested = False
             self._copy(last_entry.index)
 
-    def _until_done(self, called: str, call: Callable[[], None], index: int) -> None:
-        """Call the app, and again if it can't do that now."""
+    def _retry_until_done(self, called: str, call: Callable[[], None], index: int) -> None:
+        """Call the app, and retry while it raises. Raises Refused and _Stopped."""
         try:
             call()
         except Refused:
@@ -494,33 +697,33 @@ class Applier(Worker):
                 raise
             self._retry(called, call, index, error)
 
-    def _ask_deadline(self) -> None:
-        """Tell the leader, whoever that is, when the app wants to hear the time again; only if that has changed."""
+    def _update_deadline(self) -> None:
+        """Report when the app wants time_passed to be called next, if that has changed."""
         time = self._sessions.time.entry
         try:
             due_us = due_in_us(self._app.next_deadline())
-            error = f"next_deadline gives {due_us / 1e6} s, which time_passed has heard" if due_us else ""
+            error = f"next_deadline returns {due_us / 1e6} s, which time_passed has already got" if due_us else ""
         except Exception as raised:
             due_us, error = 0, f"next_deadline raised {raised!r}"
         if due_us > time.elapsed_us:
             error = ""
-        elif due_us and not self._only_heard:  # something that a command has left, and is due with the next entry
+        elif due_us and not self._time_came_last:  # a command has set a deadline that is due with the next entry
             due_us, error = time.elapsed_us + 1, ""
         else:
-            due_us = 0  # or an entry would be written for it again and again
+            due_us = 0  # otherwise the leader would append time entries without end
         if error and error != self._deadline_error:
-            log.error("%s: %s: what is to expire waits for the next entry", self._label, error)
+            log.error("%s: %s: expiry waits for the next entry", self._label, error)
         self._deadline_error = error
         if due_us != self._due_us:
             self._due_us = due_us
-            self._deadline_told(time, due_us)
+            self._deadline_changed(time, due_us)
 
     def _snapshot_request(self, snapshot_request: MakeSnapshot, index: int) -> None:
-        """The entry is applied, so nothing that fails here may have it applied again."""
+        """Start the snapshot that process_write asked for. The entry counts as applied, whatever fails here."""
         if snapshot_request is not MakeSnapshot.COPY:
-            self._snapshots.fold_wanted()
+            self._snapshots.fold_requested()
         elif self._disk is not None:
-            self._copy_wanted = True  # what it has not committed yet is nothing to copy
+            self._copy_requested = True  # a copy holds only what the app has committed
         else:
             self._copy(index)
 
@@ -528,12 +731,12 @@ class Applier(Worker):
         try:
             store = self._app.copy_snapshot(index)
         except Exception as error:
-            self._snapshots.not_copied(index, error)
+            self._snapshots.copy_failed(index, error)
         else:
             self._snapshots.copied(index, self._session_state(), store)
 
     def _retry(self, called: str, call: Callable[[], Any], index: int, error: BaseException) -> Any:
-        """Ask the app again, with pauses that grow, until it takes the entry: to skip it would split the replicas."""
+        """Retry the call with growing pauses until it succeeds. To skip the entry would make the replicas diverge."""
         attempt = 1
         self._note_failure(called, index, attempt, error)
 
@@ -554,27 +757,27 @@ class Applier(Worker):
         self._pause(self.retry_seconds)
         retrying = tenacity.Retrying(
             wait=self._wait,
-            retry=tenacity.retry_if_exception(_may_be_asked_again),
+            retry=tenacity.retry_if_exception(_may_retry),
             sleep=self._pause,
             after=note,
             reraise=True,
         )
         result = retrying(call_again)
-        log.warning("%s: entry %d is applied at last", self._label, index)
+        log.warning("%s: entry %d is applied after retries", self._label, index)
         self.apply_error = ""
         return result
 
     def _wait(self, state: tenacity.RetryCallState) -> float:
-        # The first pause was made before tenacity counted, so its own first one is the second. Without jitter: one
-        # node asks one app, there is no crowd to spread.
+        # The pause before tenacity's first attempt was the first one, so the multiplier starts with the second. No
+        # jitter: a single node calls a single app.
         wait = tenacity.wait_exponential(multiplier=2 * self.retry_seconds, max=self.retry_max_seconds)
         return float(wait(state))
 
     def _note_failure(self, called: str, index: int, attempt: int, error: BaseException) -> None:
         self.apply_error = f"{called} of entry {index} raised {error!r} (attempt {attempt})"
-        sentence = "%s: %s; the node goes on and tries again"
+        sentence = "%s: %s; the node keeps running and tries again"
         if attempt == 1 and called == "process_write":
-            sentence += ". If the command itself is wrong, it has to raise geraft.Refused"
+            sentence += ". If the command itself is invalid, process_write must raise geraft.Refused"
         log.error(sentence, self._label, self.apply_error, exc_info=error if attempt == 1 else None)
         self._apply_failed(index, attempt, error)
 
@@ -588,6 +791,6 @@ class Applier(Worker):
         raise _Stopped
 
 
-def _may_be_asked_again(error: BaseException) -> bool:
-    """Whether the app, by what it raised, could not take the entry now, and has changed nothing."""
+def _may_retry(error: BaseException) -> bool:
+    """Whether the exception means that the app has changed nothing and may be called again."""
     return isinstance(error, APP_ERRORS) and not isinstance(error, _Stopped) and not raised_by_signal_handler(error)

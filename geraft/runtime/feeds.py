@@ -1,44 +1,237 @@
-"""NodeFeeds: what a node does for the consumers of feeds."""
+"""Feeds on the serving node: entries for consumers, the positions they have saved, and the log kept for them."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
+from itertools import repeat
+from typing import Any
 
-from geraft.calls.requests import Call, CallKind, SessionWrite
-from geraft.errors import FeedTaken, NothingHappened, OutcomeUnknown, SnapshotFailed, StorageError
-from geraft.feeds.items import Ask, Compacted, Page
+from geraft.calls.requests import Call, CallKind, RemoteCaller, SessionWrite
+from geraft.core.entries import INDEX_MAX, EntryBatch, EntryKind
+from geraft.core.events import LogRetentionChanged
+from geraft.core.snapshots import Snapshot
+from geraft.errors import FeedTaken, GeraftError, NothingHappened, OutcomeUnknown, Refused, SnapshotFailed, StorageError
+from geraft.feeds.items import AdminAct, Compacted, FeedItem, FeedPage, FeedRequest
+from geraft.feeds.marks import FeedMarks
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.node_components import Parts
-from geraft.runtime.status import FeedStatus
+from geraft.replicated.applied_time import log_time_of
+from geraft.replicated.encoding import decode_session_write
+from geraft.replicated.sessions import SessionAnswer, SessionTable, admin_act_in
+from geraft.runtime.applier import Applier
+from geraft.runtime.key_authorizer import KeyAuthorizer
+from geraft.runtime.log_io import read_log
+from geraft.runtime.recent_entries import AppliedBatch
+from geraft.runtime.snapshot_manager import SnapshotManager
+from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter
 
+ENTRY_BYTES = 200
+"""Assumed size of an entry until one was applied."""
+
+
+class FeedLogRetention:
+    """Tells the core how much of the log the consumers of feeds still need, whenever that changes.
+
+    update: passes the event to the core. log_bytes_max: most bytes of the log that are kept for feeds, estimated from
+    the average size of the entries applied since the start. For the applier's thread, except `renew`.
+    """
+
+    def __init__(self, applier: Applier, update: Callable[[LogRetentionChanged], None], log_bytes_max: int) -> None:
+        self._applier = applier
+        self._update = update
+        self.log_bytes_max = log_bytes_max
+        self._store_id = ""
+        self._reported: FeedMarks | None = None
+        self._reported_changes = 0
+        self._applied_bytes = 0
+        self._applied_from = 0
+        self._stored_index = 0  # last entry in the store at the start; 0 once all of them are applied
+
+    def begin(self, store_id: str, stored_index: int) -> LogRetentionChanged | None:
+        """What the feeds in the restored state need; None if there are none. To be called at the start.
+
+        Feeds opened after that state are known once their entries are applied again. If the log is compacted before,
+        the consumer gets a Compacted page.
+        """
+        self._store_id = store_id
+        self._applied_from = self._applier.applied_index
+        feeds = self._reported = self._applier.sessions.feeds
+        if stored_index > self._applied_from and (feeds or not self._applied_from):
+            # Without a snapshot it is unknown whether there are feeds. Their consumers will reconnect, so keep what is
+            # applied now, with its results.
+            self._stored_index = stored_index
+            self._applier.recent.want()
+        return self._needed(feeds) if feeds else None
+
+    def grew(self, size_bytes: int) -> None:
+        """Count a batch that the app is about to apply."""
+        self._applied_bytes += size_bytes
+
+    def look(self) -> None:
+        """Report newer positions of consumers to the core. Called after entries were applied."""
+        feeds = self._applier.sessions.feeds
+        if self._stored_index and self._applier.applied_index >= self._stored_index:
+            self._stored_index = 0
+            if not feeds and not self._applier.recent.has_waiters:
+                self._applier.recent.stop_keeping()
+        if feeds is self._reported and feeds.changes == self._reported_changes:
+            return
+        self._reported, self._reported_changes = feeds, feeds.changes
+        self._update(self._needed(feeds))
+
+    def renew(self) -> None:
+        """Recalculate the byte limit, which moves with the log. Any thread."""
+        feeds = self._applier.sessions.feeds
+        if feeds:
+            self._update(self._needed(feeds))
+
+    def _needed(self, feeds: FeedMarks) -> LogRetentionChanged:
+        needed = [mark.index for mark in feeds.records if mark.store_id in ("", self._store_id)]
+        entries_max = int(self.log_bytes_max / self.entry_bytes)
+        return LogRetentionChanged(after=min(needed, default=INDEX_MAX), entries_max=entries_max)
+
+    @property
+    def entry_bytes(self) -> float:
+        """Average size of the entries applied since the start. Any thread."""
+        entries = self._applier.applied_index - self._applied_from
+        return max(self._applied_bytes / entries, 1.0) if entries > 0 else ENTRY_BYTES
+
+
+_new: Callable[..., FeedItem] = tuple.__new__
+"""Creates an item in 0.4 of the time of FeedItem(...), which took most of the time of a feed."""
+
+
+class AppliedLog:
+    """Reads entries that this node's app has applied: the newest from memory, older ones from the store.
+
+    The store may hold uncommitted entries until their replacements are durable. So only entries that were durable after
+    they had been applied are read from it. durable_index: last entry that is durable in the store. newest: the newest
+    snapshot. Any thread; blocks while the disk reads.
+    """
+
+    def __init__(
+        self,
+        applier: Applier,
+        storage: RaftStorage,
+        *,
+        durable_index: Callable[[], int],
+        newest: Callable[[], Snapshot | None],
+    ) -> None:
+        self._applier = applier
+        self._storage = storage
+        self._durable_index = durable_index
+        self._newest = newest
+
+    def read(self, after: int, bytes_max: int, *, acts: bool = False) -> FeedPage:
+        """The page of about bytes_max bytes after that entry; an empty page that ends there if nothing follows yet.
+
+        acts: whether to include admins' actions.
+        """
+        applier = self._applier
+        applied_index = applier.applied_index  # read first: `recent` holds everything up to it, if it holds anything
+        applier.recent.want()
+        found, oldest = applier.recent.read(after, bytes_max)
+        if found:
+            # An app with its own disk counts entries as applied once it has stored them there.
+            found = [applied for applied in found if applied.batch.last_index <= applied_index]
+            if not found:
+                return FeedPage((), after)
+        else:
+            readable = min(oldest - 1 if oldest else applied_index, self._durable_index())  # evaluate in this order
+            if readable <= after:
+                return FeedPage((), after)
+            found = [AppliedBatch(batch, None) for batch in read_log(self._storage, after + 1, readable, bytes_max)]
+            if not found:
+                return self._behind(after)
+        table = applier.sessions
+        generation = table.time.generation
+        items: list[FeedItem] = []
+        for batch, outcomes in found:
+            if batch.kind is EntryKind.COMMAND:
+                time = log_time_of(batch.time, generation)
+                first = max(after + 1 - batch.first_index, 0)
+                commands = batch.commands[first:] if first else batch.commands
+                results: Sequence[Any] = outcomes[first:] if outcomes is not None else [None] * len(commands)
+                assert len(results) == len(commands), "each command has a result"
+                indexes = range(batch.first_index + first, batch.last_index + 1)
+                fields = zip(indexes, repeat(batch.term), repeat(time), commands, results, strict=False)
+                items += map(_new, repeat(FeedItem), fields)
+            elif batch.kind is EntryKind.SESSION:
+                items += _writes(batch, outcomes, after, table, acts)
+        return FeedPage(items, max(found[-1].batch.last_index, after))
+
+    def _behind(self, after: int) -> FeedPage:
+        """The page for a consumer whose next entry was compacted."""
+        newest = self._newest()
+        if newest is None or newest.index <= after:
+            return FeedPage((), after)  # the snapshot that covers the entry is about to be recorded
+        return FeedPage((), after, Compacted(newest.index))
+
+
+def _writes(
+    batch: EntryBatch, outcomes: Sequence[Any] | None, after: int, table: SessionTable, acts: bool
+) -> Iterator[FeedItem]:
+    """Session writes after that entry, each repeated write only once. acts: also admins' actions, in log order."""
+    time = log_time_of(batch.time, table.time.generation)
+    for position, encoded in enumerate(batch.commands):
+        index = batch.first_index + position
+        write = decode_session_write(encoded)
+        if index > after and write is not None and table.was_applied(index):
+            result = _result(outcomes[position]) if outcomes is not None else None
+            yield FeedItem(index, batch.term, time, write[3], result)
+        elif acts and index > after and write is None and (act := admin_act_in(encoded)) is not None:
+            yield AdminAct(index, batch.term, time, act, None)
+
+
+def _result(outcome: SessionAnswer | GeraftError) -> bytes | GeraftError | None:
+    """The result of a session write, in the form that other writes have."""
+    if isinstance(outcome, GeraftError):
+        return outcome
+    return Refused(outcome.refusal) if outcome.refusal is not None else outcome.reply
+
+
 MARK_SECONDS = 5.0
-"""What opening a feed may take at a time: the consumer asks again."""
+"""Time limit for one attempt to open a feed; the consumer retries."""
 SAVE_SECONDS = 0.5
-"""What writing a position may hold up the entries behind it."""
+"""How long saving a position may delay the entries that the consumer gets."""
 LOOK_SECONDS = 0.02
-"""How often to look for entries that are applied, and not on our own disk yet."""
+"""Interval at which to check for entries that are applied but not yet durable on this node."""
 
 
 class NodeFeeds:
-    """Answers who reads feeds: on his thread, or greenlet, as the disk and the cluster may take their time.
+    """Answers the consumers of feeds, in their threads or greenlets: the disk and the cluster may take time.
 
-    put: hands a call to the node. check: raises NodeStopped unless the node runs.
+    store_id: returns that of this node. put: passes a call to the node loop. check: raises NodeStopped unless the node
+    runs.
     """
 
-    def __init__(self, parts: Parts, put: Callable[[Waiter], None], check: Callable[[], None]) -> None:
-        self._parts = parts
+    def __init__(
+        self,
+        applier: Applier,
+        applied_log: AppliedLog,
+        snapshot_manager: SnapshotManager,
+        authorizer: KeyAuthorizer,
+        *,
+        store_id: Callable[[], str],
+        put: Callable[[Waiter], None],
+        check: Callable[[], None],
+    ) -> None:
+        self._applier = applier
+        self._applied_log = applied_log
+        self._snapshot_manager = snapshot_manager
+        self._authorizer = authorizer
+        self._store_id = store_id
         self._put = put
         self._check = check
 
-    def answer(self, ask: Ask) -> Page:
-        """What feeds.items.Source promises of ask_feed. A position that can't be written now holds up no entries."""
+    def answer(self, ask: FeedRequest) -> FeedPage:
+        """Answer as feeds.items.Source describes for ask_feed. A failure to save the position delays no entries."""
         self._check()
-        applier = self._parts.applier
+        applier = self._applier
         if not ask.bytes_max:
-            return Page((), applier.done_index, mark=self._write(ask, ask.wait_seconds or MARK_SECONDS))
+            return FeedPage((), applier.done_index, mark=self._write(ask, ask.wait_seconds or MARK_SECONDS))
         mark = None
         if ask.mark is not None:
             try:
@@ -46,30 +239,36 @@ class NodeFeeds:
             except FeedTaken:
                 raise
             except (NothingHappened, OutcomeUnknown):
-                pass  # it is asked for again
-        page = self._parts.judge.visible(self._read(ask), ask.client)
+                pass  # the consumer sends its position again
+        page = self._authorizer.visible(self._read(ask), ask.client)
         return page._replace(mark=mark, generation=applier.sessions.time.generation)
 
-    def _write(self, ask: Ask, timeout_seconds: float) -> pb.FeedMark | None:
+    def _write(self, ask: FeedRequest, timeout_seconds: float) -> pb.FeedMark | None:
         if ask.mark is None:
             return None
         mark = pb.FeedMark()
         mark.CopyFrom(ask.mark)
         if ask.of_node:
-            mark.store_id = self._parts.identity.store_id
+            mark.store_id = self._store_id()
         deadline = monotonic() + timeout_seconds
-        call = Call(CallKind.MARK_FEED, mark.SerializeToString(), deadline=deadline, session=SessionWrite(0, 0, 0))
+        call = Call(
+            CallKind.MARK_FEED,
+            mark.SerializeToString(),
+            deadline=deadline,
+            session=SessionWrite(0, 0, 0),
+            caller=RemoteCaller(ask.client),  # the leader checks its access rules
+        )
         self._put(call)
         sentence = f"the mark of the feed {mark.name!r} was not written within {timeout_seconds} s; it may still be"
         return pb.FeedMark.FromString(call.result(timeout_seconds, lambda: OutcomeUnknown(sentence)))
 
-    def _read(self, ask: Ask) -> Page:
-        """Wait until there is something, but no longer than the consumer wants to."""
-        applier = self._parts.applier
+    def _read(self, ask: FeedRequest) -> FeedPage:
+        """Wait until there are entries, at most as long as the consumer asks for."""
+        applier = self._applier
         deadline = monotonic() + ask.wait_seconds
         after = ask.after
         while True:
-            news = applier.recent.waiter()  # before the look, or what comes just after it would be missed
+            news = applier.recent.waiter()  # created before the look, so that no entry in between is missed
             try:
                 page = self._look(after, ask.bytes_max, ask.acts)
                 if page.items:
@@ -87,16 +286,16 @@ class NodeFeeds:
                 applier.recent.leave(news)
             self._check()
 
-    def _look(self, after: int, bytes_max: int, acts: bool) -> Page:
+    def _look(self, after: int, bytes_max: int, acts: bool) -> FeedPage:
         try:
-            return self._parts.applied_log.read(after, bytes_max, acts=acts)
+            return self._applied_log.read(after, bytes_max, acts=acts)
         except StorageError:
-            self._check()  # a store that is closed raises, too
+            self._check()  # a store that is closed by a stopping node raises, too
             raise
 
     def _read_snapshot(self) -> tuple[int, Iterator[bytes]]:
-        """The newest one that can be read: its index, and its bytes."""
-        manager = self._parts.snapshot_manager
+        """Index and bytes of the newest readable snapshot."""
+        manager = self._snapshot_manager
         stack = ExitStack()
         newest = manager.newest
         try:
@@ -104,29 +303,10 @@ class NodeFeeds:
                 raise KeyError
             snapshot, chunks = stack.enter_context(manager.reading(newest.last_entry))
         except KeyError:
-            raise SnapshotFailed("the snapshot gives way to a newer one just now: ask again") from None
+            raise SnapshotFailed("the snapshot is being replaced by a newer one: ask again") from None
 
         def read() -> Iterator[bytes]:
             with stack:
                 yield from chunks
 
         return snapshot.index, read()
-
-
-def feed_statuses(parts: Parts) -> tuple[FeedStatus, ...]:
-    """All feeds that the node knows of. Any thread."""
-    raft, identity = parts.raft, parts.identity
-    nodes = {store_id: id for id, store_id in raft.store_ids.copy().items()}
-    nodes |= {member.store_id: member.id for member in raft.configuration.members.values()}
-    nodes |= {identity.store_id: identity.node_id, "": ""}
-    applied_index = parts.applier.applied_index
-    return tuple(
-        FeedStatus(
-            name=mark.name,
-            node_id=nodes.get(mark.store_id, ""),
-            store_id=mark.store_id,
-            index=mark.index,
-            lag_entries=max(applied_index - mark.index, 0),
-        )
-        for mark in parts.applier.sessions.feeds.records
-    )

@@ -1,48 +1,60 @@
-"""Linearizable reads that a follower answers itself: the leader says which index they need, and no more (6.4).
+"""Linearizable reads on followers: the leader sends only the read index, and the follower's app answers.
 
-What is read, and by which code, is none of the leader's work then.
+Raft dissertation 6.4. The leader spends no time on the read itself.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from geraft.calls.requests import Call, CallKind, Consistency, RemoteCall
 from geraft.errors import NothingHappened, ReadTimeout, Rejected
-from geraft.runtime.callers import Callers
-from geraft.runtime.mail import Mail
-from geraft.runtime.news import IndexTold
-from geraft.runtime.raft_driver import Engine
+from geraft.runtime.callers import WaitingCallers
+from geraft.runtime.raft_driver import PeerTransport, RaftDriver
 from geraft.threads.inbox import Inbox
 from geraft.threads.waiters import fail
 
-FAR_BEHIND = 1000
-"""If the app lacks so many entries, the leader answers sooner."""
+LAG_ENTRIES_MAX = 1000
+"""If a follower's app lags by more entries, the leader answers the read, which is faster."""
 
-# The heartbeat that confirms the leader for a read also says what is committed, most often up to the index that the
-# read needs. Where it does not, the next one would come too late: then the leader answers.
+# The heartbeat that confirms the leader for a read also carries its commit index, which mostly covers the read index.
+# If it does not, the follower would have to wait for the next heartbeat; then the leader answers instead.
+
+
+class ReadIndexReply(NamedTuple):
+    """The leader's answer to READ_INDEX. token: of the waiting reads. error: why there is no index."""
+
+    token: int
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not used
+    error: BaseException | None
 
 
 class FollowerReads:
-    """Asks the leader for an index, once for all reads of one turn of the loop. The node loop's greenlet only.
+    """Requests a read index from the leader, once for all reads of a turn of the node loop. For the node loop only.
 
-    pass_on: lets the leader answer reads as a whole. enabled: whether a follower answers any itself.
+    forward: has the leader answer reads. enabled: whether followers answer reads at all (Config.followers_read).
     """
 
     def __init__(
-        self, engine: Engine, callers: Callers, inbox: Inbox, mail: Mail, pass_on: Callable[[list[Call]], None]
+        self,
+        driver: RaftDriver,
+        callers: WaitingCallers,
+        inbox: Inbox,
+        transport: PeerTransport,
+        forward: Callable[[list[Call]], None],
     ) -> None:
         self.enabled = True
-        self._engine = engine
-        self._raft = engine.raft
+        self._driver = driver
+        self._raft = driver.raft
         self._callers = callers
         self._inbox = inbox
-        self._mail = mail
-        self._pass_on = pass_on
-        self._refused_in = 0  # the term whose leader does not know the question
+        self._transport = transport
+        self._forward = forward
+        self._refused_in = 0  # the term whose leader does not support READ_INDEX
 
     def take(self, calls: list[Call]) -> list[Call]:
-        """Begin with those that can be answered here; gives the others."""
+        """Start the reads that this follower can answer; return the others."""
         raft = self._raft
         leader_id = raft.leader_id
         if not self.enabled or leader_id in ("", raft.id) or self._refused_in == raft.term:
@@ -56,8 +68,8 @@ class FollowerReads:
             else:
                 others.append(call)
         for wait_for_leader, reads in own.items():
-            token = next(self._engine.tokens)
-            self._callers.index_wanted[token] = reads
+            token = next(self._driver.tokens)
+            self._callers.awaiting_read_index[token] = reads
             question = RemoteCall(
                 CallKind.READ_INDEX,
                 b"",
@@ -66,27 +78,27 @@ class FollowerReads:
                 sink=self._answered,
                 wait_for_leader=wait_for_leader,
             )
-            self._mail.forward(leader_id, [question])
+            self._transport.forward(leader_id, [question])
         return others
 
     def _answered(self, questions: Sequence[RemoteCall]) -> None:
-        """Any thread."""
+        """Pass the leader's answers to the node loop. Any thread."""
         for question in questions:
-            self._inbox.put(IndexTold(question.number, question.value, question.error))
+            self._inbox.put(ReadIndexReply(question.number, question.value, question.error))
 
-    def told(self, told: IndexTold) -> None:
-        """The leader has named the index, or there is a reason why not."""
-        reads = self._callers.index_wanted.pop(told.token, [])
-        error = told.error
+    def take_reply(self, reply: ReadIndexReply) -> None:
+        """Wait for the app to reach the read index, or have the leader answer the reads."""
+        reads = self._callers.awaiting_read_index.pop(reply.token, [])
+        error = reply.error
         raft = self._raft
-        if error is None and told.index <= raft.commit_index and told.index - raft.last_applied <= FAR_BEHIND:
+        if error is None and reply.index <= raft.commit_index and reply.index - raft.last_applied <= LAG_ENTRIES_MAX:
             for call in reads:
-                self._callers.reads.wait_for(told.index, call)
+                self._callers.reads.wait_for(reply.index, call)
         elif error is None:
-            self._pass_on(reads)
-        elif isinstance(error, Rejected):  # a leader from before there was this question
+            self._forward(reads)
+        elif isinstance(error, Rejected):  # the leader runs a release without READ_INDEX
             self._refused_in = raft.term
-            self._pass_on(reads)
+            self._forward(reads)
         elif isinstance(error, NothingHappened):
             fail(reads, error)
         else:

@@ -1,4 +1,4 @@
-"""Reads that this node answers by itself, in the thread or greenlet that asks: nobody else has to wake up for them."""
+"""Stale reads and lease reads that run in the calling thread, so that no other thread has to wake up."""
 
 from __future__ import annotations
 
@@ -7,49 +7,48 @@ import gevent
 from geraft.calls.requests import Consistency
 from geraft.errors import GeraftError, ReadFailed, ReadTimeout
 from geraft.runtime.lifecycle import Lifecycle
-from geraft.runtime.node_components import Parts
-from geraft.threads.backends import NATIVE, Threads
+from geraft.runtime.node_components import NodeComponents
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.signal_handlers import passed_signal_handler
 
 
-class LocalReads:
-    """Stale reads, and those under a lease, as far as the app is where they need it.
+class InlineReader:
+    """Answers a read in the caller's thread if the app's state is known to be recent enough.
 
-    Two values tell that, each written by one thread only: what the core vouches for (Engine.claim) and how far the app
-    is (Applier.applied_index). Whoever reads takes them in this order, after the call has begun, and looks at the clock
-    last. So there was a moment within the call in which nobody else could lead, and by which all that had ever been
-    answered was applied here. Reads that need more than that come back from the loop (requests.OwnRead).
+    A lease read needs two values, each written by a single thread: RaftDriver.lease_view and Applier.applied_index. The
+    caller reads them in this order, after the call has begun, and checks the clock last. So at one moment within the
+    call no other node could lead, and this app had applied every write that was ever acknowledged. Other reads go
+    through the node loop, which may return them as requests.InlineRead.
 
-    threads: those on which the code of users runs.
+    threads: the kind of threads or greenlets on which user code runs.
     """
 
-    def __init__(self, parts: Parts, life: Lifecycle) -> None:
+    def __init__(self, parts: NodeComponents, life: Lifecycle) -> None:
         self._parts = parts
         self._life = life
         self._allowed = parts.app.reads_in_callers
         self._reading: set[object] = set()
-        self.threads: Threads = NATIVE
+        self.threads: ThreadBackend = NATIVE_THREADS
 
     def can_answer(self, consistency: Consistency, min_index: int = 0) -> bool:
-        """Whether `read` may answer such a read now, of the caller's."""
-        if not self._allowed or not self._life.runs_here or not self.threads.hold_caller:
+        """Whether `read` may answer a read of this consistency now, in the calling thread."""
+        if not self._allowed or not self._life.runs_here or not self.threads.includes_caller:
             return False
         if gevent.getcurrent() in self._reading:
-            return False  # process_read asks its own node, and may hold the lock that a second one would wait for
+            return False  # process_read reads from its own node, and may hold a lock that a nested call would wait for
         parts = self._parts
-        claim = parts.loop.engine.claim
+        lease_view = parts.loop.driver.lease_view
         applied_index = parts.applier.applied_index
         if parts.applier.state_error:
-            return False  # the loop knows what to say, and whom to ask
+            return False  # the node loop raises the right error
         if consistency is Consistency.LEASE:
-            return applied_index >= claim.commit_index and parts.clock() < claim.sole_until_seconds
+            return applied_index >= lease_view.commit_index and parts.clock() < lease_view.sole_until_seconds
         return consistency is not Consistency.LINEARIZABLE and applied_index >= min_index
 
     def read(self, request: bytes) -> bytes:
-        """What process_read answers, after can_answer. Blocks for as long as it takes, as any function does.
+        """Run process_read in the calling thread, after can_answer. Blocks as long as the app does.
 
-        Raises ReadFailed with what it raised; what is meant for the caller itself, as a Ctrl-C or a gevent.Timeout of
-        his, passes through.
+        Raises ReadFailed if process_read raises. KeyboardInterrupt and the caller's own gevent.Timeout pass through.
         """
         caller = gevent.getcurrent()
         self._reading.add(caller)
@@ -63,8 +62,8 @@ class LocalReads:
             raise ReadFailed(f"process_read raised {error!r}") from error
         finally:
             self._reading.discard(caller)
-        if not self._life.runs_here:  # the app may be another node's by now, which begins anew with it
-            raise ReadTimeout("the node stopped while process_read was at it: ask another one")
+        if not self._life.runs_here:  # another node may have taken over the app, and changed its state
+            raise ReadTimeout("the node stopped during process_read: ask another node")
         if not isinstance(answer, bytes):
             raise ReadFailed(f"process_read must give bytes, not {type(answer).__name__}")
         return answer

@@ -1,61 +1,260 @@
-"""How a node becomes a member of a cluster that others have founded, and a voter in it."""
+"""How a node becomes a member of a cluster: it founds one over an empty store, joins one, or resumes membership.
+
+A list of members (bootstrap=..., members=...) founds a cluster over empty stores. Over existing state it changes
+nothing, as the log has the members, and the list in a node's settings is often outdated: it may name the founders
+although one was replaced. So a list is rejected only if it can't be meant for the cluster of the store. A differing
+list is still useful for addresses: MovedMembers tries them for members that do not answer.
+"""
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from itertools import count
 
-from geraft.calls.requests import Change
+import gevent
+
+from geraft.calls.requests import MembershipRequest
 from geraft.common.logs import Logger
 from geraft.core.effects import Role
-from geraft.core.membership import AddServer, Member
+from geraft.core.entries import Ballot, EntryBatch, EntryKind
+from geraft.core.membership import (
+    AddServer,
+    Configuration,
+    Member,
+    initial_cluster_id,
+    initial_configuration,
+    is_founded_by,
+)
 from geraft.core.raft import Raft
 from geraft.errors import (
     AccessDenied,
+    BootstrapRefused,
+    ConfigError,
     GeraftError,
     JoinRefused,
     MembershipRefused,
     OutcomeUnknown,
+    StorageForeign,
     Unreachable,
 )
 from geraft.replicated.encoding import decode_configuration
 from geraft.runtime.lifecycle import Lifecycle, Phase
-from geraft.runtime.node_components import Parts
-from geraft.runtime.spec import NodeSpec
-from geraft.storage.base import Identity, StoredState
+from geraft.runtime.node_components import NodeComponents
+from geraft.runtime.settings import NodeSpec
+from geraft.storage.base import Identity, RaftStorage, StoredState, is_store_of, new_store_id
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter
 from geraft.transport.grpc_mode import sleep
-from geraft.transport.seeds import Seeds
+from geraft.transport.seeds import SeedClient
 
 log = Logger(__name__)
 
+
+def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, joined_id: str = "") -> StoredState:
+    """Check that the store belongs to this node and the given cluster; initialise it if it is empty.
+
+    state: what the open store holds; the possibly changed state is returned. joined_id: id of the cluster to join, ""
+    if there is none. Raises ConfigError, BootstrapRefused, StorageForeign.
+    """
+    id, bootstrap = spec.id, spec.bootstrap
+    cluster_id = initial_cluster_id(bootstrap, spec.cluster_name) if bootstrap is not None else ""
+    if bootstrap is not None and id not in bootstrap:
+        raise ConfigError(f"the bootstrap list {sorted(bootstrap)} does not name this node, {id!r}")
+    identity = state.identity
+    corrected = identity is not None and (identity.cluster_id, identity.node_id) != (cluster_id, id)
+    if bootstrap is not None and corrected and state.took_no_part:
+        log.warning("%s: the first start never completed, so its store takes the new bootstrap list", spec.label)
+        storage.recover(Identity(cluster_id, id, new_store_id(spec.cluster_name)), Ballot(0), [_founding(bootstrap)])
+        storage.close()
+        return prepare_store(spec, storage, storage.open())
+    if identity is None:
+        if joined_id:
+            storage.initialise(Identity(joined_id, id, new_store_id(spec.cluster_name or None)), [])
+            storage.close()
+            return prepare_store(spec, storage, storage.open(), joined_id)
+        if bootstrap is None:
+            raise BootstrapRefused(
+                "the store is empty and no voters are given: pass bootstrap={id: address, ...}, or members=... to"
+                " geraft.open, the same on each node, to found a cluster; or join=[address, ...] of members to join one"
+            )
+        storage.initialise(Identity(cluster_id, id, new_store_id(spec.cluster_name)), [_founding(bootstrap)])
+        storage.close()
+        return prepare_store(spec, storage, storage.open())
+    if identity.node_id != id:
+        raise StorageForeign(
+            f"the store belongs to node {identity.node_id!r}, not to {id!r}: give each node a store of its own"
+        )
+    check_member_list(spec, state)
+    return state
+
+
+def _founding(voters: Mapping[str, str]) -> EntryBatch:
+    """The first entry of a cluster. voters: addresses by id."""
+    return EntryBatch(
+        term=1,
+        first_index=1,
+        kind=EntryKind.CONFIGURATION,
+        commands=(b"",),
+        configuration=initial_configuration(voters),
+    )
+
+
+TRY_SECONDS = 2.0
+TRIES = 4
+"""At every fourth try the less likely of a member's two addresses is used: its node may be starting there."""
+
+
+def check_member_list(spec: NodeSpec, state: StoredState) -> None:
+    """Reject a list of members that can't be meant for the cluster of the store. Raises BootstrapRefused.
+
+    That is a list under another cluster name, or one without a majority in common with the known members. For an
+    accepted list, logs how it differs from the known members.
+    """
+    listed, identity = spec.bootstrap, state.identity
+    if listed is None or identity is None or is_founded_by(identity.cluster_id, listed, spec.cluster_name):
+        return
+    known = _known(state)
+    if not _has_name(state, identity, spec.cluster_name):
+        name = f"named {spec.cluster_name!r}" if spec.cluster_name else "without a name"
+        raise BootstrapRefused(
+            f"the store already holds the state of cluster {identity.cluster_id}, which is not known to be one {name}:"
+            " start with the cluster_name, or the group, under which it was founded; or without bootstrap, to go on"
+            " whatever its name is; or with an empty store to start over"
+        )
+    common = listed.keys() & known.members.keys()
+    if 2 * len(common) <= max(len(listed), len(known.voters)):
+        raise BootstrapRefused(
+            f"the store already holds the state of cluster {identity.cluster_id}, whose members are"
+            f" {_in_words({id: each.address for id, each in known.members.items()})}; the list given,"
+            f" {_in_words(listed)}, would found another one ({initial_cluster_id(listed, spec.cluster_name)}): start"
+            " without bootstrap, or without members in geraft.open, or with the list of its members, to go on; or with"
+            " an empty store to start over. A list changes no members: geraft add-server and remove-server do"
+        )
+    strangers, missing = sorted(listed.keys() - common), sorted({each.id for each in known.voters} - common)
+    if strangers or missing:
+        differences = [f"{id} is not a member as far as this node knows" for id in strangers]
+        differences += [f"{id} is a member and not in the list" for id in missing]
+        log.warning(
+            "%s: the given list of members is out of date, or this node's log is: %s. The list changes no"
+            " members: see geraft status, and correct the list or use geraft add-server and remove-server",
+            spec.label,
+            ", ".join(differences),
+        )
+
+
+def _known(state: StoredState) -> Configuration:
+    return state.configurations[-1][1] if state.configurations else Configuration(voters=())
+
+
+def _has_name(state: StoredState, identity: Identity, name: str) -> bool:
+    """Whether the cluster was founded under this name. Its id tells, as long as the log still has the founders."""
+    for _, configuration in state.configurations:
+        voters = {member.id: member.address for member in configuration.voters}
+        if is_founded_by(identity.cluster_id, voters, name):
+            return True
+    of_name = is_store_of(identity.store_id, name)
+    if of_name is not None:
+        return of_name
+    # Earlier releases did not record the name. Without one, the founders may have been replaced since.
+    return not name and bool(state.configurations) and state.configurations[0][0] > 1
+
+
+def _in_words(members: Mapping[str, str]) -> str:
+    return ",".join(f"{id}={members[id]}" for id in sorted(members))
+
+
+class MovedMembers:
+    """Finds members whose address in the list differs from the one in the log, by trying both in turn.
+
+    The list of the founders often stays in the settings for good, so with that list the address of the log comes first.
+    For the hub.
+
+    own_address: address of this node according to a newer list, if it has moved; otherwise "".
+    """
+
+    def __init__(self, spec: NodeSpec, state: StoredState) -> None:
+        listed, identity, known = spec.bootstrap or {}, state.identity, _known(state).members
+        is_newer = identity is not None and not is_founded_by(identity.cluster_id, listed, spec.cluster_name)
+        moved = {id: at for id, at in listed.items() if id in known and known[id].address != at}
+        own = moved.pop(spec.id, "")
+        self.own_address = own if is_newer and not own.endswith(":0") else ""
+        self.left_address = known[spec.id].address if self.own_address else ""
+        """Where this node was before. "" if it has not moved, or if another member has that address now."""
+        if self.left_address in {*moved.values(), *(each.address for id, each in known.items() if id != spec.id)}:
+            self.left_address = ""
+        self._places = {id: (known[id].address, at) for id, at in moved.items()}
+        self._elsewhere = set(self._places) if is_newer else set()
+        self.is_whole_cluster = bool(self._places) and is_newer and len(moved) == len(listed.keys() - {spec.id})
+        """Whether the list has another address for every other member: all have moved, or it names another cluster."""
+
+    @property
+    def addresses(self) -> list[str]:
+        """The addresses in the list that the log does not have."""
+        return [listed for _, listed in self._places.values()]
+
+    def find(self, peers: Mapping[str, str]) -> dict[str, str]:
+        """The address to try for each peer now. peers: addresses according to the log."""
+        found = dict(peers)
+        for id in self._elsewhere & self._places.keys() & peers.keys():
+            known, listed = self._places[id]
+            if peers[id] == known:  # otherwise the log has a newer address than the list
+                found[id] = listed
+        return found
+
+    def seek(
+        self, peers: Callable[[], Mapping[str, str]], connected: Callable[[], frozenset[str]], look: Callable[[], None]
+    ) -> None:
+        """Switch the address of each member that does not answer, until the log has the addresses of the list.
+
+        peers: returns the addresses in the log. look: reconnects with the addresses of `find`. Runs in its own
+        greenlet.
+        """
+        preferred = frozenset(self._elsewhere)
+        for turn in count(1):
+            gevent.sleep(TRY_SECONDS)
+            now, up = peers(), connected()
+            self._places = {id: place for id, place in self._places.items() if now.get(id) == place[0]}
+            if not self._places:
+                return
+            lost = self._places.keys() - up
+            sought = lost - preferred if turn % TRIES == 0 else lost & preferred
+            if lost & self._elsewhere != sought:
+                self._elsewhere = self._elsewhere - lost | sought
+                look()
+
+
 SEED_PAUSE_SECONDS = 0.25
-"""Between two attempts to be let in."""
+"""Pause between two requests to the seeds."""
 MEMBER_PROBE_SECONDS = 0.5
-"""For so long a member that starts with join waits for what the seeds say."""
+"""How long a restarted member waits for the seeds, to check that they belong to its cluster."""
 ADD_SECONDS = 5.0
-"""What one attempt may take."""
+"""Time limit for one request to be added."""
 SETTLE_SECONDS = 300.0
-"""What catching up may take before it is asked for again."""
+"""How long catching up may take until the request to become a voter is repeated."""
 SETTLE_PAUSE_SECONDS = 2.0
+UNSETTLED_SECONDS = 15.0
+"""How long a pending membership goes unlogged: an election or another change may be under way."""
 
 
-class Admission:
-    """One node's. seeds: makes what asks other servers. put: hands an admin request to the node loop. address: what
-    the node listens on.
+class ClusterJoin:
+    """Makes a node a member of an existing cluster, and later a voter in it.
 
-    must_ask: whether a cluster has to be asked for admission. addresses: of the members, as the seeds told; they are
-    used until our own log names any.
+    seeds: creates the client that asks other servers. put: passes an admin request to the node loop. address: returns
+    what the node listens on.
+
+    must_request_admission: whether the cluster does not have this node yet. addresses: those of the members according
+    to the seeds, used until the log has some. other_addresses: further addresses at which members may be.
     """
 
     def __init__(
         self,
         spec: NodeSpec,
-        parts: Parts,
+        parts: NodeComponents,
         life: Lifecycle,
         *,
-        seeds: Callable[[], Seeds],
+        seeds: Callable[[], SeedClient],
         put: Callable[[Waiter], None],
         address: Callable[[], str],
     ) -> None:
@@ -66,20 +265,21 @@ class Admission:
         self._seeds = seeds
         self._put = put
         self._address = address
-        self.must_ask = False
+        self.must_request_admission = False
         self.addresses: dict[str, str] = {}
+        self.other_addresses: Sequence[str] = ()
 
     def cluster_to_join(self, state: StoredState, deadline: float) -> str:
-        """The id of the seeds' cluster, if this node may become, or is, a member of it; "" if it need not ask.
+        """Id of the cluster of the seeds, which this node joins; "" if it is a member already.
 
-        Raises JoinRefused with the reason why it may not.
+        Raises JoinRefused with the reason.
         """
         identity, seeds = state.identity, self._seeds()
         if identity is not None and state.configurations:
             member = state.configurations[-1][1].members.get(self._id)
             if member is not None and member.store_id in ("", identity.store_id):
                 self._refuse_foreign_seeds(identity, seeds)
-                return ""  # a member since an earlier start
+                return ""  # it has joined in an earlier run
         while True:
             answers, reasons = seeds.cluster_infos(self._spec.join)
             known = [answer for answer in answers if answer.configuration.voters]
@@ -87,8 +287,8 @@ class Admission:
                 break
             final = bool(reasons) and all(isinstance(reason, AccessDenied) for reason in reasons)
             if final or self._life.stop_wanted or monotonic() + SEED_PAUSE_SECONDS > deadline:
-                why = "; ".join(map(str, reasons)) or "those that answer are members of no cluster themselves"
-                raise JoinRefused(f"no seed of {', '.join(self._spec.join)} tells of a cluster: {why}")
+                why = "; ".join(map(str, reasons)) or "the servers that answer are members of no cluster themselves"
+                raise JoinRefused(f"no seed of {', '.join(self._spec.join)} knows a cluster: {why}")
             sleep(SEED_PAUSE_SECONDS)
         clusters = sorted({answer.cluster_id for answer in known})
         if len(clusters) > 1:
@@ -96,17 +296,17 @@ class Admission:
         if identity is not None and identity.cluster_id != clusters[0]:
             raise _foreign(identity, clusters[0])
         configuration = decode_configuration(max(known, key=lambda answer: answer.term).configuration)
-        # A snapshot may be the first that we get, and must be pulled from a member that we can reach.
+        # The first thing to arrive may be the offer of a snapshot, which this node fetches from a member.
         self.addresses = {id: each.address for id, each in configuration.members.items() if id != self._id}
         member = configuration.members.get(self._id)
         store_id = identity.store_id if identity is not None else ""
         if member is None:
             if state.last_entry.index:
                 raise JoinRefused(
-                    f"the store holds old state of cluster {clusters[0]}, of which {self._id} is no member any more:"
+                    f"the store holds old state of cluster {clusters[0]}, from which {self._id} was removed:"
                     " start this node over an empty store to join again"
                 )
-            self.must_ask = True
+            self.must_request_admission = True
         elif member.store_id not in ("", store_id):
             raise JoinRefused(
                 f"the id {self._id!r} is taken by another store, the server at {member.address}: join under another"
@@ -114,18 +314,42 @@ class Admission:
             )
         return clusters[0]
 
-    def _refuse_foreign_seeds(self, identity: Identity, seeds: Seeds) -> None:
-        """A member need not ask anybody; but it shall know if it was told to join another cluster than its own."""
+    def _refuse_foreign_seeds(self, identity: Identity, seeds: SeedClient) -> None:
+        """Raise JoinRefused if a member was told to join another cluster than its own. Waits only briefly for seeds."""
         answers, _ = seeds.cluster_infos(self._spec.join, MEMBER_PROBE_SECONDS)
         for answer in answers:
             if answer.cluster_id != identity.cluster_id:
                 raise _foreign(identity, answer.cluster_id)
 
-    def ask_to_be_added(self, deadline: float) -> None:
-        """Become a learner: block until the cluster has us as one and its leader reaches us. Raises JoinRefused."""
+    def moved(self, address: str) -> None:
+        """Note that this node has a new address; complete_membership tells the cluster."""
+        self._spec = replace(self._spec, advertise=address)
+
+    def check_cluster_at(self, addresses: Sequence[str], identity: Identity) -> None:
+        """Raise BootstrapRefused if a member of another cluster answers at one of the addresses."""
+        for cluster_id in sorted(self._seeds().clusters_at(addresses, MEMBER_PROBE_SECONDS) - {identity.cluster_id}):
+            raise BootstrapRefused(
+                f"the store holds the state of cluster {identity.cluster_id}, but a member of cluster {cluster_id}"
+                " answers at the addresses of the list: correct the list, or the directory"
+            )
+
+    def check_is_no_copy(self, left_address: str, identity: Identity) -> None:
+        """Raise BootstrapRefused if the cluster still answers at the address that this node has left.
+
+        Then the store is a copy: two nodes with one identity would vote and acknowledge entries twice.
+        """
+        if identity.cluster_id in self._seeds().clusters_at([left_address], MEMBER_PROBE_SECONDS):
+            raise BootstrapRefused(
+                f"node {identity.node_id!r} of cluster {identity.cluster_id} still runs at {left_address}, so this"
+                " store is a copy of its store: stop that node before it moves; or make another cluster with geraft"
+                " backup and geraft restore"
+            )
+
+    def request_membership(self, deadline: float) -> None:
+        """Become a learner: block until the leader has added and reached this node. Raises JoinRefused."""
         seeds = self._seeds()
         address = self._spec.advertise or self._address()
-        admin_request = Change(
+        admin_request = MembershipRequest(
             AddServer(id=self._id, address=address, store_id=self._parts.identity.store_id, learner=True), deadline
         )
         reason: object = "no time was left"
@@ -149,12 +373,12 @@ class Admission:
                 )
             sleep(0.05)
 
-    def settle_in(self) -> None:
-        """Tell the cluster of our address if it is another one now, and become a voter if we joined to be one.
+    def complete_membership(self) -> None:
+        """Report a changed address to the cluster, and become a voter if this node joined as one.
 
-        In a greenlet of its own, for as long as it takes.
+        Runs in its own greenlet and retries until that is done.
         """
-        said = ""
+        said, patience_ends = "", monotonic() + UNSETTLED_SECONDS
         while self._life.phase is Phase.RUNNING and self._life.hub is not None:
             raft = self._parts.raft
             member = raft.configuration.members.get(self._id)
@@ -164,7 +388,7 @@ class Admission:
                 elif self._spec.join and not self._spec.learner and _still_to_be_voter(raft):
                     address = member.address if member is not None else self._spec.advertise or self._address()
                     change = AddServer(id=self._id, address=address, store_id=self._parts.identity.store_id)
-                    admin_request = Change(change, monotonic() + SETTLE_SECONDS)
+                    admin_request = MembershipRequest(change, monotonic() + SETTLE_SECONDS)
                     self._put(admin_request)
                     admin_request.result(
                         SETTLE_SECONDS + 1.0, lambda: OutcomeUnknown("no answer of the leader in time")
@@ -175,23 +399,23 @@ class Admission:
                 log.error("%s: %s", self._spec.label, error)
                 return
             except GeraftError as error:
-                if str(error) != said and self._life.phase is Phase.RUNNING:
+                if str(error) != said and self._life.phase is Phase.RUNNING and monotonic() > patience_ends:
                     said = str(error)
-                    log.warning("%s is not settled in the cluster yet: %s", self._spec.label, error)
+                    log.warning("%s is not a full member of the cluster yet: %s", self._spec.label, error)
                 sleep(SETTLE_PAUSE_SECONDS)
 
     def _tell_address(self, member: Member) -> None:
-        """Have our address in the configuration changed: the leader can't reach us under the one that it has."""
+        """Have the cluster change the address of this node, at which the leader can't reach it any more."""
         change = AddServer(
             id=self._id, address=self._spec.advertise, store_id=self._parts.identity.store_id, learner=True
         )
-        admin_request = Change(change, monotonic() + ADD_SECONDS)
-        peers = [*self._parts.raft.addresses.values(), *self._spec.join]
+        admin_request = MembershipRequest(change, monotonic() + ADD_SECONDS)
+        peers = [*self.other_addresses, *self._parts.raft.addresses.values(), *self._spec.join]
         if self._parts.raft.role is Role.LEADER or not peers:
             self._put(admin_request)
             admin_request.result(ADD_SECONDS, lambda: OutcomeUnknown("no answer in time"))
             return
-        error: GeraftError = Unreachable("nobody to ask")
+        error: GeraftError = Unreachable("no other member is known")
         for address in peers:
             try:
                 seeds = self._seeds()
@@ -202,14 +426,14 @@ class Admission:
                 error = reason
             else:
                 log.info(
-                    "%s: the others know that it is at %s now, not at %s",
+                    "%s: the cluster has its new address %s, in place of %s",
                     self._spec.label,
                     self._spec.advertise,
                     member.address,
                 )
                 wait_until = monotonic() + ADD_SECONDS
                 while monotonic() < wait_until and self._parts.raft.configuration.members.get(self._id) == member:
-                    sleep(0.1)  # until the leader, which reaches us now, has sent us that entry
+                    sleep(0.1)  # until the leader has sent the entry with the new address
                 return
         raise error
 
@@ -222,9 +446,9 @@ def _foreign(identity: Identity, cluster_id: str) -> JoinRefused:
 
 
 def _still_to_be_voter(raft: Raft) -> bool:
-    """Whether we are no voter, and never have been: one who was made a learner again stays one.
+    """Whether this store's node was never a voter. A voter that was made a learner later stays a learner.
 
-    An earlier server of our id, with another store, does not count.
+    Earlier servers with the same id and another store do not count.
     """
     voters = [member for _, known in list(raft.log.configurations) for member in (*known.voters, *known.outgoing)]
     return not any(member.id == raft.id and member.store_id == raft.store_id for member in voters)

@@ -1,7 +1,7 @@
-"""Judge: holds clients to the rules for keys that the cluster has agreed on. The one place where that is done.
+"""KeyAuthorizer: the only place that enforces the cluster's access rules for keys.
 
-Writes are judged by the leader, before they are proposed, and reads by who answers them, after the app was asked: so no
-write is taken, and nothing is told that was written, after a rule has forbidden it.
+The leader checks writes before it proposes them. The node that answers a read checks it after process_read has run. So
+a new rule takes effect at once: no later write is accepted against it, and no later answer reveals a protected key.
 """
 
 from __future__ import annotations
@@ -12,34 +12,40 @@ from geraft.app import RaftApp
 from geraft.calls.requests import Call, CallKind
 from geraft.common.logs import audit
 from geraft.errors import AccessDenied
-from geraft.feeds.items import FeedItem, Page
+from geraft.feeds.items import FeedItem, FeedPage
 from geraft.names import printable
+from geraft.pb import geraft_pb2 as pb
 from geraft.rights import AccessRules, Key, keys_reader
 from geraft.threads.native import monotonic
 
-TOLD_SECONDS = 60.0
-"""So often at most it is logged that a client may not do something."""
-TOLD_MAX = 1000
-"""Clients of whom it is remembered when that was."""
+LOG_INTERVAL_SECONDS = 60.0
+"""Minimum time between two log lines about the same client and kind of access."""
+CLIENTS_REMEMBERED_MAX = 1000
+"""Maximum number of clients whose last log line is remembered."""
 
 
-class Judge:
-    """Says what clients may do with keys. For any thread.
+class KeyAuthorizer:
+    """Decides which keys clients may read and write. Any thread.
 
-    rules: gives those in force, as far as the app of this node is; None while nobody has one.
+    rules: returns the access rules after the last applied entry; None if there are none.
     """
 
     def __init__(self, app: RaftApp | None = None, rules: Callable[[], AccessRules | None] = lambda: None) -> None:
         self._keys_of = keys_reader(app)
         self.rules = rules
-        self._told_at: dict[tuple[str, str], float] = {}
+        self._logged_at: dict[tuple[str, str], float] = {}
 
     def refusal(self, rules: AccessRules, call: Call) -> AccessDenied | None:
-        """Why the caller may not have that done; None if he may."""
+        """The error for a call that the rules forbid; None if they permit it."""
         caller = call.caller
         if caller is None or not caller.client:
             return None
         kind = call.kind
+        if kind is CallKind.MARK_FEED:
+            refusal = rules.refuses_feed(caller.client, pb.FeedMark.FromString(call.message).name)
+            if refusal is not None:
+                self._tell(caller.client, "write")
+            return refusal
         writes = kind is CallKind.APPLY or kind is CallKind.COMMIT
         if not writes and kind is not CallKind.READ:
             return None
@@ -49,16 +55,16 @@ class Judge:
         return refusal
 
     def _tell(self, client: str, did: str) -> None:
-        """Log it, without the key; seldom, as a program may try again and again."""
+        """Log a refusal without the key, at most once per interval: a program may retry without end."""
         now = monotonic()
-        if now - self._told_at.get((client, did), -TOLD_SECONDS) >= TOLD_SECONDS:
-            if len(self._told_at) >= TOLD_MAX:
-                self._told_at = {}
-            self._told_at[client, did] = now
+        if now - self._logged_at.get((client, did), -LOG_INTERVAL_SECONDS) >= LOG_INTERVAL_SECONDS:
+            if len(self._logged_at) >= CLIENTS_REMEMBERED_MAX:
+                self._logged_at = {}
+            self._logged_at[client, did] = now
             audit.warning("client %s was not allowed to %s a key, by the rules for keys", printable(client), did)
 
-    def visible(self, page: Page, client: str) -> Page:
-        """The page without the commands for keys that the client may not read. client: as of a Caller."""
+    def visible(self, page: FeedPage, client: str) -> FeedPage:
+        """The page without commands for keys that the client may not read. client: as in RemoteCaller."""
         rules = self.rules()
         if rules is None or not client:
             return page

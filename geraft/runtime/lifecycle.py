@@ -1,17 +1,17 @@
-"""A node's life: it starts once, runs, and ends once, whoever asks for it and whatever hangs.
+"""Start, stop and failure of a node. A node starts once and ends once, whatever hangs.
 
 A node ends in this order, whether it is stopped or fails:
 
-1. It says so: the health service, and the signal node_stopping. One that is stopped hands leadership over.
-2. Its loop ends: no event reaches the core any more, and nobody watches its hub.
-3. It is quiescent no more, its inbox closes, and every caller has an answer.
-4. It leaves the network, after those answers. The signal node_stopped tells it.
-5. What works for the app ends: the applier, snapshots, reads, reads of the log, signals. Each does what it was given;
-   whoever waits for what an app that hangs does not come to is told.
-6. The log writer ends, behind all who may still write, and closes the store.
-7. The hub is given back.
+1. It announces the end by the health service and the signal node_stopping. A stopped leader transfers its leadership.
+2. The node loop ends, and with it the core. The stall detector no longer watches the hub for this node.
+3. Quiescence ends, the inbox closes, and every waiting caller gets an answer.
+4. After those answers have left, the transport stops. Then the signal node_stopped is sent.
+5. The threads that work for the app end after their queued work: applier, snapshots, reads, log reads, signals. Calls
+   that wait for a hanging app get an error.
+6. The log writer ends last, as the others may still write, and closes the store.
+7. The node releases its hub.
 
-A node that fails takes steps 1 to 4 by itself, and the rest when it is stopped.
+A failing node takes steps 1 to 4 by itself, and the others when `stop` is called.
 """
 
 from __future__ import annotations
@@ -24,34 +24,34 @@ import gevent
 from gevent.event import Event as GeventEvent
 
 from geraft import signals
-from geraft.calls.requests import Transfer
+from geraft.calls.requests import TransferRequest
 from geraft.common.logs import Logger
 from geraft.core.effects import Role
 from geraft.errors import GeraftError, NodeForked, NodeStopped, OutcomeUnknown, StorageFailed
 from geraft.names import join_address, split_address
-from geraft.runtime.node_components import Parts
+from geraft.runtime.node_components import NodeComponents
 from geraft.threads.native import fork_generation, monotonic, native_rlock
 from geraft.threads.signal_handlers import raised_by_signal_handler
 from geraft.threads.waiters import Waiter, fail, finish
 
 log = Logger(__name__)
 
-SILENCE_SECONDS = 2.0
-"""What leaving the network takes at most."""
+LEAVE_SECONDS = 2.0
+"""Time limit for steps 2 to 4 of a failing node."""
 TEAR_DOWN_SECONDS = 5.0
-"""What it takes at most to let go of everything after a start that failed."""
-HANGING = {
-    "applier": "process_write hangs; its thread is left as it is",
-    "snapshot_manager": "the app hangs over a snapshot; its thread is left as it is",
-    "readers": "process_read hangs; its thread is left as it is",
-    "dispatcher": "a receiver of a signal hangs; its thread is left as it is",
-    "log_reader": "a read of the log store hangs; its thread is left as it is",
+"""Time limit for releasing everything after a failed start."""
+HANG_MESSAGES = {
+    "applier": "process_write hangs; its thread is abandoned",
+    "snapshot_manager": "the app hangs while it makes a snapshot; its thread is abandoned",
+    "readers": "process_read hangs; its thread is abandoned",
+    "dispatcher": "a receiver of a signal hangs; its thread is abandoned",
+    "log_reader": "a read of the log store hangs; its thread is abandoned",
 }
-"""The parts of step 5, and what is said of one that does not end in time."""
+"""The components that end in step 5, each with the log message if it does not end in time."""
 
 
 class Phase(Enum):
-    """A stage of a node's life; it goes through these once, in order."""
+    """Phases of a node, which it goes through once and in this order. The values complete "node n1 ..."."""
 
     NEW = "was not started"
     STARTING = "is starting"
@@ -61,8 +61,8 @@ class Phase(Enum):
     FAILED = "failed"
 
 
-class Hub(Protocol):
-    """The loop of greenlets in which the node runs (threads.hub.HubThread)."""
+class NodeHub(Protocol):
+    """The event loop that runs the node's greenlets (threads.hub.HubThread)."""
 
     def spawn(self, run: Callable[..., object], *args: Any) -> None: ...
 
@@ -71,19 +71,19 @@ class Hub(Protocol):
     def post(self, run: Callable[..., object], *args: Any) -> None: ...
 
 
-class Network(Protocol):
-    """What a node takes part by (transport.transport.Transport)."""
+class NodeNetwork(Protocol):
+    """The part of the transport that the lifecycle uses (transport.transport.Transport)."""
 
     @property
     def address(self) -> str: ...
 
-    def say_unhealthy(self) -> None: ...
+    def report_unhealthy(self) -> None: ...
 
     def stop(self, timeout_seconds: float) -> None: ...
 
 
-class Start:
-    """One start that is under way, and how much time it has."""
+class StartDeadline:
+    """Time limit of a start, shared by its steps."""
 
     def __init__(self, timeout_seconds: float, check: Callable[[], None]) -> None:
         self.deadline = monotonic() + timeout_seconds
@@ -91,7 +91,7 @@ class Start:
         self._check = check
 
     def left(self) -> float:
-        """Seconds for the next step. Raises NodeStopped if somebody wants the node stopped."""
+        """Seconds left for the next step. Raises NodeStopped if `stop` was called meanwhile."""
         self._check()
         return float(max(self.deadline - monotonic(), 0.1))
 
@@ -100,48 +100,48 @@ class Start:
 
 
 class Lifecycle:
-    """Takes one node's parts through their life. Every method is for any thread unless it says otherwise.
+    """Starts and stops the components of one node. Methods may be called on any thread unless they say otherwise.
 
-    hub, network, greenlets: given by who starts the node, as soon as there are any. release: gives the hub back.
-    listen: the node's address as long as there is no network.
+    hub, network, greenlets: set by the function that starts the node, once they exist. release: releases the hub.
+    listen: the node's address until there is a network.
     """
 
-    def __init__(self, parts: Parts, label: str, listen: str = "") -> None:
+    def __init__(self, parts: NodeComponents, label: str, listen: str = "") -> None:
         self.parts = parts
         self._label = label
         self._listen = listen
         self.attached_to = ""
-        """Address of the same node, if it runs in the process that started this one."""
+        """Address of the running node, if this process was forked from the one that runs it."""
         self.phase = Phase.NEW
         self.cause: BaseException | None = None
         self.generation = fork_generation()
-        self.hub: Hub | None = None
+        self.hub: NodeHub | None = None
         self.release: Callable[[float], object] = lambda timeout_seconds: None
-        self.network: Network | None = None
+        self.network: NodeNetwork | None = None
         self.greenlets: list[gevent.Greenlet[[], None]] = []
-        self.stop_ticks: Callable[[], None] = lambda: None  # where they come from outside
+        self.stop_ticks: Callable[[], None] = lambda: None  # for a ticker that many nodes share
         self.stop_watch: Callable[[], None] = lambda: None
-        self.silent: GeventEvent | None = None
-        """Set once it has left the network."""
+        self.offline: GeventEvent | None = None
+        """Set once the node has left the network (step 4)."""
         self.stop_wanted = False
         self._ran = False
-        self._told_stopped = False
-        self._lock = native_rlock()  # of phase and what follows; a signal handler may come in while its thread holds it
-        self._turner: object = None  # the greenlet or thread that starts or stops the node just now
-        self._turned: list[Waiter] = []  # who waits for it
+        self._stopped_signal_sent = False
+        self._lock = native_rlock()  # guards phase and the following; reentrant, as a signal handler may call stop()
+        self._transition_owner: object = None  # the greenlet or thread that is starting or stopping the node
+        self._transition_waiters: list[Waiter] = []  # other callers of stop()
 
     # Start
 
-    def start(self, begin: Callable[[Start], None], timeout_seconds: float) -> None:
-        """Run `begin`, which starts the parts and says `runs()`. Whatever goes wrong, nothing stays behind."""
+    def start(self, begin: Callable[[StartDeadline], None], timeout_seconds: float) -> None:
+        """Run `begin`, which starts the components and calls `runs`. If it raises, everything is released again."""
         with self._lock:
             if self.phase is not Phase.NEW:
                 raise NodeStopped(f"node {self._label} {self.phase.value}: a node starts once; make a new RaftNode")
             self.phase = Phase.STARTING
-            self._turner = gevent.getcurrent()
-            self.generation = fork_generation()  # made before a fork, it may be started in the child
+            self._transition_owner = gevent.getcurrent()
+            self.generation = fork_generation()  # a node that was created before a fork may be started in the child
         try:
-            begin(Start(timeout_seconds, self._check_wanted))
+            begin(StartDeadline(timeout_seconds, self._check_not_stopped))
         except BaseException as error:
             with self._lock:
                 self.parts.listening = False
@@ -149,44 +149,44 @@ class Lifecycle:
             self._tear_down(TEAR_DOWN_SECONDS)
             raise
         finally:
-            self._end_turn()
+            self._end_transition()
 
-    def _check_wanted(self) -> None:
+    def _check_not_stopped(self) -> None:
         if self.stop_wanted:
             raise NodeStopped(f"node {self._label} was stopped while it started")
 
     def runs(self) -> None:
-        """From now on callers are let in, and what the parts tell the loop counts. Raises NodeStopped."""
+        """Accept callers and events from now on. Raises NodeStopped if `stop` was called meanwhile."""
         with self._lock:
-            self._check_wanted()
+            self._check_not_stopped()
             if self.phase is not Phase.STARTING:
                 raise self.cause or NodeStopped(f"node {self._label} {self.phase.value}")
             self.phase = Phase.RUNNING
             self._ran = self.parts.listening = True
 
-    def _end_turn(self) -> None:
+    def _end_transition(self) -> None:
         with self._lock:
             if self.stop_wanted and self.phase is Phase.FAILED:
                 self.phase = Phase.STOPPED
-            self._turner = None
-            turned, self._turned = self._turned, []
-        finish(turned, [None] * len(turned))
+            self._transition_owner = None
+            waiters, self._transition_waiters = self._transition_waiters, []
+        finish(waiters, [None] * len(waiters))
 
     # While it runs
 
     @property
     def address(self) -> str:
-        """What it listens on."""
+        """The address that the node listens on."""
         return self.network.address if self.network is not None else self._listen
 
     @property
     def reached_at(self) -> str:
-        """The address by which other processes of this machine reach it."""
+        """The address at which other processes of this machine reach the node."""
         host, port = split_address(self.attached_to or self.address)
         return join_address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port)
 
     def check(self) -> None:
-        """Raises NodeStopped unless the node runs, and NodeForked if it does so in the parent process."""
+        """Raise NodeStopped unless the node runs, or NodeForked if it runs in the parent process."""
         if self.attached_to:
             raise NodeForked(
                 f'node {self._label} runs in the process that started this one: use Client("{self.attached_to}") here'
@@ -201,20 +201,20 @@ class Lifecycle:
 
     @property
     def runs_here(self) -> bool:
-        """Whether the node runs, in this very process."""
+        """Whether the node runs in this process."""
         return self.phase is Phase.RUNNING and self.generation == fork_generation()
 
     def put(self, item: Waiter) -> None:
-        """Hand what somebody waits for to the node loop, which will answer it. Raises as check does; never blocks."""
+        """Pass a call to the node loop, which will answer it. Raises as `check` does; never blocks."""
         if not self.runs_here:
             self.check()
         inbox = self.parts.inbox
         inbox.put(item)
-        if inbox.closed and inbox.take_back(item):  # nobody has seen it
+        if inbox.closed and inbox.take_back(item):  # the loop has ended without it
             raise self.ended()
 
     def put_all(self, items: Sequence[Waiter]) -> None:
-        """As put, many at once. Whoever comes too early or too late is answered with what put raises."""
+        """Pass calls to the node loop. Never raises: if the node does not run, the calls fail instead."""
         try:
             if not self.runs_here:
                 self.check()
@@ -227,7 +227,7 @@ class Lifecycle:
             fail([item for item in items if inbox.take_back(item)], self.ended())
 
     def post(self, run: Callable[..., object], *args: Any) -> None:
-        """Run it soon on the hub, where the node loop is. Raises as check does; never blocks."""
+        """Run a function on the hub. Raises as `check` does; never blocks."""
         hub = self.hub
         self.check()
         if hub is None:
@@ -235,7 +235,7 @@ class Lifecycle:
         hub.post(run, *args)
 
     def ended(self) -> NodeStopped:
-        """What a caller is told who comes before the start or after the end."""
+        """The error for calls before the start or after the end."""
         because = f": {self.cause}" if self.cause is not None else ""
         todo = ": call start() first" if self.phase is Phase.NEW else ""
         return NodeStopped(f"node {self._label} {self.phase.value}{because}{todo}", cause=self.cause)
@@ -243,92 +243,95 @@ class Lifecycle:
     # The end
 
     def failed(self, cause: BaseException) -> None:
-        """A part of the node died: the node stops, and every caller is told."""
+        """Stop the node, as one of its components failed: every waiting call gets an error."""
         with self._lock:
             if self.phase not in (Phase.STARTING, Phase.RUNNING):
                 return
             was_running = self.phase is Phase.RUNNING
             self.parts.listening = False
-            self.phase, self.cause = Phase.FAILED, _with_words(cause)
+            self.phase, self.cause = Phase.FAILED, _explained(cause)
         log.error("node %s stops: %s", self._label, self.cause, exc_info=cause)
         hub = self.hub
         if was_running and hub is not None:
-            self._say_unhealthy()
+            self._report_unhealthy()
             self.parts.dispatcher.send(signals.node_stopping)
             self.parts.applier.give_up_retries()
-            hub.spawn(self.fall_silent, SILENCE_SECONDS)
+            hub.spawn(self.go_offline, LEAVE_SECONDS)
 
     def greenlet_died(self, greenlet: gevent.Greenlet[[], None]) -> None:
         self.failed(greenlet.exception or GeraftError("a greenlet of the node ended"))
 
-    def fall_silent(self, timeout_seconds: float) -> None:
-        """End the loop, answer every caller, and leave the network; again, wait until that is done. On the hub."""
-        if self.silent is not None:
-            self.silent.wait(timeout_seconds)
+    def go_offline(self, timeout_seconds: float) -> None:
+        """Steps 2 to 4: end the node loop, answer all callers, leave the network. A second call waits for the first.
+
+        On the hub.
+        """
+        if self.offline is not None:
+            self.offline.wait(timeout_seconds)
             return
-        self.silent = GeventEvent()
+        self.offline = GeventEvent()
         parts = self.parts
         self.stop_watch()
         try:
             for greenlet in self.greenlets:
                 greenlet.unlink(self.greenlet_died)
-            # Waits, as a logging handler of the host's may have switched away from the loop in the middle of its work.
+            # Blocks, as a logging handler of the user may have switched away from the loop in the middle of a step.
             gevent.killall(self.greenlets, block=True, timeout=timeout_seconds / 2)
             self.stop_ticks()
             if parts.quiescence is not None:
                 parts.quiescence.end()
-            untaken = parts.inbox.close()
+            unprocessed = parts.inbox.close()
             because = f": {self.cause}" if self.cause is not None else ""
             parts.loop.end(
                 OutcomeUnknown(
-                    f"node {self._label} {self.phase.value}{because}; the write may still be committed by the others"
+                    f"node {self._label} {self.phase.value}{because}; the other members may still commit the write"
                 ),
                 self.ended,
-                untaken,
+                unprocessed,
             )
         finally:
             if self.network is not None:
                 self.network.stop(timeout_seconds / 2)
-            self._tell_stopped()
-            self.silent.set()
+            self._send_stopped_signal()
+            self.offline.set()
 
-    def _tell_stopped(self) -> None:
-        """Once, by whoever comes to it: the hub may hang."""
-        if self._ran and not self._told_stopped:
-            self._told_stopped = True
+    def _send_stopped_signal(self) -> None:
+        """Send node_stopped once. Two paths lead here, as the hub may hang."""
+        if self._ran and not self._stopped_signal_sent:
+            self._stopped_signal_sent = True
             self.parts.dispatcher.send(signals.node_stopped, cause=self.cause)
 
     def stop(self, timeout_seconds: float) -> None:
-        """Hand leadership over, answer what can be answered, and let go of everything. Ends within the time.
+        """Transfer leadership, answer all callers and release everything, within the time limit.
 
-        While another thread starts or stops the node, this waits for that to end; from the app's methods and from
-        signal handlers that interrupted it, it does not.
+        If another thread is starting or stopping the node, wait for that. Calls from the node's own threads, and from a
+        signal handler that interrupted a start or stop, return at once.
         """
         self.attached_to = ""
         if self.generation != fork_generation():
             self.phase = Phase.STOPPED
             return
-        turned: Waiter | None = None
+        transition: Waiter | None = None
         with self._lock:
             if self.phase is Phase.NEW:
                 self.phase = Phase.STOPPED
-            if self.phase is Phase.STOPPED and self._turner is None:
+            if self.phase is Phase.STOPPED and self._transition_owner is None:
                 return
             self.stop_wanted = True
-            if self._turner is not None:
-                if self._turner is gevent.getcurrent() or self._on_own_thread():
+            if self._transition_owner is not None:
+                if self._transition_owner is gevent.getcurrent() or self._on_own_thread():
                     return
-                turned = Waiter()
-                self._turned.append(turned)
+                transition = Waiter()
+                self._transition_waiters.append(transition)
             else:
-                self._turner = gevent.getcurrent()
-        if turned is not None:
-            turned.wait(timeout_seconds)
+                self._transition_owner = gevent.getcurrent()
+        if transition is not None:
+            transition.wait(timeout_seconds)
             return
         deadline = monotonic() + timeout_seconds
         try:
             if self.phase is Phase.RUNNING:
-                self._say_unhealthy()
+                self._report_unhealthy()
                 self.parts.dispatcher.send(signals.node_stopping)
                 self._hand_over(timeout_seconds / 2)
             with self._lock:
@@ -339,12 +342,12 @@ class Lifecycle:
                 self.parts.listening = False
                 self.phase = Phase.STOPPED
         finally:
-            self._end_turn()
+            self._end_transition()
 
-    def _say_unhealthy(self) -> None:
-        """Tell whoever watches the health service, before anything is let go of."""
+    def _report_unhealthy(self) -> None:
+        """Report the end by the health service, before anything stops."""
         if self.network is not None:
-            self.network.say_unhealthy()
+            self.network.report_unhealthy()
 
     def _on_own_thread(self) -> bool:
         parts = self.parts
@@ -355,15 +358,15 @@ class Lifecycle:
         raft = self.parts.raft
         if raft.role is not Role.LEADER or not raft.connected & raft.configuration.voter_ids:
             return
-        transfer = Transfer("")
+        transfer = TransferRequest("")
         try:
             self.put(transfer)
             transfer.wait(min(timeout_seconds, 2 * raft.settings.election_timeout_seconds))
         except GeraftError:
-            pass  # it ended by itself; without a hand-over the others elect someone after a timeout
+            pass  # the node is ending already; without a transfer the other members elect a leader after a timeout
 
     def _tear_down(self, timeout_seconds: float) -> None:
-        """Let go of everything, whatever state it is in; what hangs gets a part of the time. Again is no error."""
+        """Steps 2 to 7, whatever state the components are in. Hanging ones get a part of the time. May be repeated."""
         deadline = monotonic() + timeout_seconds
 
         def left(part: float) -> float:
@@ -374,18 +377,18 @@ class Lifecycle:
             try:
                 hub.call(self._leave_hub, left(0.3), timeout_seconds=left(0.5))
             except Exception as error:
-                log.warning("node %s did not fall silent in time: %s", self._label, error)
-        self._tell_stopped()
-        for name in HANGING:
+                log.warning("node %s did not leave the network in time: %s", self._label, error)
+        self._send_stopped_signal()
+        for name in HANG_MESSAGES:
             getattr(parts, name).end_soon()
-        for name, sentence in HANGING.items():
+        for name, sentence in HANG_MESSAGES.items():
             if not getattr(parts, name).wait_until_ended(left(0.3)):
                 log.error("node %s: %s", self._label, sentence)
                 if name == "applier":
                     parts.applier.drop_queue()
         parts.log_writer.end_soon(last=parts.close_store)
         if not parts.log_writer.wait_until_ended(left(0.8)):
-            log.error("node %s: the log store hangs; it is left as it is", self._label)
+            log.error("node %s: the log store hangs; its thread is abandoned", self._label)
         if hub is not None:
             self.hub = None
             self.release(left(1.0))
@@ -393,21 +396,21 @@ class Lifecycle:
     def _leave_hub(self, timeout_seconds: float) -> None:
         """On the hub."""
         if hasattr(self.parts, "loop"):
-            self.fall_silent(timeout_seconds)
-        elif hasattr(self.parts, "inbox"):  # it could not be put together
+            self.go_offline(timeout_seconds)
+        elif hasattr(self.parts, "inbox"):  # the start failed before the components were connected
             self.parts.inbox.close()
 
 
-def _with_words(cause: BaseException) -> BaseException:
-    """The same, or an error in its place that says what happened, as many exceptions of others do not."""
+def _explained(cause: BaseException) -> BaseException:
+    """The cause, or a GeraftError in its place if its text does not explain what happened."""
     if raised_by_signal_handler(cause):
-        told = GeraftError(
-            f"a signal handler raised {cause!r} while the node's own work was done, or the app's, and none of it may be"
-            " done twice: start the node again. To limit a call, use its timeout_seconds or gevent.Timeout"
+        error = GeraftError(
+            f"a signal handler raised {cause!r} inside work of the node or the app that must not be repeated: start the"
+            " node again. To limit a call, use its timeout_seconds or gevent.Timeout"
         )
     elif not str(cause):
-        told = GeraftError(repr(cause))
+        error = GeraftError(repr(cause))
     else:
         return cause
-    told.__cause__ = cause
-    return told
+    error.__cause__ = cause
+    return error

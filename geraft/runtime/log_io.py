@@ -1,4 +1,4 @@
-"""Makes Persist effects durable: all that wait in one disk sync."""
+"""Threads that write and read the log store. LogWriter makes all waiting entries durable with one sync."""
 
 from __future__ import annotations
 
@@ -6,35 +6,39 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from geraft.common.logs import Logger
-from geraft.core.effects import CompactLog, Persist, RecordSnapshot, Send
+from geraft.core.effects import CompactLog, LoadEntries, Persist, RecordSnapshot, Send
 from geraft.core.entries import EntryBatch
-from geraft.core.events import LogCompacted, Persisted, SnapshotRecorded
+from geraft.core.events import EntriesLoaded, LogCompacted, Persisted, SnapshotRecorded
 from geraft.core.messages import PeerMessage
 from geraft.errors import StorageError, StorageFailed
-from geraft.runtime.measurements import Latency
-from geraft.runtime.traces import Steps
+from geraft.runtime.measurements import LatencyHistogram, TraceSpans
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic
-from geraft.threads.pool import Pool
-from geraft.threads.worker import Worker
+from geraft.threads.pool import ThreadPool
+from geraft.threads.user_hub import run_off_hub
+from geraft.threads.worker import WorkerThread
 
 log = Logger(__name__)
 
+
 GROUP_BYTES_MAX = 8 * 1024 * 1024
-"""The size of the entries written with one sync; one effect may exceed it."""
+"""Size of the entries that are written with one sync. A single effect may exceed it."""
 
 
 class ForgetSnapshot(NamedTuple):
-    """Take the snapshot of snapshot_index out of the store's catalogue."""
+    """Remove the snapshot from the store's catalogue."""
 
     snapshot_index: int
 
 
-class LogWriter(Worker):
-    """The one native thread that opens, writes and closes the store.
+class LogWriter(WorkerThread):
+    """The only thread that opens, writes and closes the log store. A failed write or sync stops the node.
 
-    Replies that waited for the disk leave from here, without another turn of the hub: once their entries are durable
-    they are true whatever has happened since. persisted, changed, forgotten: tell of what was written; any thread.
+    It takes all Persist effects that wait and makes them durable with one sync. Then it sends the messages that depend
+    on them directly, which saves a turn of the hub: they stay true whatever has happened since.
+
+    persisted, changed, forgotten: called after each kind of write; any thread. on_crash: gets the error of a failed
+    write.
     """
 
     def __init__(
@@ -45,7 +49,7 @@ class LogWriter(Worker):
         changed: Callable[[SnapshotRecorded | LogCompacted], None],
         forgotten: Callable[[int], None],
         on_crash: Callable[[BaseException], None],
-        pool: Pool | None = None,
+        pool: ThreadPool | None = None,
     ) -> None:
         super().__init__("geraft log writer", on_crash, pool)
         self._storage = storage
@@ -56,17 +60,17 @@ class LogWriter(Worker):
         self._busy_since: float | None = None
         self._writes_bytes = 0
         self._began = 0.0  # the last write
-        self.traced: Steps | None = None
-        self.latency: Latency | None = None
-        """Of writes, once somebody wants to know it."""
+        self.traced: TraceSpans | None = None
+        self.latency: LatencyHistogram | None = None
+        """Of writes; None until measurements are asked for."""
 
     @property
     def writes_bytes(self) -> int:
-        """The size of the entries in the present write. Any thread."""
+        """Size of the entries that are being written. Any thread."""
         return self._writes_bytes
 
     def busy_since(self) -> float | None:
-        """When (of monotonic()) the store began the present write; None if it is idle. Any thread."""
+        """When (monotonic()) the current write began; None if there is none. Any thread."""
         return self._busy_since
 
     @property
@@ -113,7 +117,7 @@ class LogWriter(Worker):
         return found is not None and self._take(found)
 
     def _change(self, item: Any) -> None:
-        """What is done alone: it changes more of the store than its end."""
+        """Carry out an effect that changes more than the end of the log, and so has a write of its own."""
         storage = self._storage
         match item:
             case RecordSnapshot(snapshot=snapshot):
@@ -129,6 +133,7 @@ class LogWriter(Worker):
                 super().work(item)
 
     def _store(self, change: Callable[[], Any]) -> Any:
+        """Run a change of the store. Raises StorageFailed if the write or its sync fails, which stops the node."""
         self._began = self._busy_since = monotonic()
         try:
             return change()
@@ -138,3 +143,39 @@ class LogWriter(Worker):
             raise StorageFailed(f"the log store failed to write: {error!r}") from error
         finally:
             self._busy_since = None
+
+
+class LogReader(WorkerThread):
+    """Reads entries for peers that lag: answers each LoadEntries with EntriesLoaded.
+
+    Has its own thread, which no user code can block. loaded: gets the events on that thread; must not block.
+    """
+
+    def __init__(
+        self,
+        storage: RaftStorage,
+        loaded: Callable[[EntriesLoaded], None],
+        on_crash: Callable[[BaseException], None],
+        pool: ThreadPool | None = None,
+    ) -> None:
+        super().__init__("geraft log reader", on_crash, pool)
+        self._storage = storage
+        self._loaded = loaded
+
+    def work(self, item: Any) -> bool:
+        effect: LoadEntries = item
+        try:
+            batches = self._storage.read(effect.first_index, effect.last_index, effect.bytes_max)
+        except Exception:
+            log.exception("entries from %d on could not be read for %s", effect.first_index, effect.peer)
+            batches = []
+        self._loaded(EntriesLoaded(peer=effect.peer, first_index=effect.first_index, batches=tuple(batches)))
+        return False
+
+
+def read_log(storage: RaftStorage, first_index: int, last_index: int, bytes_max: int) -> list[EntryBatch]:
+    """storage.read for threads that also run user code: a slow disk does not block other greenlets of the caller."""
+    if not storage.native:
+        return storage.read(first_index, last_index, bytes_max)
+    batches: list[EntryBatch] = run_off_hub(storage.read, first_index, last_index, bytes_max)
+    return batches

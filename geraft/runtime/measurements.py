@@ -1,11 +1,12 @@
-"""How long a node takes for what it does: gathered per batch, and only once somebody has asked."""
+"""Latencies and counts of a node, measured per batch and only after they were first asked for. Also spans of traces."""
 
 from __future__ import annotations
 
 import math
+import time
 from bisect import bisect_left
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from itertools import accumulate
 
@@ -17,33 +18,33 @@ BOUNDS_SECONDS = (
     *(0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025),
     *(0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0),
 )
-"""The upper ends of what is counted together; there is one more count for all that took longer."""
+"""Upper bounds of the buckets of a histogram. One more bucket counts longer durations."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Durations:
-    """How often something took how long. counts: one for each of BOUNDS_SECONDS, and one for what took longer."""
+    """A histogram of durations. counts: one for each of BOUNDS_SECONDS, and one for longer durations."""
 
     counts: tuple[int, ...]
     sum_seconds: float
 
     @property
     def up_to(self) -> list[tuple[float, int]]:
-        """How many took no longer than each of BOUNDS_SECONDS, and how many there were, up to infinity."""
+        """Cumulative counts: how many durations were at most each of BOUNDS_SECONDS, and at most infinity."""
         return list(zip([*BOUNDS_SECONDS, math.inf], accumulate(self.counts), strict=True))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measurements:
-    """What a node has measured since it was first asked; counts of events are since its start.
+    """Latencies since a node's measurements were first asked for, and counts of events since its start.
 
-    commit: from the proposal of a batch to its commitment, on the leader. apply: from there until the app has applied
-    it. log_write: one write to the log store, with its sync. read_confirm: until a quorum has confirmed reads that came
-    together. queues: what waits now, by where: node_loop, log_writer, applier and signals. elections: those that the
-    node stood in, by reason: leader_silent, leader_gone (its process ended), no_leader, undecided (the one before had
-    no winner) and handed_over. leader_changes: how often it learned of another leader. committed_entries: that it
-    learned of.
-    failed_calls: of all nodes and clients of this process, by the name of the error.
+    commit: from the proposal of a batch to its commit, on the leader. apply: from the commit until the app has applied
+    the batch. log_write: one write to the log store, with its sync. read_confirm: until a quorum has confirmed a group
+    of reads. queues: number of waiting items in node_loop, log_writer, applier and signals. elections: those in which
+    the node was a candidate, by reason: leader_silent, leader_gone (its process ended), no_leader, undecided (the
+    previous one had no winner) and handed_over. leader_changes: how often the node learned of another leader.
+    committed_entries: entries that the node learned to be committed. failed_calls: of all nodes and clients of this
+    process, by the name of the error.
     """
 
     commit: Durations
@@ -58,7 +59,7 @@ class Measurements:
 
 
 def encode_measurements(measured: Measurements) -> pb.MeasureRep:
-    """The record has a field for each of ours, of the same name."""
+    """Convert to the protobuf record, which has a field of the same name for each of ours."""
     values = {each.name: getattr(measured, each.name) for each in fields(measured)}
     for name, value in values.items():
         if isinstance(value, Durations):
@@ -67,7 +68,7 @@ def encode_measurements(measured: Measurements) -> pb.MeasureRep:
 
 
 def decode_measurements(record: pb.MeasureRep) -> Measurements:
-    """The inverse. There are as many counts as ours, also if another version counts more finely."""
+    """Inverse of encode_measurements. Fits the number of buckets to ours, as another release may have more."""
     values = {each.name: getattr(record, each.name) for each in fields(Measurements)}
     for name, value in values.items():
         if isinstance(value, pb.Durations):
@@ -79,8 +80,8 @@ def decode_measurements(record: pb.MeasureRep) -> Measurements:
     return Measurements(**values)
 
 
-class Latency:
-    """Counts durations. Written by one thread, read by any."""
+class LatencyHistogram:
+    """Counts durations. One thread writes, any thread reads."""
 
     def __init__(self) -> None:
         self._counts = [0] * (len(BOUNDS_SECONDS) + 1)
@@ -95,8 +96,8 @@ class Latency:
         return Durations(counts=tuple(self._counts), sum_seconds=self._sum_seconds)
 
 
-class Stretch(Latency):
-    """Durations of batches, each from when it was begun until the log has come to its end somewhere."""
+class BatchLatency(LatencyHistogram):
+    """Durations of batches, each from `begin` until `reach` gets the batch's last index or a later one."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -113,18 +114,18 @@ class Stretch(Latency):
                 self.note(now - began.popleft()[1])
 
     def forget(self) -> None:
-        """What was begun and not reached never will be."""
+        """Discard the batches that were begun: they will never be reached."""
         self._began.clear()
 
 
 class Timings:
-    """The latencies of one node. reads: when those began that no quorum has confirmed yet, by token."""
+    """The histograms of one node. reads: start times of reads that no quorum has confirmed yet, by token."""
 
     def __init__(self) -> None:
-        self.commit = Stretch()
-        self.apply = Stretch()
-        self.log_write = Latency()
-        self.read_confirm = Latency()
+        self.commit = BatchLatency()
+        self.apply = BatchLatency()
+        self.log_write = LatencyHistogram()
+        self.read_confirm = LatencyHistogram()
         self.reads: dict[int, float] = {}
 
     def read_confirmed(self, token: int) -> None:
@@ -134,7 +135,39 @@ class Timings:
 
 
 def failed_calls() -> dict[str, int]:
-    """Calls of this process that ended with an error since this was first asked, by the name of the error."""
-    if waiters.failures is None:
-        waiters.failures = Counter()
-    return dict(waiters.failures)
+    """Failed calls of this process since this function was first called, by the name of the error."""
+    if waiters.call_failures is None:
+        waiters.call_failures = Counter()
+    return dict(waiters.call_failures)
+
+
+class TraceSpans:
+    """Spans of one step of traced writes, such as their commit, in log order. One thread begins them, one ends them.
+
+    record: sends the signal write_traced.
+    """
+
+    def __init__(self, name: str, record: Callable[..., None]) -> None:
+        self._name = name
+        self._record = record
+        self._under_way: deque[tuple[int, bytes, float]] = deque()
+
+    def begin(self, last_index: int, context: bytes) -> None:
+        self._under_way.append((last_index, context, monotonic()))
+
+    def reach(self, index: int) -> None:
+        """End the spans of all batches up to the index. Costs nothing while no write is traced."""
+        under_way = self._under_way
+        while under_way and under_way[0][0] <= index:
+            last_index, context, began = under_way.popleft()
+            self.tell(last_index, context, began)
+
+    def forget(self) -> None:
+        """Discard the spans that were begun: their step will not end on this node."""
+        self._under_way.clear()
+
+    def tell(self, index: int, context: bytes, began: float) -> None:
+        """Record a span that began at that time (monotonic()) and ends now."""
+        ended = time.time()
+        began = ended - (monotonic() - began)
+        self._record(step=self._name, index=index, context=context, began=began, ended=ended)

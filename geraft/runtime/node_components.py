@@ -1,6 +1,6 @@
-"""Builds a node's parts and joins them, over a clock, threads and a transport that are given from outside.
+"""Creates the components of a node and connects them. Clock, threads and transport are passed in.
 
-A node and a server of the simulator are built here alike, so what the simulator proves is what runs.
+The simulator builds its servers with the same class, so it tests the code that runs in production.
 """
 
 from __future__ import annotations
@@ -8,67 +8,64 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable
+from functools import partial
 
 from geraft import signals
-from geraft.app import RaftApp, hashes_state
+from geraft.app import RaftApp, overrides_state_hash
 from geraft.core import compaction
+from geraft.core.effects import Role
 from geraft.core.entries import NO_TIME, EntryTime, StateHash
 from geraft.core.events import (
-    DeadlineTold,
+    AppStateDiverged,
+    DeadlineUpdated,
     EntriesLoaded,
-    LogNeeded,
+    LogRetentionChanged,
     Persisted,
-    RenewState,
+    ReplaceDivergedState,
+    SnapshotCreated,
     SnapshotDamaged,
     SnapshotFetched,
     SnapshotFetchFailed,
-    SnapshotMade,
-    StateDiverged,
     StateHashed,
 )
 from geraft.core.messages import PeerMessage
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
-from geraft.runtime.applied_log import AppliedLog
-from geraft.runtime.applier import Applier
-from geraft.runtime.apply_work import SnapshotNews, StateWanted
-from geraft.runtime.compactor import Compactor
-from geraft.runtime.key_authorizer import Judge
-from geraft.runtime.log_io import ForgetSnapshot, LogWriter
-from geraft.runtime.log_needs import LogNeeds
-from geraft.runtime.log_reader import LogReader
-from geraft.runtime.mail import Mail, QuiesceMail
-from geraft.runtime.measurements import Timings
+from geraft.runtime.applier import AppliedStateRequest, Applier, SnapshotEvents
+from geraft.runtime.costly_entries import ClusterView
+from geraft.runtime.feeds import AppliedLog, FeedLogRetention
+from geraft.runtime.key_authorizer import KeyAuthorizer
+from geraft.runtime.log_io import ForgetSnapshot, LogReader, LogWriter
+from geraft.runtime.measurements import Timings, TraceSpans
 from geraft.runtime.node_loop import NodeLoop
-from geraft.runtime.quiescence import Quiescence
-from geraft.runtime.raft_driver import raft_from, time_of_last_entry
-from geraft.runtime.read_workers import Readers
-from geraft.runtime.settings import PartSettings
-from geraft.runtime.signal_dispatcher import Dispatcher
+from geraft.runtime.quiescence import Quiescence, QuiescenceTransport
+from geraft.runtime.raft_driver import PeerTransport, raft_from, time_of_last_entry
+from geraft.runtime.read_workers import ReadWorkers
+from geraft.runtime.settings import ComponentSettings
+from geraft.runtime.signal_dispatcher import SignalDispatcher
 from geraft.runtime.snapshot_fetch import SnapshotFetch
-from geraft.runtime.snapshot_manager import SnapshotManager
-from geraft.runtime.stalls import Stalls
-from geraft.runtime.traces import Steps
+from geraft.runtime.snapshot_manager import PeriodicFold, SnapshotManager
+from geraft.runtime.watchdog import StallHistory
 from geraft.storage.base import Identity, RaftStorage, StoredState
 from geraft.threads.inbox import Inbox
 from geraft.threads.native import monotonic
-from geraft.threads.pool import Pool
+from geraft.threads.pool import ThreadPool
 from geraft.threads.stalls import Stall
 
 
-class Parts(SnapshotNews):
-    """One node's parts, and what they tell each other.
+class NodeComponents(SnapshotEvents):
+    """The components of one node, and the callbacks between them.
 
-    Made in three steps, each of which needs the one before: those that work on threads; with `begin` the core, once
-    the store is open and the app recovered; with `connect` the node loop, once there is a transport. What the parts
-    tell the loop is dropped unless it is `listening`.
+    They are created in three steps: the constructor makes those that work on threads; `begin` makes the core, once the
+    store is open and the app is restored; `connect` makes the node loop, once there is a transport. Events for the loop
+    are dropped unless `listening` is true.
 
-    on_crash: told what ended a part. storage_pool, app_pool: whose threads do the work of the store and of the app;
-    without them each part starts its own. wall_clock: Unix time in seconds. label: what the log calls the node.
+    on_crash: gets the error that ended a component. storage_pool, app_pool: threads for the store's and the app's work;
+    without them each component starts its own. wall_clock: Unix time in seconds. label: name of the node in the log.
     """
 
     applier_kind: type[Applier] = Applier
-    readers_kind: type[Readers] = Readers
+    readers_kind: type[ReadWorkers] = ReadWorkers
     snapshot_manager_kind: type[SnapshotManager] = SnapshotManager
     raft_kind: type[Raft] = Raft
 
@@ -76,18 +73,18 @@ class Parts(SnapshotNews):
     raft: Raft
     inbox: Inbox
     loop: NodeLoop
-    compactor: Compactor
+    compactor: PeriodicFold
 
     def __init__(
         self,
         app: RaftApp,
         storage: RaftStorage,
-        settings: PartSettings,
+        settings: ComponentSettings,
         *,
-        dispatcher: Dispatcher,
+        dispatcher: SignalDispatcher,
         on_crash: Callable[[BaseException], None],
-        storage_pool: Pool | None = None,
-        app_pool: Pool | None = None,
+        storage_pool: ThreadPool | None = None,
+        app_pool: ThreadPool | None = None,
         clock: Callable[[], float] = monotonic,
         wall_clock: Callable[[], float] = time.time,
         label: str = "",
@@ -97,28 +94,28 @@ class Parts(SnapshotNews):
         self.label = label
         self.listening = False
         self.quiescence: Quiescence | None = None
-        self.not_had: SnapshotFetch | None = None
-        """The last snapshot of a leader's that could not be had."""
+        self.last_failed_fetch: SnapshotFetch | None = None
+        """The last attempt to fetch a leader's snapshot that failed."""
         self._settings = settings
         self.clock = clock
         self._wall_clock = wall_clock
-        self._mail: Mail | None = None
+        self._transport: PeerTransport | None = None
         self._store_open = False
         self._log_time = NO_TIME
-        self._told_applied = 0  # up to where receivers know the app to be
-        self.stalls = Stalls()
+        self._reported_index = 0  # last index that the signal `applied` has reported
+        self.stalls = StallHistory()
         self.timings: Timings | None = None
-        self.began_at = 0  # the commit index
+        self.began_at = 0  # commit index at the start
         self.dispatcher = dispatcher
         self.snapshot_manager = self.snapshot_manager_kind(
             app,
             storage,
-            tell=self.snapshot_told,
+            tell=self.snapshot_changed,
             forget=lambda index: self.log_writer.queue.put(ForgetSnapshot(index)),
-            ask_app=self.ask_app,
+            request_applied_state=self.request_applied_state,
             after_writes=lambda then: self.log_writer.queue.put(then),
             failed=self.snapshot_failed,
-            renew=self.renew_state,
+            renew=self.replace_diverged_state,
             on_crash=on_crash,
             pool=app_pool,
         )
@@ -126,7 +123,7 @@ class Parts(SnapshotNews):
         self.log_writer = LogWriter(
             storage, self.send, self.persisted, self.tell, self.snapshot_manager.forgotten, on_crash, storage_pool
         )
-        self.log_writer.traced = Steps("log_write", dispatcher)
+        self.log_writer.traced = TraceSpans("log_write", partial(dispatcher.send, signals.write_traced))
         self.applier = self.applier_kind(
             app,
             storage,
@@ -136,24 +133,29 @@ class Parts(SnapshotNews):
             apply_failed=self.apply_failed,
             snapshots=self,
             on_crash=on_crash,
-            deadline_told=self.deadline_told,
+            deadline_changed=self.deadline_changed,
             state_hashed=self.state_hashed,
             state_diverged=self.state_diverged,
+            cluster=ClusterView(
+                committed_index=lambda: min(self.raft.commit_index, self.raft.durable_index),
+                is_leader=lambda: self.raft.role is Role.LEADER,
+                propose=self.tell,
+            ),
             pool=app_pool,
             label=label,
         )
-        self.log_needs = LogNeeds(self.applier, self.log_needed, settings.feed_log_bytes_max)
+        self.feed_retention = FeedLogRetention(self.applier, self.log_retention_changed, settings.feed_log_bytes_max)
         self.applied_log = AppliedLog(
             self.applier,
             storage,
             durable_index=lambda: self.raft.durable_index,
             newest=lambda: self.snapshot_manager.newest,
         )
-        self.judge = Judge(app, lambda: self.applier.sessions.access)
-        self.readers = self.readers_kind(app, settings.read_threads, on_crash, app_pool, self.judge)
+        self.key_authorizer = KeyAuthorizer(app, lambda: self.applier.sessions.access)
+        self.readers = self.readers_kind(app, settings.read_threads, on_crash, app_pool, self.key_authorizer)
         self.log_reader = LogReader(storage, self.loaded, on_crash, storage_pool)
 
-    # The store and the app, each on the thread that works with it
+    # The store and the app, each called on its own thread
 
     def open_store(self) -> StoredState:
         state = self.storage.open()
@@ -162,34 +164,34 @@ class Parts(SnapshotNews):
         return state
 
     def close_store(self) -> None:
-        """At the end of the writer's thread. A store that would not open may be another node's."""
+        """Close the store, if this node opened it: otherwise it may belong to another node. On the writer's thread."""
         if self._store_open:
             self._store_open = False
             self.storage.close()
 
     def recover_app(self, state: StoredState) -> Snapshot | None:
-        """Have the app go on from what its own disk has, or else from the newest snapshot that can be read.
+        """Restore the app from its own disk, or else from the newest readable snapshot.
 
-        Gives the newest snapshot that this state is not older than.
+        Returns the newest snapshot that is not newer than the restored state.
         """
-        if self.applier.begin_on_disk(state):
+        if self.applier.resume_from_app_disk(state):
             snapshot = self.snapshot_manager.keep(state)
         else:
             snapshot = self.snapshot_manager.recover(state)
-            self.applier.begin_after(snapshot)
-        self._told_applied = self.applier.done_index
+            self.applier.resume_from_snapshot(snapshot)
+        self._reported_index = self.applier.done_index
         return snapshot
 
-    # The core and its loop
+    # The core and the node loop
 
     def begin(self, state: StoredState, snapshot: Snapshot | None, inbox: Inbox, rng: random.Random) -> Raft:
-        """A core that goes on from what the store holds. snapshot: as recover_app gives it."""
+        """Create the core from what the store holds. snapshot: the result of recover_app."""
         assert state.identity is not None
         self.identity = identity = state.identity
         self.inbox = inbox
         usable = [each for each in state.snapshots if snapshot is not None and each.index <= snapshot.index]
         core, now = self._settings.core, self.clock()
-        log_time = self._log_time.or_later(self.applier.time)
+        log_time = max(self._log_time, self.applier.time)
         self.raft = raft_from(
             identity.node_id,
             identity.store_id,
@@ -202,28 +204,28 @@ class Parts(SnapshotNews):
             log_time,
             self.applier.done_index,
         )
-        self.raft.hashes_state = hashes_state(self.app)
+        self.raft.hashes_state = overrides_state_hash(self.app)
         self.began_at = self.raft.commit_index
-        needed = self.log_needs.begin(identity.store_id, state.last_entry.index)
+        needed = self.feed_retention.begin(identity.store_id, state.last_entry.index)
         if needed is not None:
-            compaction.note_needed(self.raft, needed)
+            compaction.note_retention(self.raft, needed)
         return self.raft
 
     def connect(
         self,
-        mail: Mail,
+        transport: PeerTransport,
         *,
         why_no_leader: Callable[[], str],
         leader_changed: Callable[[str], None] = lambda leader_id: None,
         why_refused: Callable[[str], str] = lambda peer: "",
     ) -> None:
-        """The loop that takes what is in the inbox, and sends by the mail. As NodeLoop says of the rest."""
+        """Create the node loop, which sends through the transport. The other arguments are those of NodeLoop."""
         settings = self._settings
-        self._mail = mail
+        self._transport = transport
         self.loop = NodeLoop(
             self.raft,
             self.inbox,
-            mail=mail,
+            transport=transport,
             log_writer=self.log_writer,
             applier=self.applier,
             readers=self.readers,
@@ -240,14 +242,16 @@ class Parts(SnapshotNews):
             clock=self.clock,
             wall_clock=self._wall_clock,
             label=self.label,
-            judge=self.judge,
+            key_authorizer=self.key_authorizer,
+            cluster_level=lambda: self.applier.sessions.feature_level,
+            level_allowed=settings.level_allowed,
         )
         self.loop.calls.follower_reads.enabled = settings.followers_read
-        self.compactor = Compactor(settings.compaction_interval_seconds, self.interval_over, self.clock())
+        self.compactor = PeriodicFold(settings.compaction_interval_seconds, self.periodic_fold_due, self.clock())
 
-    def let_quiesce(
+    def enable_quiescence(
         self,
-        mail: QuiesceMail,
+        transport: QuiescenceTransport,
         *,
         idle_seconds: float,
         keepalive_seconds: float,
@@ -255,10 +259,10 @@ class Parts(SnapshotNews):
         resume: Callable[[], None],
         wake_in: Callable[[float], None],
     ) -> None:
-        """Have the node quiesce when it is idle, as Quiescence says: for one of many groups in a process."""
+        """Let the node quiesce while it is idle, for processes with many groups. Arguments as in Quiescence."""
         self.quiescence = self.loop.quiescence = Quiescence(
             self.loop,
-            mail,
+            transport,
             idle_seconds=idle_seconds,
             keepalive_seconds=keepalive_seconds,
             pause=pause,
@@ -267,27 +271,28 @@ class Parts(SnapshotNews):
             clock=self.clock,
         )
 
-    def tune(self, settings: PartSettings) -> None:
-        """Go by other settings from now on; the core is told by itself. On the loop, between two steps."""
+    def tune(self, settings: ComponentSettings) -> None:
+        """Apply changed settings to all components but the core. On the node loop, between two steps of the core."""
         self._settings = settings
         self.loop.calls.append_bytes_max = int(settings.core.append_bytes_max)
         self.loop.calls.session_limits = settings.sessions
+        self.loop.levels.allowed = settings.level_allowed
         self.loop.watchdog.apply_stuck_seconds = settings.apply_stuck_seconds
         self.applier.retry_seconds = settings.apply_retry_seconds
         self.applier.retry_max_seconds = settings.apply_retry_max_seconds
         self.compactor.tune(settings.compaction_interval_seconds)
         self.snapshot_manager.tune(settings.compaction_log_bytes)
-        self.log_needs.log_bytes_max = settings.feed_log_bytes_max
+        self.feed_retention.log_bytes_max = settings.feed_log_bytes_max
 
     def measure(self) -> Timings:
-        """What is measured, from the first call on. Any thread."""
+        """The node's latencies, which are measured from the first call on. Any thread."""
         if self.timings is None:
             self.timings = timings = Timings()
             self.log_writer.latency = timings.log_write
-            self.loop.engine.timings = timings
+            self.loop.driver.timings = timings
         return self.timings
 
-    # What the parts tell the loop. Any thread
+    # Events for the node loop. Any thread
 
     def tell(self, event: object) -> None:
         if self.listening:
@@ -298,60 +303,60 @@ class Parts(SnapshotNews):
             self.loop.disk_persisted(event)
 
     def applied(self, index: int) -> None:
-        self.log_needs.look()
+        self.feed_retention.look()
         if self.listening:
             self.loop.app_applied(index)
         if self.timings is not None:
             self.timings.apply.reach(index)
         if self.listening:
             self.loop.applying.reach(index)
-        first_index, self._told_applied = self._told_applied + 1, index
+        first_index, self._reported_index = self._reported_index + 1, index
         self.dispatcher.send(signals.applied, first_index=first_index, last_index=index)
 
-    def deadline_told(self, time: EntryTime, due_us: int) -> None:
+    def deadline_changed(self, time: EntryTime, due_us: int) -> None:
         if self.listening:
-            self.inbox.put_quietly(DeadlineTold(time=time, due_us=due_us))
+            self.inbox.put_without_waking(DeadlineUpdated(time=time, due_us=due_us))
 
     def state_hashed(self, made: StateHash) -> None:
         if self.listening:
-            self.inbox.put_quietly(StateHashed(made=made))
+            self.inbox.put_without_waking(StateHashed(made=made))
 
     def state_diverged(self, index: int, sound_index: int, error: str) -> None:
-        """Its snapshots are as wrong, from the last entry on at which the state was that of a majority."""
-        self.tell(StateDiverged(index=index))
+        """Quarantine the state, and the snapshots made since the last check at which it matched the majority's."""
+        self.tell(AppStateDiverged(index=index))
         self.snapshot_manager.catalogue.distrust(sound_index, index)
         self.dispatcher.send(signals.state_diverged, index=index, error=error)
 
-    def renew_state(self, asked: bool) -> bool:
-        """Take the state of another node, if somebody asked for a snapshot and ours is wrong; whether it is."""
+    def replace_diverged_state(self, asked: bool) -> bool:
+        """Whether this node's state is in quarantine. If it is and a snapshot was asked for, fetch another state."""
         if self.applier.state_error and asked:
-            self.tell(RenewState())
+            self.tell(ReplaceDivergedState())
         return bool(self.applier.state_error)
 
-    def log_needed(self, event: LogNeeded) -> None:
+    def log_retention_changed(self, event: LogRetentionChanged) -> None:
         if self.listening:
-            self.inbox.put_quietly(event)
+            self.inbox.put_without_waking(event)
 
-    def snapshot_told(self, event: SnapshotMade | SnapshotDamaged) -> None:
-        """The log may be cut behind a new snapshot: the core shall know first what of it is needed now."""
-        self.log_needs.renew()
+    def snapshot_changed(self, event: SnapshotCreated | SnapshotDamaged) -> None:
+        """Report a snapshot. Before that, update what feeds need: the core may compact the log behind the snapshot."""
+        self.feed_retention.renew()
         self.tell(event)
 
     def loaded(self, event: EntriesLoaded) -> None:
         self.tell(event)
 
-    # What they tell others
+    # Calls between components, and signals
 
     def send(self, to: str, message: PeerMessage) -> None:
-        """Send a reply that waited for the disk. The log writer's thread."""
-        if self._mail is not None:
-            self._mail.send(to, message)
+        """Send a message that had to wait until entries were durable. On the log writer's thread."""
+        if self._transport is not None:
+            self._transport.send(to, message)
 
-    def ask_app(self, answer: Callable[[int, bytes], None]) -> None:
-        self.applier.queue.put(StateWanted(answer))
+    def request_applied_state(self, answer: Callable[[int, bytes], None]) -> None:
+        self.applier.queue.put(AppliedStateRequest(answer))
 
     def stalled(self, stall: Stall) -> None:
-        """Something that the node needs stands still. The watch's thread."""
+        """Count and report a stall of a hub or of the process. On the stall detector's thread."""
         self.stalls.note(self.clock(), stall.seconds)
         self.dispatcher.send(signals.hub_stalled, what=stall.what, seconds=stall.seconds, stack=stall.stack)
 
@@ -361,23 +366,23 @@ class Parts(SnapshotNews):
     def snapshot_failed(self, index: int, error: Exception) -> None:
         self.dispatcher.send(signals.snapshot_failed, index=index, error=error)
 
-    def interval_over(self) -> None:
-        """The compactor's time has come: have a snapshot folded."""
+    def periodic_fold_due(self) -> None:
+        """Make the periodic snapshot (Config.compaction_interval_seconds)."""
         self.snapshot_manager.fold()
 
-    # What the applier tells of snapshots (applier.SnapshotNews)
+    # SnapshotEvents of the applier
 
     def log_grew(self, size_bytes: int) -> None:
-        self.log_needs.grew(size_bytes)
+        self.feed_retention.grew(size_bytes)
         self.snapshot_manager.log_grew(size_bytes)
 
     def copied(self, index: int, sessions: bytes, store: Callable[[], None] | None) -> None:
         self.snapshot_manager.copied(index, sessions, store)
 
-    def not_copied(self, index: int, error: Exception) -> None:
+    def copy_failed(self, index: int, error: Exception) -> None:
         self.snapshot_manager.failed(index, error)
 
-    def fold_wanted(self) -> None:
+    def fold_requested(self) -> None:
         self.snapshot_manager.fold()
 
     def arrives(self, index: int) -> None:
@@ -387,14 +392,14 @@ class Parts(SnapshotNews):
         if snapshot is not None:
             self.tell(SnapshotFetched(leader=fetch.leader, snapshot=snapshot))
         else:
-            self.not_had = fetch
+            self.last_failed_fetch = fetch
             self.tell(SnapshotFetchFailed(leader=fetch.leader, last_entry=fetch.last_entry))
 
-    def not_fetched(self, index: int) -> None:
+    def fetch_discarded(self, index: int) -> None:
         self.snapshot_manager.discard(index, fetched=True)
 
     def installed(self, snapshot: Snapshot) -> None:
         self.dispatcher.send(signals.snapshot_installed, index=snapshot.index, size_bytes=snapshot.size_bytes)
 
-    def run_beside(self, run: Callable[[], None]) -> None:
+    def run_in_background(self, run: Callable[[], None]) -> None:
         self.snapshot_manager.queue.put(run)

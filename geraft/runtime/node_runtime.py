@@ -1,8 +1,9 @@
-"""Starts one node: its parts on a hub and on threads, over a transport of its own or a shared one."""
+"""NodeRuntime: starts one node with its threads and greenlets, on its own transport or a shared one."""
 
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from functools import partial
 
 import gevent
@@ -13,46 +14,43 @@ from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.core.snapshots import Snapshot
 from geraft.errors import ConfigError
-from geraft.runtime.explain import explain_lost
 from geraft.runtime.feeds import NodeFeeds
-from geraft.runtime.inline_reads import LocalReads
-from geraft.runtime.joining import Admission
-from geraft.runtime.lifecycle import Lifecycle, Start
-from geraft.runtime.node_components import Parts
-from geraft.runtime.ownership import own_store
-from geraft.runtime.report import Report
+from geraft.runtime.inline_reads import InlineReader
+from geraft.runtime.joining import ClusterJoin, MovedMembers, prepare_store
+from geraft.runtime.lifecycle import Lifecycle, StartDeadline
+from geraft.runtime.node_components import NodeComponents
+from geraft.runtime.report import StatusReporter, explain_lost
 from geraft.runtime.services import NodeServices
-from geraft.runtime.settings import settings_of
+from geraft.runtime.settings import NodeSpec, SettingsTuner, component_settings
 from geraft.runtime.shared_runtime import SharedRuntime
-from geraft.runtime.signal_dispatcher import Dispatcher
-from geraft.runtime.spec import NodeSpec
+from geraft.runtime.signal_dispatcher import SignalDispatcher
 from geraft.runtime.status import ClusterInfo, NodeStatus
 from geraft.runtime.ticker import Ticker
-from geraft.runtime.tuning import Tuner
 from geraft.storage.base import RaftStorage, StoredState
-from geraft.threads.backends import NATIVE, Threads, threads_of_users
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.native import native_ident
-from geraft.threads.stalls import Pulse, watch
-from geraft.threads.uwsgi import check_threads_run
+from geraft.threads.stalls import WatchedHub, stall_detector
+from geraft.threads.uwsgi import check_threads_enabled
 from geraft.threads.waiters import Waiter
 from geraft.transport.grpc_mode import mode_for
-from geraft.transport.grpc_server import check_free
-from geraft.transport.hosted import HostedHandler
-from geraft.transport.seeds import Seeds
+from geraft.transport.http_server import WsgiApplication
+from geraft.transport.listening_sockets import check_address_free
+from geraft.transport.seeds import SeedClient
+from geraft.transport.server import HostedHandler
 from geraft.transport.transport import Transport
-from geraft.transport.visits import Wsgi
 
 log = Logger(__name__)
 
 RESOLVE_SECONDS = 10.0
-"""What finding out where to listen may take."""
+"""Time limit for resolving the address to listen on."""
 
 
 class NodeRuntime:
-    """What a RaftNode stands on. sender: whom receivers of signals get as the sender. pages: what its port serves.
+    """Everything that runs below a RaftNode.
 
-    hosted_handler: into a gRPC server of the user's. shared: what the nodes of many groups share.
+    sender: the sender of the node's signals. pages: WSGI application on the node's port. hosted_handler: registers the
+    node with a gRPC server of the user. shared: what the nodes of a RaftHost share.
     """
 
     hub: HubThread
@@ -68,7 +66,7 @@ class NodeRuntime:
         config: Config,
         *,
         sender: object,
-        pages: Wsgi,
+        pages: WsgiApplication,
         hosted_handler: HostedHandler | None = None,
         shared: SharedRuntime | None = None,
     ) -> None:
@@ -76,13 +74,13 @@ class NodeRuntime:
         self._hosted_handler = hosted_handler
         self._shared = shared
         self._pages = pages
-        self._threads: Threads = NATIVE  # on which the code of users runs
+        self._threads: ThreadBackend = NATIVE_THREADS  # on which user code runs
         app_pool = shared.app_pool if shared is not None else None
-        self.parts = parts = Parts(
+        self.parts = parts = NodeComponents(
             app,
             storage,
-            settings_of(config),
-            dispatcher=Dispatcher(sender, self.failed, app_pool, spec.label),
+            component_settings(config),
+            dispatcher=SignalDispatcher(sender, self.failed, app_pool, spec.label),
             on_crash=self.failed,
             storage_pool=shared.pool_of(storage) if shared is not None else None,
             app_pool=app_pool,
@@ -90,21 +88,29 @@ class NodeRuntime:
         )
         self.life = life = Lifecycle(parts, spec.label, spec.listen)
         self.put = life.put
-        self.local_reads = LocalReads(parts, life)
-        self.feeds = NodeFeeds(parts, life.put, life.check)
-        self.report = Report(parts, spec.label)
-        self.tuner = Tuner(config, parts, spec.label)
-        self._admission = Admission(
+        self.local_reads = InlineReader(parts, life)
+        self.feeds = NodeFeeds(
+            parts.applier,
+            parts.applied_log,
+            parts.snapshot_manager,
+            parts.key_authorizer,
+            store_id=lambda: parts.identity.store_id,
+            put=life.put,
+            check=life.check,
+        )
+        self.report = StatusReporter(parts, spec.label)
+        self.tuner = SettingsTuner(config, parts.tune, spec.label)
+        self._admission = ClusterJoin(
             spec,
             parts,
             life,
-            seeds=lambda: Seeds(self.hub, self.tuner.config, spec.dial, spec.group, spec.tls),
+            seeds=lambda: SeedClient(self.hub, self.tuner.config, spec.dial, spec.group, spec.tls),
             put=life.put,
             address=lambda: life.address,
         )
 
     def failed(self, cause: BaseException) -> None:
-        """A part of the node died: the node stops, and every caller is told. Any thread."""
+        """Stop the node after the failure of a component: every waiting call gets an error. Any thread."""
         self.life.failed(cause)
 
     def info(self) -> ClusterInfo:
@@ -114,7 +120,7 @@ class NodeRuntime:
         return self.report.status(self.life.address)
 
     def take_snapshot(self) -> Waiter:
-        """Have a snapshot made of what the app has applied; the waiter gets its index. Raises NodeStopped."""
+        """Start a snapshot of what the app has applied; the waiter gets its index. Raises NodeStopped."""
         self.life.check()
         waiter = Waiter()
         self.parts.snapshot_manager.make(waiter)
@@ -125,32 +131,33 @@ class NodeRuntime:
         self.life.stop(timeout_seconds)
 
     def start(self, timeout_seconds: float) -> None:
-        """Open the store, recover, listen, and run. Whatever goes wrong, nothing stays behind."""
+        """Open the store, restore the app, listen, and run. If anything fails, everything is released again."""
         self.life.start(self._begin, timeout_seconds)
         self.parts.dispatcher.send(signals.node_started)
 
-    def _begin(self, start: Start) -> None:
+    def _begin(self, start: StartDeadline) -> None:
         parts, life, shared, admission = self.parts, self.life, self._shared, self._admission
         if shared is not None:
             shared.check()
-        self._threads = self.local_reads.threads = shared.threads if shared is not None else threads_of_users()
-        check_threads_run()
+        self._threads = self.local_reads.threads = shared.threads if shared is not None else user_code_backend()
+        check_threads_enabled()
         hub = life.hub = self.hub = shared.hub if shared is not None else acquire_hub()
         if shared is None:
             life.release = partial(release_hub, hub)
-        store_threads = NATIVE if parts.storage.native else self._threads
+        store_threads = NATIVE_THREADS if parts.storage.native else self._threads
         writer = parts.log_writer
         writer.start(store_threads)
         parts.log_reader.start(store_threads)
         state: StoredState = writer.run(parts.open_store, start.left(), start.too_long("opening the log store"))
-        self._check_listen(state)
+        self._check_listen((self.spec.bootstrap or {}).get(self.spec.id, "") if state.took_no_part else "")
         joined_id = admission.cluster_to_join(state, start.deadline) if self.spec.join else ""
         state = writer.run(
-            lambda: own_store(self.spec, parts.storage, state, joined_id),
+            lambda: prepare_store(self.spec, parts.storage, state, joined_id),
             start.left(),
             start.too_long("preparing the log store"),
         )
-        parts.dispatcher.start(self._threads)  # first: it tells of damaged snapshots, too
+        self._look_for_moved(state)
+        parts.dispatcher.start(self._threads)  # before the applier, which may report damaged snapshots
         parts.applier.start(self._threads)
         snapshot = parts.applier.run(
             lambda: parts.recover_app(state), start.left(), start.too_long("the app's install_snapshot")
@@ -160,33 +167,47 @@ class NodeRuntime:
         parts.readers.start(self._threads)
         self.transport.start()
         if parts.storage.socket_path:
-            self.transport.listen_beside(parts.storage.socket_path)
+            self.transport.listen_unix(parts.storage.socket_path)
         writer.queue.put(lambda: parts.storage.announce(life.reached_at))
         start.left()
         life.runs()
         hub.call(self._run, timeout_seconds=start.left())
         self.transport.health.set_running(parts.listening)
-        if admission.must_ask:
-            admission.ask_to_be_added(start.deadline)
-        hub.spawn(admission.settle_in)
+        if admission.must_request_admission:
+            admission.request_membership(start.deadline)
+        hub.spawn(admission.complete_membership)
 
-    def _check_listen(self, state: StoredState) -> None:
-        """Raises AddressInUse, or ConfigError for an address that is not this machine's, before the store has state.
+    def _look_for_moved(self, state: StoredState) -> None:
+        """Use the addresses of the list of members that are newer than those of the log. Raises BootstrapRefused."""
+        spec, admission = self.spec, self._admission
+        moved = self._moved = MovedMembers(spec, state)
+        if moved.is_whole_cluster and state.identity is not None:
+            admission.check_cluster_at(moved.addresses, state.identity)
+        if moved.left_address and state.identity is not None:
+            admission.check_is_no_copy(moved.left_address, state.identity)
+        admission.other_addresses = moved.addresses
+        if moved.own_address and not spec.advertise:
+            self.spec = replace(spec, advertise=moved.own_address)
+            admission.moved(moved.own_address)
+            self._check_listen(moved.own_address)
 
-        What a store that has some tells of our address counts more than the bootstrap list.
+    def _check_listen(self, listed: str) -> None:
+        """Check before the store gets any state that the node can listen on its address.
+
+        Raises AddressInUse, or ConfigError if the address is not one of this machine. listed: this node's address in
+        the list of members, "" if the store has state: then the address in the log takes precedence.
         """
         spec = self.spec
-        founded_at = (spec.bootstrap or {}).get(spec.id, "") if state.took_no_part else ""
-        listen = spec.listen or spec.advertise or founded_at
+        listen = spec.listen or spec.advertise or listed
         if listen and self._shared is None and self._hosted_handler is None:
-            check = partial(check_free, guarded=spec.tls is not None or spec.insecure)
+            check = partial(check_address_free, guarded=spec.tls is not None or spec.insecure)
             mode_for(self.hub).call(check, listen, timeout_seconds=RESOLVE_SECONDS)
 
     def _assemble(self, state: StoredState, snapshot: Snapshot | None) -> None:
-        """Put the parts together. On the hub."""
+        """Create and connect the components that need the hub. On the hub."""
         spec, parts, life, report, shared = self.spec, self.parts, self.life, self.report, self._shared
         config = self.tuner.config
-        # The system's: whoever opens many sessions could tell from their names those of others, and write in them.
+        # Random numbers of the system: names of sessions must not be predictable, or a client could write in others'.
         raft = parts.begin(state, snapshot, self.hub.inbox(), random.SystemRandom())
         for sentence in explain_lost(raft):
             log.error("%s: %s", spec.label, sentence)
@@ -210,13 +231,14 @@ class NodeRuntime:
             spec.insecure,
         )
         life.network = transport
+        transport.find = self._moved.find
         parts.connect(
             transport,
             why_no_leader=report.why_no_leader,
             leader_changed=lambda leader_id: transport.health.set_leader_known(bool(leader_id)),
             why_refused=report.why_refused,
         )
-        pulse = Pulse(native_ident(), parts.stalled, self._threads, config.acceptable_pause_seconds)
+        pulse = WatchedHub(native_ident(), parts.stalled, self._threads, config.acceptable_pause_seconds)
         ticker = self.ticker = Ticker(
             parts.inbox,
             parts.log_writer,
@@ -226,11 +248,11 @@ class NodeRuntime:
             pulse=pulse,
             due_seconds=parts.loop.tick_due_seconds,
         )
-        parts.loop.hurry = ticker.hurry
+        parts.loop.tick_now = ticker.tick_now
         self.tuner.also += [ticker.tune, transport.tune]
         if shared is not None:
             life.stop_ticks = partial(shared.ticker.discard, ticker)
-            parts.let_quiesce(
+            parts.enable_quiescence(
                 transport,
                 idle_seconds=shared.quiesce_after_seconds,
                 keepalive_seconds=shared.config.heartbeat_interval_seconds,
@@ -239,6 +261,11 @@ class NodeRuntime:
                 wake_in=partial(shared.ticker.wake_in, ticker),
             )
 
+    def _seek_moved(self) -> None:
+        """Look for members that have moved. Runs in its own greenlet."""
+        raft, transport = self.parts.raft, self.transport
+        self._moved.seek(lambda: raft.addresses, transport.connected_peers, lambda: transport.set_peers(raft.addresses))
+
     def _run(self) -> None:
         """Start the greenlets. On the hub."""
         parts, life, transport = self.parts, self.life, self.transport
@@ -246,6 +273,8 @@ class NodeRuntime:
         workers = [parts.loop.run, parts.compactor.run]
         if self._shared is None:
             workers += [self.ticker.run, transport.watch]
+        if self._moved.addresses:
+            workers.append(self._seek_moved)
         for run in workers:
             greenlet = gevent.Greenlet(run)
             greenlet.link_exception(life.greenlet_died)
@@ -253,10 +282,10 @@ class NodeRuntime:
             greenlet.start()
         shared = self._shared
         if shared is None:
-            life.stop_watch = partial(watch.discard, self.ticker.pulse)
+            life.stop_watch = partial(stall_detector.discard, self.ticker.pulse)
             self.ticker.pulse.beat(0.0)
-            watch.add(self.ticker.pulse)
+            stall_detector.add(self.ticker.pulse)
         else:
-            life.stop_watch = partial(shared.tell_stalls.discard, parts.stalled)
-            shared.tell_stalls.add(parts.stalled)
+            life.stop_watch = partial(shared.stall_listeners.discard, parts.stalled)
+            shared.stall_listeners.add(parts.stalled)
             shared.ticker.add(self.ticker)

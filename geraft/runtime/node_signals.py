@@ -1,4 +1,4 @@
-"""Tells receivers of signals and the log what Raft did: effects that ask nothing else of the node."""
+"""Sends the node's signals and log lines: for what Raft did, and for lasting conditions such as a slow disk."""
 
 from __future__ import annotations
 
@@ -12,41 +12,53 @@ from geraft.core.effects import (
     LeaderChanged,
     LeaderConfirmed,
     LeaderLost,
+    LogTruncated,
     Role,
     RoleChanged,
-    TruncatedTo,
 )
+from geraft.core.events import ProcessHealth
 from geraft.core.membership import Member
-from geraft.runtime.alarms import AlarmLog
-from geraft.runtime.raft_driver import Engine
-from geraft.runtime.signal_dispatcher import Dispatcher
+from geraft.core.progress import FollowerProgress, ReplicationState
+from geraft.runtime.applier import Applier
+from geraft.runtime.log_io import LogWriter
+from geraft.runtime.raft_driver import RaftDriver
+from geraft.runtime.signal_dispatcher import SignalDispatcher
+from geraft.runtime.snapshot_fetch import SnapshotFetch
+from geraft.runtime.watchdog import APP_SLOW_SECONDS, StallHistory, Watchdog
 
 log = Logger(__name__)
 
+
 ELECTION_REASONS = ("leader_silent", "leader_gone", "no_leader", "undecided", "handed_over")
-"""As Measurements explains them."""
+"""Explained at Measurements."""
 
 
-class Announcer:
-    """On the node loop. elections: those that this server stood in, by reason; leader_changes: how often it learned of
-    another leader."""
+class RaftSignals:
+    """Sends signals and log lines for changes of role, leader and members. For the node loop only.
 
-    def __init__(self, engine: Engine, dispatcher: Dispatcher, label: str, clock: Callable[[], float]) -> None:
-        self._engine = engine
+    elections: those in which this node was a candidate, by reason. leader_changes: how often it learned of another
+    leader.
+    """
+
+    def __init__(
+        self, driver: RaftDriver, dispatcher: SignalDispatcher, label: str, clock: Callable[[], float]
+    ) -> None:
+        self._driver = driver
         self._dispatcher = dispatcher
         self._label = label
         self._alarms = AlarmLog(label, clock)
-        self._leader_id = ""  # as it was told last
+        self._leader_id = ""  # as last reported
+        self._members = ", ".join(sorted(driver.raft.configuration.members))  # as last reported
         self._why_campaign = "no_leader"
         self.elections = dict.fromkeys(ELECTION_REASONS, 0)
         self.leader_changes = 0
-        engine.carry_out_by(
+        driver.add_handlers(
             {
                 RoleChanged: self._role_changed,
                 LeaderConfirmed: self._leader_confirmed,
                 LeaderLost: self._leader_lost,
                 ConfigurationChanged: self._configuration_changed,
-                TruncatedTo: self._truncated_to,
+                LogTruncated: self._truncated_to,
                 Alarm: self._alarm,
             }
         )
@@ -56,19 +68,19 @@ class Announcer:
         if effect.new is Role.PRE_CANDIDATE:
             if effect.old is Role.CANDIDATE:
                 self._why_campaign = "undecided"
-            elif self._engine.raft.detector.is_gone:
+            elif self._driver.raft.detector.has_exited:
                 self._why_campaign = "leader_gone"
             else:
                 self._why_campaign = "leader_silent" if self._leader_id else "no_leader"
         elif effect.new is Role.CANDIDATE:
-            self.elections["handed_over" if self._engine.raft.forced_by else self._why_campaign] += 1
+            self.elections["handed_over" if self._driver.raft.forced_by else self._why_campaign] += 1
         self._dispatcher.send(
             signals.role_changed, old_role=effect.old.value, new_role=effect.new.value, term=effect.term
         )
 
     def leader_changed(self, effect: LeaderChanged) -> None:
-        """The loop has more to do about this one."""
-        log.info("%s: %s leads term %d", self._label, effect.leader or "nobody known", effect.term)
+        """Report another leader. The node loop handles the effect, and calls this."""
+        log.event("%s: %s leads term %d", self._label, effect.leader or "no known node", effect.term)
         self._leader_id = effect.leader
         self.leader_changes += bool(effect.leader)
         self._dispatcher.send(signals.leader_changed, leader_id=effect.leader, term=effect.term)
@@ -80,16 +92,20 @@ class Announcer:
         self._dispatcher.send(signals.leader_lost, term=effect.term, seconds_left=effect.seconds_left)
 
     def end(self) -> None:
-        """The node ends: if it leads, others will."""
-        leader = self._engine.raft.leadership
-        if leader is not None and leader.confirmed_by:
-            seconds_left = max(leader.sole_until_seconds - self._engine.clock(), 0.0)
+        """Send leader_lost if this node leads, as it is stopping."""
+        leader = self._driver.raft.leadership
+        if leader is not None and leader.exclusive_configuration_index:
+            seconds_left = max(leader.exclusive_until_seconds - self._driver.clock(), 0.0)
             self._leader_lost(LeaderLost(term=leader.term, seconds_left=seconds_left))
 
     def _configuration_changed(self, effect: ConfigurationChanged) -> None:
         def addresses(members: Iterable[Member]) -> dict[str, str]:
             return {member.id: member.address for member in members}
 
+        members = ", ".join(sorted(effect.configuration.members))
+        if members != self._members:
+            log.event("%s: the members are %s", self._label, members)
+            self._members = members
         self._dispatcher.send(
             signals.configuration_changed,
             voters=addresses(effect.configuration.voters),
@@ -98,8 +114,149 @@ class Announcer:
             index=effect.index,
         )
 
-    def _truncated_to(self, effect: TruncatedTo) -> None:
-        log.info("%s: entries after %d.%d gave way to the leader's", self._label, *effect.last)
+    def _truncated_to(self, effect: LogTruncated) -> None:
+        log.info("%s: entries after %d.%d were replaced by the leader's", self._label, *effect.last)
 
     def _alarm(self, effect: Alarm) -> None:
         self._alarms.tell(effect.sentence)
+
+
+ALARMS_MAX = 20
+ALARM_PERIOD_SECONDS = 60.0
+
+
+class AlarmLog:
+    """Logs messages that no correct member sends, at most ALARMS_MAX per period: their sender may never stop."""
+
+    def __init__(self, label: str, clock: Callable[[], float]) -> None:
+        self._label = label
+        self._clock = clock
+        self._count = 0
+        self._until = 0.0
+
+    def tell(self, sentence: str) -> None:
+        now = self._clock()
+        if now >= self._until:
+            self._count, self._until = 0, now + ALARM_PERIOD_SECONDS
+        self._count += 1
+        if self._count <= ALARMS_MAX:
+            log.error("%s: %s", self._label, sentence)
+        if self._count == ALARMS_MAX:
+            log.error("%s: further alarms are not logged for up to %.0f s", self._label, self._until - now)
+
+
+DISK_SLOW_SECONDS = 1.0
+"""A longer write to the log store is reported by the signal disk_slow."""
+TICK_PAUSE_SECONDS_MAX = 0.5
+"""More time between two ticks counts as a pause of this process, not as a slow disk."""
+
+
+class ConditionMonitor:
+    """Checks at each tick what lasts or ends without an event, and reports changes as signals and to the core.
+
+    It watches the app, the disk, followers that catch up, a snapshot that is being fetched, and stalls of the process.
+    For the node loop only.
+    """
+
+    def __init__(
+        self,
+        driver: RaftDriver,
+        dispatcher: SignalDispatcher,
+        watchdog: Watchdog,
+        applier: Applier,
+        log_writer: LogWriter,
+        stalls: StallHistory,
+        label: str,
+    ) -> None:
+        self._driver = driver
+        self._raft = driver.raft
+        self._dispatcher = dispatcher
+        self._watchdog = watchdog
+        self._applier = applier
+        self._log_writer = log_writer
+        self._stalls = stalls
+        self._label = label
+        self.lease_requested = False
+        """Whether the duration of the lease was asked for, and so will be again. Set by any thread."""
+        self._health = ProcessHealth()
+        self._behind: set[str] = set()  # followers that lag
+        self._committed = 0  # commit index at the last tick
+        self._looked_at = 0.0  # time of the last tick during a write
+        self._write_since: float | None = None  # start of that write
+        self._write_seconds = 0.0
+        self._fetch: SnapshotFetch | None = None  # at the last tick
+        self._fetched_bytes = 0  # as last reported
+        self._stuck = False  # whether apply_stuck was sent
+
+    def look(self, fetch: SnapshotFetch | None) -> None:
+        """Report what has changed since the last tick. fetch: the snapshot that is being fetched, if any."""
+        if self._raft.leadership is not None:
+            self._check_followers(self._raft.leadership.progress)
+        elif self._behind:
+            self._behind.clear()
+        if fetch is not None or self._fetch is not None:
+            self.report_fetch_progress(fetch)
+        if self._raft.applying or self._stuck:
+            self._check_app()
+        since = self._log_writer.busy_since()
+        if since is not None:
+            self._check_disk(since)
+        self._check_process()
+
+    def _check_process(self) -> None:
+        """Report stalls of this process and the need for a lease to the core, if they have changed."""
+        works = self.lease_requested or self._dispatcher.has_receivers(signals.leader_confirmed, signals.leader_lost)
+        starved = self._stalls.is_starved(self._driver.clock())
+        known = self._health
+        if (known.starved, known.needs_exclusive_lease) != (starved, works):
+            if starved:
+                log.warning("%s: this process stalls repeatedly: another server is to lead", self._label)
+            self._health = ProcessHealth(starved=starved, needs_exclusive_lease=works)
+            self._driver.step(self._health)
+
+    def _check_followers(self, followers: dict[str, FollowerProgress]) -> None:
+        behind, committed = self._behind, self._committed
+        for id, progress in followers.items():
+            if progress.state is not ReplicationState.PIPELINE:
+                behind.add(id)
+            elif id in behind and progress.match_index >= committed:
+                behind.discard(id)
+                self._dispatcher.send(signals.peer_caught_up, peer=id, index=progress.match_index)
+        self._committed = self._raft.commit_index
+
+    def report_fetch_progress(self, fetch: SnapshotFetch | None) -> None:
+        """Send snapshot_fetch. Also called when a fetch begins, as it may end before the next tick."""
+        for one in (self._fetch, fetch):  # the previous one may have received its last bytes since the last report
+            if one is not None and one.offset != self._fetched_bytes:
+                self._fetched_bytes = one.offset
+                self._dispatcher.send(
+                    signals.snapshot_fetch,
+                    leader_id=one.leader,
+                    index=one.last_entry.index,
+                    fetched_bytes=one.offset,
+                    size_bytes=one.size_bytes,
+                )
+            if one is not fetch:
+                self._fetched_bytes = 0
+        self._fetch = fetch
+
+    def _check_app(self) -> None:
+        seconds = self._watchdog.app_silent_seconds
+        if seconds < APP_SLOW_SECONDS:
+            self._stuck = False
+        elif not self._stuck:
+            self._stuck = True
+            error = self._watchdog.apply_error
+            self._dispatcher.send(signals.apply_stuck, index=self._applier.position, seconds=seconds, error=error)
+
+    def _check_disk(self, since: float) -> None:
+        now = self._driver.clock()
+        passed_seconds, self._looked_at = now - self._looked_at, now
+        if since != self._write_since:
+            self._write_since, self._write_seconds = since, 0.0
+            return
+        before = self._write_seconds
+        self._write_seconds += min(passed_seconds, TICK_PAUSE_SECONDS_MAX)
+        if before < DISK_SLOW_SECONDS <= self._write_seconds:
+            size_bytes = self._log_writer.writes_bytes
+            self._dispatcher.send(signals.disk_slow, seconds=self._write_seconds, size_bytes=size_bytes)

@@ -1,72 +1,92 @@
-"""A group that has nothing to do quiesces: no ticks, no heartbeats, no cost, until anything happens.
+"""Quiescence: an idle group causes no ticks and no heartbeats until something happens. For processes with many groups.
 
-For processes that hold many groups. A leader that has been idle for a while offers its followers to quiesce, and
-quiesces itself once those that it reaches do. From then on the keep-alives between the processes stand for the
-heartbeats between their nodes: each keep-alive of the leader's process is taken for a heartbeat of the leader, each
-answer for the follower's.
+A leader that has been idle for a while offers its followers to quiesce, and quiesces once all reachable ones have
+accepted. From then on the keep-alives between the processes replace the heartbeats between their nodes: each keep-alive
+of the leader's process counts as a heartbeat of the leader, each answer as the follower's reply.
 
-Whatever comes into the inbox of a node that is quiescent wakes it first. It is then told what the keep-alives stood
-for, with the time at which the last one came, and only then what happened: so the core sees what it would have seen
-without quiescence, less the heartbeats in between. A leader that wakes says so to its followers before anything else,
-on the stream that carries the keep-alives, and a follower to its leader; when the stream breaks, or is silent, all wake
-who was quiescent under it. So no keep-alive is ever taken for the heartbeat of a leader that does not quiesce.
+Any item in the inbox of a quiescent node wakes it. Before the core gets that item, it gets the heartbeat that the last
+keep-alive stands for, with its time. So the core sees what it would have seen without quiescence, except for the
+heartbeats in between. A waking leader first notifies its followers, on the stream that carries the keep-alives, and a
+waking follower its leader. If the stream breaks or goes silent, all nodes that are quiescent under it wake. So no
+keep-alive ever counts as the heartbeat of a leader that is not quiescent.
 
-What the core is not told: that a quorum answered rounds in between. A lease ends with quiescence; the first read that
-wants one asks for a round.
+The core does not learn that a quorum answered in between. So a lease ends when quiescence begins, and the first read
+that needs one causes a round of heartbeats.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
-from typing import Any
+from typing import Any, Protocol
 
 from geraft.core.effects import Role
+from geraft.core.entries import EntryId
 from geraft.core.events import Tick
 from geraft.core.messages import HeartbeatReply
-from geraft.core.quiescence import followers_at_rest, is_idle, last_heartbeat, last_reply_of, rest
+from geraft.core.quiescence import (
+    drop_exclusive_lease,
+    implied_heartbeat,
+    implied_heartbeat_reply,
+    is_idle,
+    quiescent_followers,
+)
 from geraft.core.raft import Raft
-from geraft.runtime.mail import QuiesceMail
-from geraft.runtime.news import WOKEN, TickDue
 from geraft.runtime.node_loop import NodeLoop
-from geraft.transport.keepalive import KeepAlive, QuiesceAnswer, QuiesceOffer
+from geraft.runtime.ticker import WAKE_UP, TickDue
+from geraft.transport.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
 
 OFFER_SECONDS = 0.3
-"""For which a leader waits for its followers to quiesce; meanwhile they hear nothing of it but keep-alives."""
-AGAIN_SECONDS = 0.5
-AGAIN_SECONDS_MAX = 30.0
-"""Pause after an offer that came to nothing; it doubles."""
+"""How long a leader waits for its followers to accept. Meanwhile it sends them no heartbeats, only keep-alives."""
+OFFER_PAUSE_SECONDS = 0.5
+OFFER_PAUSE_SECONDS_MAX = 5.0
+"""Pause after an offer that was not accepted by all. It doubles with each. An offer costs less than the heartbeats of a
+second, so a longer pause would only keep a group awake after its machine was busy."""
 PATIENCE = 0.75
-"""Part of the election timeout after which the silence of a process wakes those that are quiescent under its
-keep-alive: their own failure detectors take over from the last keep-alive, and have as much time left as without
+"""Part of the election timeout after which a silent process wakes the nodes that are quiescent under its keep-alive.
+Their own failure detectors then count from the last keep-alive, and so detect a failure as early as without
 quiescence."""
 KEEPALIVES_MIN = 4
-"""As many must fit into that time, or a node does not quiesce."""
+"""A node quiesces only if at least so many keep-alives are sent in that time."""
 CATCH_UP_PART = 0.8
-"""A part of the longest step that the core does not take for a pause of this process: in such steps a node that wakes
-is told the time since the last keep-alive. If nobody woke it for long after its patience was over, there was such a
-pause."""
+"""A waking node passes the time since the last keep-alive to the core in several steps, or the core would take that
+time for a pause of the process. Each step is this part of the longest one that does not count as a pause. A node that
+is woken far too late passes it in one step, as its process did pause."""
 
 
-class State(Enum):
+def _is_tick(item: object) -> bool:
+    return type(item) is TickDue
+
+
+class QuiescenceState(Enum):
     AWAKE = "awake"
     OFFERING = "offering"
     QUIESCENT = "quiescent"
 
 
-class Quiescence:
-    """Lets one node quiesce, and wakes it.
+class QuiescenceTransport(Protocol):
+    """The part of the transport that quiescence uses (transport.transport.Transport)."""
 
-    Everything runs on its hub, in its loop's greenlet, but what is said to be for any thread.
-    idle_seconds: for so long a leader has had nothing to do before it offers to quiesce; 0 for never.
-    keepalive_seconds: between two keep-alives. pause, resume: of the ticks. wake_in: have WOKEN come into the inbox
-    after so many seconds, unless the ticks resume before.
+    def keepalive_of(self, peer: str) -> ProcessKeepalive | None: ...
+
+    def offer_quiesce(self, peer: str, term: int, last_entry: EntryId, number: int) -> None: ...
+
+    def answer_quiesce(self, leader_id: str, term: int, number: int, quiescent: bool) -> None: ...
+
+
+class Quiescence:
+    """Makes one node quiescent, and wakes it.
+
+    For the greenlet of the node loop, except where a method says "any thread".
+    idle_seconds: how long a leader is idle before it offers to quiesce; 0 for never. keepalive_seconds: interval of the
+    keep-alives. pause, resume: stop and restart the ticks. wake_in: puts WAKE_UP into the inbox after so many seconds,
+    unless the ticks resume before.
     """
 
     def __init__(
         self,
         loop: NodeLoop,
-        mail: QuiesceMail,
+        transport: QuiescenceTransport,
         *,
         idle_seconds: float,
         keepalive_seconds: float,
@@ -76,32 +96,32 @@ class Quiescence:
         clock: Callable[[], float],
     ) -> None:
         self._loop = loop
-        self._mail = mail
+        self._transport = transport
         self._idle_seconds = idle_seconds
         self._keepalive_seconds = keepalive_seconds
         self._pause = pause
         self._resume = resume
         self._wake_in = wake_in
         self._clock = clock
-        self.state = State.AWAKE
+        self.state = QuiescenceState.AWAKE
         self._idle_since: float | None = None
         self._not_before = 0.0
-        self._again_seconds = AGAIN_SECONDS
+        self._offer_pause_seconds = OFFER_PAUSE_SECONDS
         self._number = 0
         self._offered_until = 0.0
-        self._asked: dict[str, KeepAlive] = {}  # as a leader: whom we offered to quiesce
-        self._quiescent: set[str] = set()  # who of them does
-        self._keepalive: KeepAlive | None = None  # as a follower: what we are quiescent under
-        self._accepted = 0  # and the number of the offer that we took
-        self._wake = self._keepalive_stopped  # one object, by which keep-alives know us
+        self._asked: dict[str, ProcessKeepalive] = {}  # leader: followers that got the current offer
+        self._quiescent: set[str] = set()  # leader: those that have accepted it
+        self._keepalive: ProcessKeepalive | None = None  # follower: the one that replaces the leader's heartbeats
+        self._accepted = 0  # follower: number of the accepted offer
+        self._wake = self._keepalive_stopped  # a single object, by which keep-alives identify this node
 
-    # What the loop asks
+    # Called by the node loop
 
     def take(self, items: list[Any]) -> list[Any]:
-        """What came in, less what only quiescence is concerned with; anything else ends it first."""
-        if self.state is State.AWAKE:
+        """The items that the loop has to handle, which wake the node. Others concern only quiescence."""
+        if self.state is QuiescenceState.AWAKE:
             return items
-        for item in items:
+        for item in sorted(items, key=_is_tick):  # if this process has paused, answers wait behind the tick
             if self._ends(item):
                 self.wake()
                 return items
@@ -111,20 +131,20 @@ class Quiescence:
         kind = type(item)
         if kind is QuiesceAnswer:
             return self._answer_ends(item)
-        if kind is HeartbeatReply and self.state is State.OFFERING and item.term == self._loop.raft.term:
-            self._loop.step(item)  # of a heartbeat before the offer
+        if kind is HeartbeatReply and self.state is QuiescenceState.OFFERING and item.term == self._loop.raft.term:
+            self._loop.step(item)  # reply to a heartbeat before the offer
             return not self._is_idle()
         if kind is TickDue:
-            return self.state is State.OFFERING and self._clock() > self._offered_until
+            return self.state is QuiescenceState.OFFERING and self._clock() > self._offered_until
         return True
 
     def tick(self) -> None:
-        """Awake, and time has passed: as a leader that has been idle for long enough, offer to quiesce.
+        """At a tick of a node that is awake: offer to quiesce if this leader has been idle for long enough.
 
-        Not while somebody counts on the only leader: who that is would be sure no more without heartbeats.
+        Not while a lease is needed, as that depends on heartbeats.
         """
         now, raft = self._clock(), self._loop.raft
-        if not self._idle_seconds or raft.role is not Role.LEADER or raft.wants_promises or not self._is_idle():
+        if not self._idle_seconds or raft.role is not Role.LEADER or raft.wants_lease or not self._is_idle():
             self._idle_since = None
             return
         if self._idle_since is None:
@@ -132,41 +152,41 @@ class Quiescence:
         if now - self._idle_since >= self._idle_seconds and now >= self._not_before:
             self._offer(now)
 
-    # A leader's side
+    # Leader
 
     def _offer(self, now: float) -> None:
         raft = self._loop.raft
-        followers = followers_at_rest(raft)  # who is down wakes us when it is back
+        followers = quiescent_followers(raft)  # one that is down wakes this node when it returns
         if followers is None:
             return
         asked = {}
         for peer in followers:
-            keepalive = self._mail.keepalive_of(peer)
+            keepalive = self._transport.keepalive_of(peer)
             if keepalive is None:
-                return  # it lives, and would be left without heartbeats: nothing wakes us when its keep-alive is back
+                return  # it is up, but has no keep-alive to replace heartbeats, and nothing would wake this node later
             if now - keepalive.seen_at > KEEPALIVES_MIN * self._keepalive_seconds or not self._bears_keepalives(raft):
                 return
             asked[peer] = keepalive
         self._number += 1
         self._asked, self._quiescent = asked, set()
         self._offered_until = now + OFFER_SECONDS
-        self.state = State.OFFERING
+        self.state = QuiescenceState.OFFERING
         for peer in asked:
-            self._mail.offer_quiesce(peer, raft.term, raft.log.last_entry, self._number)
+            self._transport.offer_quiesce(peer, raft.term, raft.log.last_entry, self._number)
         self._quiesce_if_all_do()
 
     def _answer_ends(self, answer: QuiesceAnswer) -> bool:
         if answer.number != self._number or answer.sender not in self._asked:
-            return False  # of an earlier offer
+            return False  # to an earlier offer
         if not answer.quiescent:
             return True
-        if self.state is State.OFFERING:
+        if self.state is QuiescenceState.OFFERING:
             self._quiescent.add(answer.sender)
             return not self._quiesce_if_all_do()
         return False
 
     def _quiesce_if_all_do(self) -> bool:
-        """Quiesce, unless somebody has not answered yet; False if we can't after all."""
+        """Quiesce once all have accepted. False if this node can't quiesce after all."""
         if len(self._quiescent) < len(self._asked):
             return True
         if not self._is_idle():
@@ -174,23 +194,23 @@ class Quiescence:
         patience_seconds = self._patience_seconds(self._loop.raft)
         if not all(keepalive.quiesce(self._wake, patience_seconds) for keepalive in self._asked.values()):
             return False
-        self.state = State.QUIESCENT
-        self._again_seconds = AGAIN_SECONDS
-        rest(self._loop.raft)
+        self.state = QuiescenceState.QUIESCENT
+        self._offer_pause_seconds = OFFER_PAUSE_SECONDS
+        drop_exclusive_lease(self._loop.raft)
         self._pause()
         due_in_seconds = self._loop.raft.clock.due_in_seconds(self._clock())
-        if due_in_seconds is not None:  # the app wants to hear the time, though nobody writes
+        if due_in_seconds is not None:  # the app's next deadline, which needs a log entry
             self._wake_in(max(due_in_seconds, 0.0))
         return True
 
-    # A follower's side
+    # Follower
 
     def offered(self, offer: QuiesceOffer) -> None:
-        """Awake: rest if we, too, have nothing to do."""
+        """Answer an offer, awake: quiesce if this follower is idle, too."""
         raft = self._loop.raft
-        self._loop.step(Tick(now_seconds=self._clock()))  # what we promised is counted from now, not from a wake
+        self._loop.step(Tick(now_seconds=self._clock()))  # a granted lease counts from now, not from the time of waking
         if not offer.number or offer.sender != raft.leader_id or offer.term != raft.term:
-            return  # no offer, or of a leader of the past, who will find out
+            return  # withdrawn, or of an earlier leader, which will learn of the new one
         quiescent = (
             raft.role is Role.FOLLOWER
             and offer.last_entry == raft.log.last_entry
@@ -201,14 +221,14 @@ class Quiescence:
         if quiescent:
             self._accepted = offer.number
             self._keepalive = offer.keepalive
-            self.state = State.QUIESCENT
+            self.state = QuiescenceState.QUIESCENT
             self._pause()
-        self._mail.answer_quiesce(offer.sender, raft.term, offer.number, quiescent)
+        self._transport.answer_quiesce(offer.sender, raft.term, offer.number, quiescent)
 
-    # Both sides
+    # Both
 
     def _keepalive_stopped(self) -> None:
-        self._loop.inbox.put(WOKEN)
+        self._loop.inbox.put(WAKE_UP)
 
     def _patience_seconds(self, raft: Raft) -> float:
         return PATIENCE * raft.settings.election_timeout_seconds
@@ -217,34 +237,34 @@ class Quiescence:
         return self._patience_seconds(raft) >= KEEPALIVES_MIN * self._keepalive_seconds
 
     def _is_idle(self) -> bool:
-        """Whether nothing is under way here, and nobody waits."""
-        return not self._loop.callers.any_waiting and not self._loop.tells_receivers and is_idle(self._loop.raft)
+        """Whether nothing is in progress on this node and no call waits."""
+        return not self._loop.callers.any_waiting and not self._loop.has_busy_receiver and is_idle(self._loop.raft)
 
     def end(self) -> None:
-        """The node ends: say that it is quiescent no more; its core is told nothing any more."""
+        """End quiescence without waking the core, as the node stops."""
         raft = self._loop.raft
-        if self.state is State.AWAKE:
+        if self.state is QuiescenceState.AWAKE:
             return
-        self.state = State.AWAKE
+        self.state = QuiescenceState.AWAKE
         for peer, keepalive in self._asked.items():
             keepalive.leave(self._wake)
-            self._mail.offer_quiesce(peer, raft.term, raft.log.last_entry, 0)
+            self._transport.offer_quiesce(peer, raft.term, raft.log.last_entry, 0)
         if self._keepalive is not None:
             self._keepalive.leave(self._wake)
-            self._mail.answer_quiesce(raft.leader_id, raft.term, self._accepted, False)
+            self._transport.answer_quiesce(raft.leader_id, raft.term, self._accepted, False)
 
     def wake(self) -> None:
-        """Take part again: say so, and tell the core what the keep-alives stood for."""
-        was, self.state = self.state, State.AWAKE
+        """End quiescence: notify the other side, and pass to the core what the keep-alives stand for."""
+        was, self.state = self.state, QuiescenceState.AWAKE
         now = self._clock()
         self._idle_since = None
         raft = self._loop.raft
-        if was is State.AWAKE:
+        if was is QuiescenceState.AWAKE:
             return
-        self._loop.watchdog.woken()
-        if was is State.OFFERING:
-            self._not_before = now + self._again_seconds
-            self._again_seconds = min(2 * self._again_seconds, AGAIN_SECONDS_MAX)
+        self._loop.watchdog.reset_app_timer()
+        if was is QuiescenceState.OFFERING:
+            self._not_before = now + self._offer_pause_seconds
+            self._offer_pause_seconds = min(2 * self._offer_pause_seconds, OFFER_PAUSE_SECONDS_MAX)
         else:
             self._resume()
         step = self._loop.step
@@ -252,18 +272,18 @@ class Quiescence:
             asked, self._asked = self._asked, {}
             for peer, keepalive in asked.items():
                 keepalive.leave(self._wake)
-                self._mail.offer_quiesce(peer, raft.term, raft.log.last_entry, 0)
-            if was is State.QUIESCENT:
+                self._transport.offer_quiesce(peer, raft.term, raft.log.last_entry, 0)
+            if was is QuiescenceState.QUIESCENT:
                 for peer, keepalive in sorted(asked.items(), key=lambda item: item[1].seen_at):
                     step(Tick(now_seconds=min(keepalive.seen_at, now)))
-                    if (reply := last_reply_of(raft, peer)) is not None:
+                    if (reply := implied_heartbeat_reply(raft, peer)) is not None:
                         step(reply)
         elif self._keepalive is not None:
             keepalive, self._keepalive = self._keepalive, None
             keepalive.leave(self._wake)
             leader_id = raft.leader_id
-            self._mail.answer_quiesce(leader_id, raft.term, self._accepted, False)
-            heartbeat = last_heartbeat(raft)
+            self._transport.answer_quiesce(leader_id, raft.term, self._accepted, False)
+            heartbeat = implied_heartbeat(raft)
             step(Tick(now_seconds=min(keepalive.seen_at, now)))
             step(heartbeat)
         part = CATCH_UP_PART * raft.longest_step_seconds
@@ -275,11 +295,11 @@ class Quiescence:
     @property
     def quiescent(self) -> bool:
         """Any thread."""
-        return self.state is State.QUIESCENT
+        return self.state is QuiescenceState.QUIESCENT
 
     def seen_at(self, peer: str) -> float:
-        """When the peer's process was last seen, if we are quiescent under its keep-alive; else 0. Any thread."""
+        """Time of the last sign of life of the peer's process, if it replaces heartbeats; otherwise 0. Any thread."""
         keepalive = self._asked.get(peer)
         if keepalive is None and peer == self._loop.raft.leader_id:
             keepalive = self._keepalive
-        return keepalive.seen_at if keepalive is not None and self.state is State.QUIESCENT else 0.0
+        return keepalive.seen_at if keepalive is not None and self.state is QuiescenceState.QUIESCENT else 0.0

@@ -1,4 +1,4 @@
-"""A node's Raft, and who carries out each kind of its effects."""
+"""RaftDriver: passes events to the Raft core and its effects to their handlers. Also creates the core from a store."""
 
 from __future__ import annotations
 
@@ -7,21 +7,24 @@ import time
 from collections.abc import Callable, Sequence
 from itertools import count
 from random import Random
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
-from geraft.core.entries import NO_TIME, EntryTime, in_us
+from geraft.calls.requests import AdminRequest, Call
+from geraft.core.entries import NO_TIME, EntryTime, to_microseconds
 from geraft.core.events import Event, Tick
 from geraft.core.log import Log
+from geraft.core.messages import PeerMessage
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
 from geraft.runtime.measurements import Timings
 from geraft.storage.base import RaftStorage, StoredState
+from geraft.transport.services import SnapshotSink
 
 
-class Claim(NamedTuple):
-    """What Raft vouches for after a step: nobody else leads before sole_until_seconds, by the clock of the node, and
-    nothing that was ever answered has an index above commit_index."""
+class LeaseView(NamedTuple):
+    """What the core guarantees after a step: no other node leads before sole_until_seconds (of the node's clock), and
+    every write that was ever acknowledged has an index up to commit_index."""
 
     sole_until_seconds: float
     commit_index: int
@@ -30,11 +33,11 @@ class Claim(NamedTuple):
 AnyRaft = TypeVar("AnyRaft", bound=Raft)
 
 
-class Engine:
-    """Tells Raft what happens, and hands each effect to whoever carries it out. The node loop's greenlet only.
+class RaftDriver:
+    """Passes events to Raft and each effect to its handler. For the node loop's greenlet only.
 
-    carry_out: by kind of effect; none of them blocks. clock: that of the calls' deadlines. wall_clock: Unix time in
-    seconds. tokens: names under which Raft is asked for something, each once.
+    handlers: one for each kind of effect; none may block. clock: the one of the calls' deadlines. wall_clock: Unix time
+    in seconds. tokens: unique numbers for requests to Raft.
     """
 
     def __init__(self, raft: Raft, clock: Callable[[], float], wall_clock: Callable[[], float] = time.time) -> None:
@@ -42,34 +45,34 @@ class Engine:
         self.clock = clock
         self.wall_clock = wall_clock
         self.tokens = count(1)
-        self.carry_out: dict[type[Any], Callable[[Any], None]] = {}
+        self.handlers: dict[type[Any], Callable[[Any], None]] = {}
         self.timings: Timings | None = None
-        """Once somebody wants to know how long things take."""
-        self.claim = Claim(-math.inf, raft.commit_index)
-        """Replaced as a whole, for any thread."""
-        # What comes before the first tick is answered with the time of day, too: without it a leader takes our word for
-        # his, and his clock may be the one that is wrong.
-        raft.clock.ticked(raft.now, in_us(wall_clock()))
+        """None until measurements are asked for."""
+        self.lease_view = LeaseView(-math.inf, raft.commit_index)
+        """Replaced as a whole, so any thread may read it."""
+        # Replies before the first tick carry the time of day, too: without it a leader would take its own clock for
+        # right, which may be the wrong one.
+        raft.clock.read_clocks(raft.now, to_microseconds(wall_clock()))
 
-    def carry_out_by(self, carriers: dict[type[Any], Callable[[Any], None]]) -> None:
-        """Have these carry out effects of these kinds; each kind belongs to one part alone."""
-        assert not carriers.keys() & self.carry_out.keys(), "a second one would take it from the first"
-        self.carry_out |= carriers
+    def add_handlers(self, handlers: dict[type[Any], Callable[[Any], None]]) -> None:
+        """Register handlers; each kind of effect has exactly one."""
+        assert not handlers.keys() & self.handlers.keys(), "an effect has one handler"
+        self.handlers |= handlers
 
-    def tell_time(self, now_seconds: float) -> None:
-        """Tell Raft what the clock says, and the wall clock."""
-        self.step(Tick(now_seconds=now_seconds, wall_us=in_us(self.wall_clock())))
+    def update_time(self, now_seconds: float) -> None:
+        """Pass the monotonic and the wall clock time to Raft."""
+        self.step(Tick(now_seconds=now_seconds, wall_us=to_microseconds(self.wall_clock())))
 
     def step(self, event: Event) -> None:
-        raft, claim, carry_out = self.raft, self.claim, self.carry_out
+        raft, lease_view, handlers = self.raft, self.lease_view, self.handlers
         effects = raft.step(event)
         leader = raft.leadership
-        sole_until_seconds = leader.sole_until_seconds if leader is not None else -math.inf
-        # Before the first effect: it may answer a write that every later read must see, or let another one lead.
-        if claim.commit_index != raft.commit_index or claim.sole_until_seconds != sole_until_seconds:
-            self.claim = Claim(sole_until_seconds, raft.commit_index)
+        sole_until_seconds = leader.exclusive_until_seconds if leader is not None else -math.inf
+        # Before any effect: one may acknowledge a write that every later read must see, or let another node lead.
+        if lease_view.commit_index != raft.commit_index or lease_view.sole_until_seconds != sole_until_seconds:
+            self.lease_view = LeaseView(sole_until_seconds, raft.commit_index)
         for effect in effects:
-            carry_out[type(effect)](effect)
+            handlers[type(effect)](effect)
 
 
 def raft_from(
@@ -84,10 +87,10 @@ def raft_from(
     log_time: EntryTime = NO_TIME,
     applied_index: int = 0,
 ) -> AnyRaft:
-    """A Raft that goes on from what a store holds. snapshots: those that the app can go on from.
+    """Create a Raft core that resumes from what a store holds. snapshots: those from which the app can resume.
 
-    log_time: of the last entry, or of the last snapshot if that is later. applied_index: up to which entry the app's
-    state reaches, if that is no snapshot.
+    log_time: of the last entry or the last snapshot, whichever is later. applied_index: last entry in the app's state,
+    if that is newer than the snapshots.
     """
     return kind(
         id=id,
@@ -104,9 +107,31 @@ def raft_from(
 
 
 def time_of_last_entry(storage: RaftStorage, state: StoredState) -> EntryTime:
-    """What the open store has as the time of the last entry it holds. Blocks as RaftStorage.read."""
+    """Log time of the last entry in the open store. Blocks as RaftStorage.read does."""
     last_index = state.last_entry.index
     if last_index == state.base.index:
         return NO_TIME
     batches = storage.read(last_index, last_index, 1)
     return batches[-1].time if batches else NO_TIME
+
+
+class PeerTransport(Protocol):
+    """The part of the transport that the node loop uses (transport.transport.Transport). Nothing in it blocks."""
+
+    @property
+    def command_bytes_max(self) -> int:
+        """Size of the largest command that fits into a message to every member."""
+
+    def send(self, to: str, message: PeerMessage) -> None: ...
+
+    def set_peers(self, peers: dict[str, str]) -> None: ...
+
+    def forward(self, leader_id: str, calls: list[Call]) -> None: ...
+
+    def forward_admin_request(self, leader_id: str, admin_request: AdminRequest) -> None: ...
+
+    def fetch_snapshot(self, leader_id: str, sink: SnapshotSink) -> None: ...
+
+    def request_feature_level(self, member: str) -> None:
+        """Ask a member of a release before 0.2.0 for its feature level. A MemberSupport arrives as the answer."""
+        return None

@@ -1,4 +1,4 @@
-"""The entries applied last, with what came of them: what feeds read that are near the end."""
+"""RecentEntries: the last applied entries with their results, for feeds that read near the end of the log."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ from geraft.threads.native import monotonic, native_lock
 from geraft.threads.waiters import Waiter, finish
 
 RECENT_BYTES_MAX = 8 * 1024 * 1024
-"""So much of batches is kept; the newest one stays, whatever its size."""
+"""Maximum size of the batches in memory. The newest batch is kept whatever its size."""
 OUTCOME_BYTES = 64
-"""What an outcome takes beside its bytes, roughly."""
+"""Approximate memory of a result beside its bytes."""
 WANTED_SECONDS = 30.0
-"""For so long after somebody asked entries are kept, which the next one may ask for."""
+"""How long entries are kept after a feed has asked for some, as it will ask for the next ones."""
 
 
-class Applied(NamedTuple):
-    """A batch, and what came of each of its entries; None for one that was read from the store."""
+class AppliedBatch(NamedTuple):
+    """A batch with the result of each entry; None for a batch that was read from the store."""
 
     batch: EntryBatch
     outcomes: Sequence[Any] | None
 
 
 class RecentEntries:
-    """Keeps what the applier has done last, while somebody reads feeds; else it costs nothing.
+    """Keeps the last applied batches while feeds read them. Costs nothing without feeds.
 
-    wanted: whether the applier shall add each batch.
+    wanted: whether the applier is to add each batch.
     """
 
     def __init__(self) -> None:
         self.wanted = False
         self._wanted_until = 0.0
-        self._guard = native_lock()  # of what follows; held for a moment
-        self._kept: deque[Applied] = deque()
+        self._guard = native_lock()  # guards the fields below; held for a moment only
+        self._kept: deque[AppliedBatch] = deque()
         self._kept_bytes: deque[int] = deque()
         self._size_bytes = 0
         self._waiting: list[Waiter] = []
@@ -45,7 +45,7 @@ class RecentEntries:
     # The applier's thread
 
     def add(self, batch: EntryBatch, outcomes: Sequence[Any]) -> None:
-        """The batch was applied, and is the next one after that before."""
+        """Add a batch that was applied. If it does not follow the last one, that and all older ones are removed."""
         size_bytes = batch.size_bytes + len(outcomes) * OUTCOME_BYTES + _bytes_of(outcomes)
         kept, kept_bytes = self._kept, self._kept_bytes
         with self._guard:
@@ -55,20 +55,20 @@ class RecentEntries:
                 self.wanted = False
                 self._clear()
                 return
-            kept.append(Applied(batch, outcomes))
+            kept.append(AppliedBatch(batch, outcomes))
             kept_bytes.append(size_bytes)
             self._size_bytes += size_bytes
             while self._size_bytes > RECENT_BYTES_MAX and len(kept) > 1:
                 kept.popleft()
                 self._size_bytes -= kept_bytes.popleft()
 
-    def want_no_more(self) -> None:
-        """There is nobody who could ask."""
+    def stop_keeping(self) -> None:
+        """Stop keeping batches, as there are no feeds."""
         self.wanted = False
         self.forget()
 
     def forget(self) -> None:
-        """The app has become another state: what comes next does not follow."""
+        """Remove all batches: the app has installed a snapshot, so the next one does not follow them."""
         with self._guard:
             self._clear()
 
@@ -78,27 +78,27 @@ class RecentEntries:
         self._size_bytes = 0
 
     @property
-    def waited_for(self) -> bool:
-        """Whether somebody waits for more."""
+    def has_waiters(self) -> bool:
+        """Whether a feed waits for further entries."""
         return bool(self._waiting)
 
     def wake(self) -> None:
-        """There is more, or there never will be."""
+        """Wake waiting feeds: there are further entries, or the node has ended."""
         with self._guard:
             waiting, self._waiting = self._waiting, []
         finish(waiting, [None] * len(waiting))
 
-    # For who reads. Any thread
+    # For readers. Any thread
 
     def want(self) -> None:
-        """Have entries kept from now on, for a while."""
+        """Keep batches from now on, for WANTED_SECONDS."""
         self._wanted_until = monotonic() + WANTED_SECONDS
         self.wanted = True
 
-    def read(self, after: int, bytes_max: int) -> tuple[list[Applied], int]:
-        """The batches with the entries after that one, about so many bytes of them; and the oldest index that is kept.
+    def read(self, after: int, bytes_max: int) -> tuple[list[AppliedBatch], int]:
+        """Batches of about bytes_max bytes that follow the entry `after`, and the oldest index that is kept.
 
-        None if the next entry is older than that, or not there yet. 0 if nothing is kept.
+        No batches if the next entry is older than that or not applied yet. The index is 0 if nothing is kept.
         """
         with self._guard:
             kept = self._kept
@@ -106,7 +106,7 @@ class RecentEntries:
             if not kept or after + 1 < oldest:
                 return [], oldest
             start = bisect_right(kept, after + 1, key=_first_index) - 1
-            found: list[Applied] = []
+            found: list[AppliedBatch] = []
             size_bytes = 0
             for applied in islice(kept, start, None):
                 if applied.batch.last_index > after:
@@ -117,7 +117,7 @@ class RecentEntries:
         return found, oldest
 
     def waiter(self) -> Waiter:
-        """Done when more may be there. To be let go of by `leave` if it is waited for no longer."""
+        """A waiter that finishes when there are further entries. Pass it to `leave` if it is not needed any more."""
         waiter = Waiter()
         with self._guard:
             self._waiting.append(waiter)
@@ -129,7 +129,7 @@ class RecentEntries:
                 self._waiting.remove(waiter)
 
 
-def _first_index(applied: Applied) -> int:
+def _first_index(applied: AppliedBatch) -> int:
     return applied.batch.first_index
 
 

@@ -1,66 +1,78 @@
-"""How a node stands, as it tells users, operators and callers who could not be served."""
+"""StatusReporter: status and measurements of a node, and the sentences that explain its state to users."""
 
 from __future__ import annotations
 
 import logging
 import os
+import re
+from collections.abc import Iterable, Mapping
 
 from geraft.app import RaftApp
 from geraft.common.logs import Logger
+from geraft.common.versions import FEATURE_LEVEL, LOG_VERSION, WIRE_VERSION, __version__
 from geraft.core.effects import Role
+from geraft.core.entries import INDEX_MAX
+from geraft.core.membership import Configuration, advice_after_data_loss
+from geraft.core.progress import ReplicationState
+from geraft.core.raft import Raft
 from geraft.names import printable
-from geraft.runtime.explain import explain, explain_change, explain_no_leader, membership_of, peer_statuses
-from geraft.runtime.feeds import feed_statuses
 from geraft.runtime.measurements import Measurements, failed_calls
-from geraft.runtime.node_components import Parts
-from geraft.runtime.status import ClusterInfo, NodeStatus, PeerStatus
+from geraft.runtime.node_components import NodeComponents
+from geraft.runtime.snapshot_fetch import SnapshotFetch
+from geraft.runtime.status import ClusterInfo, FeedStatus, NodeStatus, PeerStatus, WaitingCounts, counted
 from geraft.threads.native import monotonic
-from geraft.versions import LOG_VERSION, WIRE_VERSION, __version__
 
 log = Logger(__name__)
 
 
-class Report:
-    """Reads the parts of a node from any thread, so each value is sound but they may be a step apart.
+class StatusReporter:
+    """Reads the state of a node's components on any thread. Each value is consistent, but they may be a step apart.
 
-    Also remembers what only reports need: when each peer was heard, and who refuses whom.
+    Also keeps what only reports need: the time of each peer's last message, and refused connections.
     """
 
-    def __init__(self, parts: Parts, label: str) -> None:
+    def __init__(self, parts: NodeComponents, label: str) -> None:
         self._parts = parts
         self._label = label
         self._heard_at: dict[str, float] = {}
         self.refusals: dict[str, str] = {}
-        """By peer: why it does not hear us, or we not it."""
+        """By peer: why it refuses this node's connection, or this node refuses the peer's."""
         self.carriers: dict[str, str] = {}
-        """By peer: what carries our messages to it, or did so last."""
+        """By peer: the protocol of the current or last connection, as in PeerStatus."""
 
-    # What is remembered
+    # Recorded for reports
 
     def heard(self, sender: str) -> None:
-        """Note that a member was heard; anybody else may call himself anything."""
+        """Record the time of a message. Only for members, as other senders may use any id."""
         if sender in self._parts.raft.configuration.members:
             self._heard_at[sender] = monotonic()
 
     def refused(self, peer: str, sentence: str, *, passing: bool) -> None:
-        """The peer does not hear us, or we do not hear it. passing: it may well end by itself."""
-        sentence = printable(sentence)  # the other end may have written it
+        """Record and log a refused connection. passing: whether the reason may end by itself."""
+        sentence = printable(sentence)  # it may come from the other side
         if self.refusals.get(peer) != sentence:
             level = logging.INFO if passing else logging.ERROR
             log.log(level, "%s: refused by or refusing %s: %s", self._label, peer, sentence)
             self.refusals[peer] = sentence
 
-    # What is told
+    # Reports
 
     def why_refused(self, peer: str) -> str:
-        """Why the peer does not hear us, or we not it, as the end of a sentence; "" if all is well."""
-        return f" ({self.refusals[peer]})" if peer in self.refusals else ""
+        """Why the connection to the peer is refused, as the end of a sentence; "" if it is not."""
+        refusals = self._all_refusals()
+        return f" ({refusals[peer]})" if peer in refusals else ""
+
+    def _all_refusals(self) -> Mapping[str, str]:
+        """Refused connections, and members that get no entries from this leader because of their feature level."""
+        parts = self._parts
+        excluded = parts.loop.levels.excluded if parts.raft.role is Role.LEADER else {}
+        return {**self.refusals, **excluded} if excluded else self.refusals
 
     def why_no_leader(self) -> str:
         return explain_no_leader(self._parts.raft, self._peers())
 
     def cluster_info(self, reached_at: str) -> ClusterInfo:
-        """Who leads and who is a member. reached_at: our address, for a cluster of one that took any free port."""
+        """The leader and the members. reached_at: this node's address, in case it listens on any free port."""
         raft = self._parts.raft
         configuration = raft.configuration
         leader = configuration.members.get(raft.leader_id)
@@ -76,10 +88,10 @@ class Report:
         )
 
     def lease_seconds(self) -> float:
-        """For how long nobody else can lead, as far as we know. The followers are asked for that from now on."""
-        self._parts.loop.observer.lease_asked = True
+        """How long no other node can lead. From the first call on, the leader requests leases from its followers."""
+        self._parts.loop.condition_monitor.lease_requested = True
         leader = self._parts.raft.leadership
-        return max(leader.sole_until_seconds - monotonic(), 0.0) if leader is not None else 0.0
+        return max(leader.exclusive_until_seconds - monotonic(), 0.0) if leader is not None else 0.0
 
     def measurements(self) -> Measurements:
         parts, loop, timings = self._parts, self._parts.loop, self._parts.measure()
@@ -95,8 +107,8 @@ class Report:
                 "applier": parts.applier.queue.qsize(),
                 "signals": parts.dispatcher.waiting_count,
             },
-            elections=dict(loop.announcer.elections),
-            leader_changes=loop.announcer.leader_changes,
+            elections=dict(loop.raft_signals.elections),
+            leader_changes=loop.raft_signals.leader_changes,
             committed_entries=raft.commit_index - parts.began_at,
             failed_calls=failed_calls(),
         )
@@ -107,7 +119,7 @@ class Report:
         waiting = loop.callers.waiting
         apply_error = loop.watchdog.apply_error
         newest, fetch = parts.snapshot_manager.newest, loop.fetch
-        snapshot_error = "; ".join(filter(None, [parts.snapshot_manager.error, self._why_not_had()]))
+        snapshot_error = "; ".join(filter(None, [parts.snapshot_manager.error, self._fetch_error()]))
         explanation = explain(
             raft,
             peers,
@@ -151,29 +163,237 @@ class Report:
             hub_stalled_seconds=parts.stalls.seconds,
             feeds=feed_statuses(parts),
             app=_name_of(parts.app),
-            log_size_bytes=int((raft.log.last_entry.index - raft.log.base.index) * parts.log_needs.entry_bytes),
+            log_size_bytes=int((raft.log.last_entry.index - raft.log.base.index) * parts.feed_retention.entry_bytes),
             release=__version__,
             wire_version=WIRE_VERSION,
             log_version=LOG_VERSION,
             state_error=parts.applier.state_error,
+            feature_level=parts.applier.sessions.feature_level,
+            feature_level_supported=FEATURE_LEVEL,
+            feature_level_allowed=loop.levels.allowed,
+            clock_ahead_seconds=raft.clock.clock_ahead_seconds(raft.id) if raft.role is Role.LEADER else 0.0,
+            date_ahead_seconds=max(raft.clock.ahead_us(raft.now), 0) / 1e6 if raft.role is Role.LEADER else 0.0,
         )
 
-    def _why_not_had(self) -> str:
-        """Why the leader's snapshot can't be had, as long as it is needed; else ""."""
-        fetch, raft = self._parts.not_had, self._parts.raft
+    def _fetch_error(self) -> str:
+        """Why the snapshot that this node needs could not be fetched; "" if there is no such error."""
+        fetch, raft = self._parts.last_failed_fetch, self._parts.raft
         if fetch is None or fetch.leader != raft.leader_id or fetch.last_entry.index <= raft.commit_index:
             return ""
-        return f"the snapshot that this node needs can't be had from {fetch.leader}: {fetch.error}"
+        return f"the snapshot that this node needs could not be fetched from {fetch.leader}: {fetch.error}"
 
     def _peers(self) -> tuple[PeerStatus, ...]:
         heard_at, quiescence = self._heard_at, self._parts.quiescence
         if quiescence is not None:
             heard_at = {peer: max(at, quiescence.seen_at(peer)) for peer, at in list(heard_at.items())}
-        return peer_statuses(self._parts.raft, heard_at, self.refusals, self.carriers, monotonic())
+        return peer_statuses(self._parts.raft, heard_at, self._all_refusals(), self.carriers, monotonic())
 
 
 def _name_of(app: RaftApp) -> str:
-    """That of the class which the user has written."""
+    """Name of the app as its author knows it: the class, or the name of the replicated object."""
     inner = getattr(app, "app", app)  # of a SimpleRaftApp
     name = getattr(getattr(inner, "kind", None), "_geraft_name", "")  # of a replicated object
     return f"object {name}" if name else type(inner).__name__
+
+
+def peer_statuses(
+    raft: Raft, heard_at: dict[str, float], refusals: Mapping[str, str], carriers: dict[str, str], now_seconds: float
+) -> tuple[PeerStatus, ...]:
+    configuration = raft.configuration
+    statuses = []
+    for id, member in sorted(configuration.members.items()):
+        if id == raft.id:
+            continue
+        heard = heard_at.get(id)
+        progress = raft.progress_of(id)
+        statuses.append(
+            PeerStatus(
+                id=id,
+                address=member.address,
+                voter=id in configuration.voter_ids,
+                connected=id in raft.connected,
+                match_index=progress.match_index if progress is not None else 0,
+                heard_seconds_ago=None if heard is None else max(now_seconds - heard, 0.0),
+                refusal=refusals.get(id, ""),
+                applied_index=progress.applied_index if progress is not None else 0,
+                carrier=carriers.get(id, ""),
+                clock_ahead_seconds=raft.clock.clock_ahead_seconds(id) if progress is not None else 0.0,
+            )
+        )
+    return tuple(statuses)
+
+
+def membership_of(raft: Raft) -> str:
+    if raft.is_removed:
+        return "removed"
+    if raft.id in raft.configuration.voter_ids:
+        return "voter"
+    return "learner" if raft.id in raft.configuration.members else "none"
+
+
+def explain_change(raft: Raft) -> str:
+    """The current change of members and what it waits for; "" if there is none."""
+    leader = raft.leadership
+    change = leader.change if leader is not None else None
+    if change is None:
+        return "the last step of a joint configuration is under way" if raft.configuration.outgoing else ""
+    if change.given_up:
+        return f"given up: {change.given_up}"
+    behind = [
+        f"{id} still lacks {raft.log.last_entry.index - progress.match_index} entries (round {way.round})"
+        for id, way in list(change.catching_up.items())
+        if not way.done and (progress := raft.progress_of(id)) is not None
+    ]
+    return ", ".join(behind) or "a step waits to be committed"
+
+
+def explain(
+    raft: Raft,
+    peers: tuple[PeerStatus, ...],
+    apply_error: str,
+    waiting: WaitingCounts,
+    done_index: int,
+    fetch: SnapshotFetch | None = None,
+    snapshot_error: str = "",
+    storage_warning: str = "",
+) -> str:
+    """The node's state in one sentence: role, lagging members, waiting calls, errors.
+
+    done_index: last entry that the app has applied; the core may not know of it yet.
+    """
+    if raft.role is Role.LEADER:
+        lagging = [
+            _how_it_lags(raft, peer)
+            for peer in peers
+            if peer.match_index < raft.commit_index or not peer.connected or peer.refusal
+        ]
+        sentence = "leads, all members are up to date" if not lagging else f"leads; {', '.join(lagging)}"
+        if change := explain_change(raft):
+            sentence += f"; the membership changes: {change}"
+    elif raft.is_removed:
+        sentence = explain_no_leader(raft, peers)
+    elif raft.leader_id:
+        refusal = next((peer.refusal for peer in peers if peer.id == raft.leader_id), "")
+        learning = " as a learner" if membership_of(raft) == "learner" else ""
+        sentence = f"follows {raft.leader_id}{learning}" + (f", in vain: {refusal}" if refusal else "")
+        if fetch is not None:
+            sentence += f"; fetches a snapshot: {fetch.offset} of {fetch.size_bytes or 'unknown'} bytes have arrived"
+    else:
+        sentence = explain_no_leader(raft, peers)
+    waits = _what_waits(raft, waiting, done_index)
+    parts = [sentence, *explain_lost(raft), waits, apply_error, snapshot_error, storage_warning]
+    return "; ".join(dict.fromkeys(filter(None, parts)))  # without duplicates: errors may have the same cause
+
+
+def explain_lost(raft: Raft) -> list[str]:
+    """For each member known to have lost acknowledged data: that fact, and what to do about it."""
+    members = raft.configuration.members.keys()
+    forgetful = sorted((raft.members_with_lost_data | ({raft.id} if raft.lost_data else set())) & members)
+    how = "" if raft.leader_id else " (that takes a leader: start the other voters, or see geraft recover)"
+    return [
+        f"the store of {id} has lost what it had acknowledged: {advice_after_data_loss(id)}{how}" for id in forgetful
+    ]
+
+
+def _how_it_lags(raft: Raft, peer: PeerStatus) -> str:
+    """What the peer lacks, as far as this leader knows, and why it gets no entries."""
+    progress, lacks = raft.progress_of(peer.id), raft.log.last_entry.index - peer.match_index
+    told = []
+    if progress is not None and progress.state is ReplicationState.SNAPSHOT:
+        told.append(f"lacks {counted(lacks, 'entry', 'entries')} and needs a snapshot")
+    elif peer.match_index and lacks:
+        told.append(f"lacks {counted(lacks, 'entry', 'entries')}")
+    elif peer.connected and not peer.match_index and not peer.refusal:
+        told.append("has not reported yet what it holds")
+    if not peer.connected:
+        silence = f"was heard {peer.heard_seconds_ago:.0f} s ago" if peer.heard_seconds_ago is not None else ""
+        told.append(f"is not connected and {silence or 'was never heard'}")
+    how = ", ".join(told) or "gets no entries"
+    return f"{peer.id} {how}" + (f" ({peer.refusal})" if peer.refusal else "")
+
+
+def _what_waits(raft: Raft, waiting: WaitingCounts, done_index: int) -> str:
+    """What entries and callers wait for; "" if none do."""
+    parts = []
+    if raft.role is Role.LEADER and (uncommitted := raft.log.last_entry.index - raft.commit_index) > 0:
+        parts.append(f"{counted(uncommitted, 'entry', 'entries')} for a quorum")
+    if (unapplied := raft.commit_index - max(raft.last_applied, done_index)) > 0:
+        parts.append(f"{counted(unapplied, 'entry', 'entries')} for the app")
+    if waiting.writes:
+        parts.append(f"{counted(waiting.writes, 'caller')} with a write")
+    if waiting.reads:
+        parts.append(f"{counted(waiting.reads, 'caller')} with a read")
+    if waiting.parked:
+        parts.append(f"{counted(waiting.parked, 'caller')} for a leader")
+    return f"waiting: {', '.join(parts)}" if parts else ""
+
+
+def _silence(peer: PeerStatus) -> str:
+    return "no answer" if peer.heard_seconds_ago is None else f"no answer for {peer.heard_seconds_ago:.0f} s"
+
+
+def _reasons(peers: Iterable[PeerStatus]) -> list[str]:
+    """Why each of the peers does not answer. Peers with the same reason share one sentence."""
+    alike: dict[str, list[PeerStatus]] = {}
+    for peer in peers:
+        told = re.sub(rf"\b{re.escape(peer.id)}\b", "", peer.refusal) if peer.refusal else f"{peer.id} is silent"
+        alike.setdefault(told, []).append(peer)
+    reasons = []
+    for first, *others in alike.values():
+        also = f"; the same holds for {', '.join(f'{peer.id} at {peer.address}' for peer in others)}" if others else ""
+        reasons.append(f"{first.id} at {first.address}: {first.refusal or _silence(first)}{also}")
+    return reasons
+
+
+def explain_no_leader(raft: Raft, peers: tuple[PeerStatus, ...]) -> str:
+    """Why no leader is known, and what to do."""
+    configuration: Configuration = raft.configuration
+    voters = configuration.voter_ids
+    if raft.is_removed:
+        return (
+            f"removed from the cluster as of entry {raft.removed_at}: stop this node; to bring it back, start it over"
+            " an empty store with join"
+        )
+    if not voters:
+        return "no leader: this node is a member of no cluster yet"
+    if raft.term >= INDEX_MAX:
+        return (
+            "no leader: no term is left for another election, as a faulty server has sent the highest one: start a new"
+            " cluster from one member's store (geraft recover)"
+        )
+    recent = 2 * raft.settings.election_timeout_seconds
+    answering = {
+        peer.id
+        for peer in peers
+        if peer.id in voters and peer.heard_seconds_ago is not None and peer.heard_seconds_ago <= recent
+    }
+    if raft.id in voters and not raft.lost_data:
+        answering.add(raft.id)
+    answering -= raft.members_with_lost_data
+    missing = _reasons(
+        [peer for peer in peers if peer.id in voters and peer.id not in answering | raft.members_with_lost_data]
+    )
+    answers = f"{len(answering)} of {len(voters)} voters {'answers' if len(answering) == 1 else 'answer'}"
+    if 2 * len(answering) > len(voters):
+        return f"no leader yet: {answers}, an election is under way"
+    needed = "" if configuration.outgoing else f", and it takes {len(voters) // 2 + 1} to elect one"
+    return f"no leader: {answers} ({'; '.join(missing)}){needed}"
+
+
+def feed_statuses(parts: NodeComponents) -> tuple[FeedStatus, ...]:
+    """Position of each feed that this node knows. Any thread."""
+    raft, identity = parts.raft, parts.identity
+    nodes = {store_id: id for id, store_id in raft.store_ids.copy().items()}
+    nodes |= {member.store_id: member.id for member in raft.configuration.members.values()}
+    nodes |= {identity.store_id: identity.node_id, "": ""}
+    applied_index = parts.applier.applied_index
+    return tuple(
+        FeedStatus(
+            name=mark.name,
+            node_id=nodes.get(mark.store_id, ""),
+            store_id=mark.store_id,
+            index=mark.index,
+            lag_entries=max(applied_index - mark.index, 0),
+        )
+        for mark in parts.applier.sessions.feeds.records
+    )

@@ -1,4 +1,4 @@
-"""What the transport may ask of a node, and tell it."""
+"""NodeServices: the interface through which the transport reaches a node."""
 
 from __future__ import annotations
 
@@ -11,53 +11,52 @@ from geraft.calls.requests import AdminRequest, Call, CallKind, RemoteCall, Sess
 from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.core.entries import EntryId
-from geraft.core.events import PeerConnected, PeerDisconnected, PeerGone
-from geraft.core.membership import Refusal, refusal_of
+from geraft.core.events import PeerConnected, PeerDisconnected, PeerExited
+from geraft.core.membership import PeerRefusal, refusal_of
 from geraft.core.messages import AppendEntriesReply, Heartbeat, HeartbeatReply, PeerMessage, RequestVoteReply
 from geraft.core.snapshots import Snapshot
-from geraft.core.value import passed_on
 from geraft.errors import GeraftError, NoLeader
-from geraft.feeds.items import Ask, Page
+from geraft.feeds.items import FeedPage, FeedRequest
 from geraft.names import printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import encode_configuration
 from geraft.rights import AccessRules
 from geraft.runtime.lifecycle import Lifecycle
 from geraft.runtime.measurements import encode_measurements
-from geraft.runtime.node_components import Parts
-from geraft.runtime.report import Report
-from geraft.runtime.spec import NodeSpec
+from geraft.runtime.node_components import NodeComponents
+from geraft.runtime.report import StatusReporter
+from geraft.runtime.settings import NodeSpec, SettingsTuner
 from geraft.runtime.status import encode_status
-from geraft.runtime.tuning import Tuner
-from geraft.threads.backends import Threads
+from geraft.threads.backends import ThreadBackend
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, fail
-from geraft.transport.audit_log import CHARACTERS_MAX
+from geraft.transport.audit_log import ACT_CHARACTERS_MAX
+from geraft.transport.http_server import WsgiApplication
 from geraft.transport.keepalive import QuiesceNote
+from geraft.transport.member_support import MemberSupport
 from geraft.transport.services import Services
-from geraft.transport.visits import Wsgi
 
 log = Logger(__name__)
 
 RECORD_SECONDS = 60.0
-"""For so long what an admin did waits for a leader who writes it down."""
+"""How long an admin's action waits for a leader that appends it to the log."""
 REPLIES = (AppendEntriesReply, HeartbeatReply, RequestVoteReply)
 
 
 class NodeServices(Services):
-    """One node's. users_threads: on which the code of users runs."""
+    """The services of one node. users_threads: the kind of threads on which user code runs."""
 
     def __init__(
         self,
         spec: NodeSpec,
-        parts: Parts,
+        parts: NodeComponents,
         life: Lifecycle,
-        report: Report,
-        tuner: Tuner,
-        users_threads: Threads,
+        report: StatusReporter,
+        tuner: SettingsTuner,
+        users_threads: ThreadBackend,
         take_snapshot: Callable[[], Waiter],
-        answer_feed: Callable[[Ask], Page],
-        pages: Wsgi,
+        answer_feed: Callable[[FeedRequest], FeedPage],
+        pages: WsgiApplication,
     ) -> None:
         self._pages = pages
         self._spec = spec
@@ -69,13 +68,27 @@ class NodeServices(Services):
         self._take_snapshot = take_snapshot
         self._answer_feed = answer_feed
 
-    # Who we are, and how we stand
+    # Identity and state
 
-    cluster_id: str = passed_on("_parts.identity.cluster_id")
-    node_id: str = passed_on("_spec.id")
-    store_id: str = passed_on("_parts.identity.store_id")
-    group: str = passed_on("_spec.group")
-    config: Config = passed_on("_tuner.config")
+    @property
+    def cluster_id(self) -> str:
+        return self._parts.identity.cluster_id
+
+    @property
+    def node_id(self) -> str:
+        return self._spec.id
+
+    @property
+    def store_id(self) -> str:
+        return self._parts.identity.store_id
+
+    @property
+    def group(self) -> str:
+        return self._spec.group
+
+    @property
+    def config(self) -> Config:
+        return self._tuner.config
 
     def tuning(self, changes: Mapping[str, float]) -> Waiter:
         return self._tuner.tuning(changes)
@@ -98,7 +111,7 @@ class NodeServices(Services):
 
     # Peers
 
-    def admit(self, sender: str, sender_store: str) -> Refusal | None:
+    def admit(self, sender: str, sender_store: str) -> PeerRefusal | None:
         raft = self._parts.raft
         return refusal_of(raft.configuration, raft.store_ids, sender, sender_store)
 
@@ -108,15 +121,15 @@ class NodeServices(Services):
     def deliver(self, message: PeerMessage) -> None:
         report = self._report
         report.heard(message.sender)
-        # A request only shows that we hear it, not that it hears us.
+        # A reply shows that the peer accepts this node's messages; a request does not.
         if report.refusals and isinstance(message, REPLIES):
             report.refusals.pop(message.sender, None)
         if self._parts.listening:
             if type(message) is Heartbeat:
-                self._parts.loop.tick_along()
+                self._parts.loop.tick_with_heartbeat()
             self._parts.loop.message_arrived(message)
 
-    def deliver_note(self, note: QuiesceNote) -> None:
+    def deliver_note(self, note: QuiesceNote | MemberSupport) -> None:
         self._report.heard(note.sender)
         self._parts.tell(note)
 
@@ -132,10 +145,10 @@ class NodeServices(Services):
         self._parts.dispatcher.send(signals.peer_lost, peer=peer, reason=reason)
 
     def peer_gone(self, peer: str) -> bool:
-        log.info("%s: the process of %s has ended", self._spec.label, peer)
+        log.event("%s: the process of %s has ended", self._spec.label, peer)
         led = peer == self._parts.raft.last_leader_id
-        if led:  # nobody else matters, and who is quiescent may stay so
-            self._parts.tell(PeerGone(peer=peer))
+        if led:  # the end of other processes needs no reaction, and quiescent nodes may stay quiescent
+            self._parts.tell(PeerExited(peer=peer))
         return led
 
     def peer_refused(self, peer: str, sentence: str, *, passing: bool = False) -> None:
@@ -150,11 +163,11 @@ class NodeServices(Services):
         self.submit(admin_request)
 
     def resubmit(self, calls: list[Call]) -> None:
-        """Those that would wait for a leader do so again."""
+        """Park forwarded calls that had no effect until the next leader is known, if they accept to wait."""
         now = monotonic()
         waiting = [call for call in calls if call.wait_for_leader and call.deadline > now]
         rest = [call for call in calls if not (call.wait_for_leader and call.deadline > now)]
-        fail(rest, NoLeader(f"the leader {self._parts.raft.leader_id} did not take the call: ask again"))
+        fail(rest, NoLeader(f"the leader {self._parts.raft.leader_id} did not accept the call: ask again"))
         try:
             self._life.post(self._parts.loop.park, waiting)
         except GeraftError as stopped:
@@ -166,16 +179,16 @@ class NodeServices(Services):
         except GeraftError as stopped:
             fail([admin_request], stopped)
 
-    def read_feed(self, ask: Ask) -> Page:
+    def read_feed(self, ask: FeedRequest) -> FeedPage:
         return self._answer_feed(ask)
 
-    def record_act(self, who: str, did: str) -> None:
-        act = pb.AdminAct(who=who, did=did[:CHARACTERS_MAX])
+    def record_admin_act(self, who: str, did: str) -> None:
+        act = pb.AdminAct(who=who, did=did[:ACT_CHARACTERS_MAX])
 
         def ended(calls: list[RemoteCall]) -> None:
             for call in calls:
                 if call.error is not None:
-                    log.warning("%s: it may not stand in the log that %s %s: %s", label, who, did, call.error)
+                    log.warning("%s: the log may lack the entry that %s %s: %s", label, who, did, call.error)
 
         label = self._spec.label
         self.submit(
@@ -191,10 +204,10 @@ class NodeServices(Services):
 
     @property
     def access_rules(self) -> AccessRules | None:
-        return self._parts.judge.rules()
+        return self._parts.key_authorizer.rules()
 
     def read_signals(self, after: int, wait_seconds: float) -> pb.ReadSignalsRep:
-        return self._parts.dispatcher.told.read(after, wait_seconds)
+        return self._parts.dispatcher.buffer.read(after, wait_seconds)
 
     # Snapshots
 
@@ -204,7 +217,7 @@ class NodeServices(Services):
     def visit(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
         return self._pages(environ, start_response)
 
-    def run_beside_app(self, run: Callable[[], None], *, name: str) -> None:
+    def run_blocking(self, run: Callable[[], None], *, name: str) -> None:
         self._users_threads.start(run, name=name)
 
     @property

@@ -1,24 +1,55 @@
-"""What of a node's Config its parts go by."""
+"""Identity and settings of a node, and how settings change while it runs."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any
 
-from geraft.config import Config
+from geraft.common.logs import Logger
+from geraft.common.versions import allowed_level
+from geraft.config import Config, is_same_on_all
 from geraft.core.settings import Settings
 from geraft.replicated import sessions
+from geraft.security.tls import Tls
+from geraft.threads.waiters import Waiter
+
+log = Logger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PartSettings:
-    """The settings of one node's parts, named as in Config.
+class NodeSpec:
+    """Identity and addresses of a node, as passed to RaftNode. group: its name if a process runs many groups."""
 
-    core: those of the algorithm. sessions: the limits of sessions that are opened while the node leads. followers_read:
-    whether a follower answers linearizable reads itself.
+    id: str
+    listen: str = ""
+    bootstrap: Mapping[str, str] | None = None
+    cluster_name: str = ""
+    join: tuple[str, ...] = ()
+    learner: bool = False
+    advertise: str = ""
+    dial: Mapping[str, str] = field(default_factory=dict)
+    group: str = ""
+    tls: Tls | None = None
+    insecure: bool = False
+
+    @property
+    def label(self) -> str:
+        """Name of the node in the log."""
+        return f"{self.id} of {self.group}" if self.group else self.id
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ComponentSettings:
+    """Settings of a node's components, named as in Config.
+
+    core: those of the algorithm. sessions: limits of sessions opened while the node leads. followers_read: whether
+    followers answer linearizable reads. level_allowed: the highest feature level to which the node lets its cluster
+    rise.
     """
 
     core: Settings
-    sessions: sessions.Limits
+    sessions: sessions.SessionLimits
     compaction_log_bytes: int
     compaction_interval_seconds: float
     apply_retry_seconds: float = 1.0
@@ -27,10 +58,11 @@ class PartSettings:
     read_threads: int = 1
     followers_read: bool = True
     feed_log_bytes_max: int = 1024 * 1024 * 1024
+    level_allowed: int = 1
 
 
-def settings_of(config: Config) -> PartSettings:
-    return PartSettings(
+def component_settings(config: Config) -> ComponentSettings:
+    return ComponentSettings(
         core=core_settings(config),
         sessions=session_limits(config),
         compaction_log_bytes=int(config.compaction_log_bytes),
@@ -40,18 +72,62 @@ def settings_of(config: Config) -> PartSettings:
         apply_stuck_seconds=config.apply_stuck_seconds,
         read_threads=max(int(config.read_threads), 1),
         feed_log_bytes_max=int(config.feed_log_bytes_max),
+        level_allowed=allowed_level(int(config.feature_level_max)),
     )
 
 
 def core_settings(config: Config) -> Settings:
-    """What of the config the core uses: the fields of the same name."""
+    """The settings of the core: those of the config that have the same name."""
     return Settings(**{field.name: getattr(config, field.name) for field in fields(Settings)})
 
 
-def session_limits(config: Config) -> sessions.Limits:
-    return sessions.Limits(
+def session_limits(config: Config) -> sessions.SessionLimits:
+    return sessions.SessionLimits(
         sessions_max=int(config.sessions_max),
         writes_max=int(config.session_writes_max),
         answer_bytes_max=int(config.session_answer_bytes_max),
         table_bytes_max=config.session_table_bytes,
     )
+
+
+class SettingsRequest(Waiter):
+    """A call that waits for a change of settings.
+
+    change: called on the node loop between two steps of the core. Returns the answer to the caller and the new settings
+    of the core, or raises ConfigError without an effect.
+    """
+
+    __slots__ = ("change",)
+
+    def __init__(self, change: Callable[[], tuple[Any, Settings]]) -> None:
+        super().__init__()
+        self.change = change
+
+
+class SettingsTuner:
+    """Holds the current Config and changes it. also: called with each new Config, beside the node's components."""
+
+    def __init__(self, config: Config, tune: Callable[[ComponentSettings], None], label: str) -> None:
+        self.config = config
+        self.also: list[Callable[[Config], None]] = []
+        self._tune_components = tune
+        self._label = label
+
+    def tuning(self, changes: Mapping[str, float]) -> SettingsRequest:
+        """A request for the node loop that changes settings; its result is the new Config."""
+        return SettingsRequest(lambda: self._tune(dict(changes)))
+
+    def _tune(self, changes: Mapping[str, float]) -> tuple[Config, Settings]:
+        """Change settings, or raise ConfigError without an effect. On the node loop, between two steps of the core."""
+        old, config = self.config, self.config.tuned(changes)
+        settings = component_settings(config)
+        self.config = config
+        self._tune_components(settings)
+        for tell in self.also:
+            tell(config)
+        for setting in fields(config):
+            before, after = getattr(old, setting.name), getattr(config, setting.name)
+            if before != after:
+                todo = ": set it on all nodes of the cluster" if is_same_on_all(setting) else ""
+                log.warning("%s: %s is now %s, not %s%s", self._label, setting.name, after, before, todo)
+        return config, settings.core

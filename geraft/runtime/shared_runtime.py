@@ -1,4 +1,4 @@
-"""What the nodes of many groups share in one process: a hub, native threads, a server, and one link to each peer."""
+"""SharedRuntime: what the nodes of a RaftHost share: a hub, threads, a server, and one connection to each process."""
 
 from __future__ import annotations
 
@@ -13,28 +13,26 @@ from geraft.errors import GeraftError, NodeForked, NodeStopped
 from geraft.runtime.ticker import SharedTicker
 from geraft.security.tls import Tls
 from geraft.storage.base import RaftStorage
-from geraft.threads.backends import NATIVE, Threads, threads_of_users
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.native import fork_generation, monotonic, native_ident, native_rlock
-from geraft.threads.pool import Pool
-from geraft.threads.stalls import Pulse, Stall, watch
-from geraft.threads.uwsgi import check_threads_run
+from geraft.threads.pool import ThreadPool
+from geraft.threads.stalls import Stall, WatchedHub, stall_detector
+from geraft.threads.uwsgi import check_threads_enabled
 from geraft.transport import port
 from geraft.transport.grpc_mode import mode_for
-from geraft.transport.hosted import HostedHandler, HostedServer
+from geraft.transport.http_server import HttpServer, WsgiApplication
 from geraft.transport.multiplexer import Multiplexer
-from geraft.transport.server import RaftServer
-from geraft.transport.site import Site
-from geraft.transport.visits import Wsgi
+from geraft.transport.server import HostedHandler, HostedServer, RaftServer
 
 log = Logger(__name__)
 
 
 class SharedRuntime:
-    """Started before its nodes, and stopped after them.
+    """Starts before its nodes and stops after them.
 
-    storage_pool: on whose threads the log stores work; app_pool: on whose the apps, and receivers of signals, do.
-    quiesce_after_seconds: for so long a group has been idle before it quiesces; 0 for never.
+    storage_pool: threads for the log stores. app_pool: threads for the apps and the receivers of signals.
+    quiesce_after_seconds: how long a group is idle before it quiesces; 0 for never.
     """
 
     def __init__(
@@ -46,7 +44,7 @@ class SharedRuntime:
         tls: Tls | None = None,
         insecure: bool = False,
         hosted_handler: HostedHandler | None = None,
-        pages: Wsgi | None = None,
+        pages: WsgiApplication | None = None,
         storage_threads_max: int,
         app_threads_max: int,
         quiesce_after_seconds: float,
@@ -56,9 +54,9 @@ class SharedRuntime:
         self._tls = tls
         self._insecure = insecure
         self.quiesce_after_seconds = quiesce_after_seconds
-        self.storage_pool = Pool("geraft log writers", storage_threads_max)
-        self.app_pool = Pool("geraft apps", app_threads_max)
-        self.threads: Threads = NATIVE  # on which the code of users runs
+        self.storage_pool = ThreadPool("geraft log writers", storage_threads_max)
+        self.app_pool = ThreadPool("geraft apps", app_threads_max)
+        self.threads: ThreadBackend = NATIVE_THREADS  # on which user code runs
         self._listen = listen
         self._hosted_handler = hosted_handler
         self._pages = pages
@@ -68,26 +66,26 @@ class SharedRuntime:
         self._multiplexer: Multiplexer | None = None
         self._server: RaftServer | HostedServer | None = None
         self.ticker = SharedTicker(config.heartbeat_interval_seconds / 2)
-        self.tell_stalls: set[Callable[[Stall], None]] = set()
-        """Of the nodes that run: told when the hub, or all of this process, stands still."""
+        self.stall_listeners: set[Callable[[Stall], None]] = set()
+        """Callbacks of the running nodes for stalls of the hub or the process."""
         self._greenlets: list[gevent.Greenlet[[], None]] = []
         self._state = "was not started"
 
-    def pool_of(self, storage: RaftStorage) -> Pool:
-        """The pool on whose threads the store may work."""
+    def pool_of(self, storage: RaftStorage) -> ThreadPool:
+        """The pool for the threads of this log store."""
         return self.storage_pool if storage.native or not monkey.is_module_patched("threading") else self.app_pool
 
     def start(self, timeout_seconds: float) -> None:
-        """Listen. Raises AddressInUse, ConfigError, GrpcHubTaken; nothing stays behind then."""
+        """Listen. Raises AddressInUse, ConfigError, GrpcHubTaken, and releases everything again in that case."""
         with self._lock:
             if self._state != "was not started":
                 raise NodeStopped(f"the host {self._state}: it starts once; make a new RaftHost")
             self._state = "is starting"
             self._generation = fork_generation()
         try:
-            self.threads = threads_of_users()
-            self.app_pool.run_on(self.threads)
-            check_threads_run()
+            self.threads = user_code_backend()
+            self.app_pool.use_backend(self.threads)
+            check_threads_enabled()
             hub = self._hub = acquire_hub()
             mode = mode_for(hub)
             multiplexer = self._multiplexer = Multiplexer(
@@ -99,15 +97,15 @@ class SharedRuntime:
                     mode,
                     self._listen,
                     self.config,
-                    multiplexer.rooms.places_max,
+                    multiplexer.server_limits.slots_max,
                     hub=hub if port.OWN else None,
-                    site=Site(multiplexer.health, multiplexer.access, self._pages, self.threads.start).serve,
+                    http=HttpServer(multiplexer.health, multiplexer.authorizer, self._pages, self.threads.start).serve,
                     tls=self._tls,
-                    access=multiplexer.access,
+                    authorizer=multiplexer.authorizer,
                     insecure=self._insecure,
                 )
             else:
-                guarded = [multiplexer.access.guarding(handler) for handler in multiplexer.handlers()]
+                guarded = [multiplexer.authorizer.guard(handler) for handler in multiplexer.handlers()]
                 self._server = HostedServer(self._hosted_handler, guarded, mode, self._listen, self.config, self._tls)
             self._server.start()
             multiplexer.address = self._server.address
@@ -115,22 +113,22 @@ class SharedRuntime:
             self._state = "runs"
         except BaseException:
             self._state = "failed"
-            self._let_go(5.0)
+            self._release(5.0)
             raise
 
     def _begin(self) -> None:
-        """On the hub."""
+        """Start the greenlets. On the hub."""
         assert self._multiplexer is not None
-        self.ticker.pulse = pulse = Pulse(
+        self.ticker.pulse = pulse = WatchedHub(
             native_ident(), self._stalled, self.threads, self.config.acceptable_pause_seconds
         )
-        watch.add(pulse)
+        stall_detector.add(pulse)
         self._greenlets = [gevent.spawn(self._multiplexer.run), gevent.spawn(self.ticker.run)]
-        self._multiplexer.health.tell({"": True})
+        self._multiplexer.health.update({"": True})
 
     def _stalled(self, stall: Stall) -> None:
-        """In the watch's thread."""
-        for tell in list(self.tell_stalls):
+        """Report a stall to all nodes. On the stall detector's thread."""
+        for tell in list(self.stall_listeners):
             tell(stall)
 
     @property
@@ -139,11 +137,11 @@ class SharedRuntime:
 
     @property
     def state(self) -> str:
-        """In words, as the end of a sentence."""
+        """The state in words, as the end of a sentence."""
         return self._state
 
     def check(self) -> None:
-        """Raises NodeStopped, or NodeForked in a forked child, unless it runs."""
+        """Raise NodeStopped if it does not run, or NodeForked in a forked child."""
         if self._generation != fork_generation() and self._state != "was not started":
             raise NodeForked("this host was started before a fork and does not run in the child: start one there")
         if self._state != "runs":
@@ -165,25 +163,25 @@ class SharedRuntime:
     def address(self) -> str:
         return self._server.address if self._server is not None and self._server.address else self._listen
 
-    def say_unhealthy(self) -> None:
-        """To whoever watches the health service, before anything is let go of."""
+    def report_unhealthy(self) -> None:
+        """Report the end by the health service, before anything stops."""
         if self._multiplexer is not None:
-            self._multiplexer.health.tell({"": False})
+            self._multiplexer.health.update({"": False})
 
     def stop(self, timeout_seconds: float) -> None:
-        """After the nodes: let go of everything. Ends within about timeout_seconds; again is no error."""
+        """Release everything, after the nodes have stopped. Takes about timeout_seconds at most; may be repeated."""
         with self._lock:
             if self._state != "runs" or self._generation != fork_generation():
                 return
             self._state = "was stopped"
-        self._let_go(timeout_seconds)
+        self._release(timeout_seconds)
 
-    def _let_go(self, timeout_seconds: float) -> None:
+    def _release(self, timeout_seconds: float) -> None:
         deadline = monotonic() + timeout_seconds
         quarter_seconds = timeout_seconds / 4
         hub, multiplexer, server = self._hub, self._multiplexer, self._server
         if self.ticker.pulse is not None:
-            watch.discard(self.ticker.pulse)
+            stall_detector.discard(self.ticker.pulse)
         steps: list[Callable[[], object]] = []
         if hub is not None:
             steps.append(lambda: hub.call(gevent.killall, self._greenlets, timeout_seconds=quarter_seconds))
@@ -195,7 +193,7 @@ class SharedRuntime:
         for step in steps:
             try:
                 step()
-            except GeraftError as error:  # what comes after it must end all the same: others still take us for alive
+            except GeraftError as error:  # the next steps must run in any case, or peers take this process for alive
                 log.warning("the host did not stop in time: %s", error)
         self.storage_pool.end_soon()
         self.app_pool.end_soon()

@@ -1,52 +1,58 @@
-"""Sends blinker signals on threads of its own: a receiver that raises, blocks or floods harms neither node nor others.
+"""Sends blinker signals on its own threads, so that a receiver that raises or blocks affects neither node nor others.
 
-One thread tells all receivers, in order. If one of them keeps it, another thread goes on with the rest, and the slow
-one has a queue of its own until it has caught up. So there are as many threads as receivers that are slow at the
+One thread calls all receivers, in order. If a receiver blocks it, another thread takes over the rest, and the slow
+receiver gets a queue of its own until it has caught up. So there is one thread for each receiver that is slow at the
 moment, and one more.
+
+SignalBuffer keeps sent signals for other processes of the machine that have the same node open.
 """
 
 from __future__ import annotations
 
+import json
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from blinker import Signal
+from blinker import NamedSignal, Signal
 
 from geraft import signals
 from geraft.common.logs import Logger
 from geraft.errors import NodeStopped
+from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.status import ReceiverStatus
-from geraft.runtime.told import STANDING, ToldSignals
-from geraft.threads.backends import NATIVE, Threads, pass_on
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, forward_interrupt
 from geraft.threads.native import monotonic, native_lock
-from geraft.threads.pool import Pool
-from geraft.threads.worker import Worker
+from geraft.threads.pool import ThreadPool
+from geraft.threads.waiters import Waiter, finish
+from geraft.threads.worker import WorkerThread
 
 log = Logger(__name__)
 
+
 QUEUE_MAX = 10_000
-"""Signals that nobody has come to yet, as where receivers run nothing can go on; beyond them the oldest are dropped."""
+"""Maximum number of queued signals; beyond it the oldest are dropped. Queues fill up if receivers can't run at all."""
 RECEIVER_QUEUE_MAX = 1_000
-"""Signals that wait for one slow receiver; beyond them its oldest are dropped: the last ones tell how things stand."""
+"""Maximum number of signals queued for a slow receiver; beyond it the oldest are dropped, as the newest matter most."""
 PATIENCE_SECONDS = 0.1
-"""For so long the others wait for one receiver."""
-TROUBLES_MAX = 100
-"""Receivers of which it is remembered that they raised, or were too slow."""
-MERGED = frozenset({signals.committed, signals.applied, signals.snapshot_fetch, signals.log_compacted})
-"""Several that wait are told as one: what counts is how far it is."""
+"""How long other receivers wait for one of them."""
+RECEIVER_ERRORS_MAX = 100
+"""Maximum number of receivers whose errors are counted."""
+COALESCED = frozenset({signals.committed, signals.applied, signals.snapshot_fetch, signals.log_compacted})
+"""Several queued signals of these kinds are sent as one, with the fields of the last: they report progress."""
 URGENT = frozenset({signals.leader_confirmed, signals.leader_lost})
-"""Told before all others, and in order among themselves: somebody has to end his work in time."""
-LOOK = object()
+"""Sent before all other signals, in order among themselves: receivers have to end their work in time."""
+CHECK_QUEUES = object()
 
 
-class _Sending(NamedTuple):
+class _QueuedSignal(NamedTuple):
     signal: Signal
     fields: dict[str, Any]
 
-    def take_in(self, later: _Sending) -> bool:
-        """Tell what the later one does, too, if that is possible."""
-        if later.signal is not self.signal or self.signal not in MERGED:
+    def coalesce(self, later: _QueuedSignal) -> bool:
+        """Merge a later signal into this one if both are of the same coalesced kind; True if it was merged."""
+        if later.signal is not self.signal or self.signal not in COALESCED:
             return False
         first_index = self.fields.get("first_index")
         self.fields.update(later.fields)
@@ -55,86 +61,92 @@ class _Sending(NamedTuple):
         return True
 
 
-class _Slow:
-    """A receiver that keeps the thread which tells it, and what waits for it meanwhile."""
+class _SlowReceiver:
+    """A receiver that blocks its thread, and the signals queued for it meanwhile."""
 
     def __init__(self, receiver: Callable[..., object]) -> None:
         self.receiver = receiver
         self.since = monotonic()
-        self.waiting: deque[_Sending] = deque()
+        self.waiting: deque[_QueuedSignal] = deque()
 
 
-class _Line:
-    """Signals that wait, and who has not heard yet the one whose turn it is."""
+class _SignalQueue:
+    """Queued signals, and the receivers that the current one has yet to reach."""
 
     def __init__(self) -> None:
-        self.waiting: deque[_Sending] = deque()
-        self.turn: deque[tuple[Callable[..., object], _Sending]] = deque()
+        self.waiting: deque[_QueuedSignal] = deque()
+        self.deliveries: deque[tuple[Callable[..., object], _QueuedSignal]] = deque()
 
 
-class _Trouble:
-    """What is remembered of a receiver by its name."""
+class _ReceiverErrors:
+    """Counts of dropped signals and exceptions, by the name of the receiver."""
 
     def __init__(self) -> None:
         self.dropped = 0
         self.failed = 0
 
 
-class _Teller(Worker):
-    """One of the dispatcher's threads. telling: what it tells just now, to whom and since when; slow: that receiver, if
-    it keeps the thread, which then belongs to it."""
+class _DispatcherThread(WorkerThread):
+    """One thread of the dispatcher.
 
-    def __init__(self, dispatcher: Dispatcher, on_crash: Callable[[BaseException], None], pool: Pool | None) -> None:
+    running: the running receiver and its start time. slow: the receiver that blocks this thread, which then serves it
+    alone.
+    """
+
+    def __init__(
+        self, dispatcher: SignalDispatcher, on_crash: Callable[[BaseException], None], pool: ThreadPool | None
+    ) -> None:
         super().__init__("geraft signal dispatcher", on_crash, pool)
         self._dispatcher = dispatcher
-        self.telling: tuple[Callable[..., object], float] | None = None
-        self.slow: _Slow | None = None
+        self.running: tuple[Callable[..., object], float] | None = None
+        self.slow: _SlowReceiver | None = None
 
     def work(self, item: Any) -> bool:
-        """Tell one receiver, so that whoever shares the thread has his turn; True if the receiver has kept it."""
-        if self._dispatcher.tell_one(self) and self.slow is None:
-            self.queue.put(LOOK)
+        """Call one receiver, then let other work of the thread run. True if the receiver has blocked the thread."""
+        if self._dispatcher.deliver_next(self) and self.slow is None:
+            self.queue.put(CHECK_QUEUES)
         return self.slow is not None
 
     def after_end(self) -> None:
-        """Another thread is in the place of one that was kept; else all that was sent is told first."""
-        while self.slow is None and self._dispatcher.tell_one(self):
+        """Send the remaining signals. A blocked thread serves only its receiver, as another one has replaced it."""
+        while self.slow is None and self._dispatcher.deliver_next(self):
             pass
         if self.slow is not None:
             self._dispatcher.catch_up(self.slow)
 
 
-class Dispatcher:
-    """Sends what it is given, in order. sender: what receivers get as the sender, the node. label: for the log.
+class SignalDispatcher:
+    """Sends signals in order to their receivers. sender: the node, which receivers get as the sender.
 
-    on_crash: told what ended one of its threads, which no receiver can do.
+    on_crash: gets the error that ended one of the threads; receivers can't cause that. label: name of the node in the
+    log.
     """
 
     def __init__(
-        self, sender: object, on_crash: Callable[[BaseException], None], pool: Pool | None = None, label: str = ""
+        self, sender: object, on_crash: Callable[[BaseException], None], pool: ThreadPool | None = None, label: str = ""
     ) -> None:
-        self.told = ToldSignals()
+        self.buffer = SignalBuffer()
         self._sender = sender
         self._on_crash = on_crash
         self._pool = pool
         self._label = label
-        self._threads: Threads = NATIVE
-        self._urgent, self._waiting = _Line(), _Line()
-        self._lock = native_lock()  # of what follows; held for a moment, never across a wait
-        self._teller = _Teller(self, on_crash, pool)
-        self._tellers = [self._teller]
-        self._slow: dict[tuple[int, int], _Slow] = {}
-        self._troubles: dict[str, _Trouble] = {}
+        self._threads: ThreadBackend = NATIVE_THREADS
+        self._urgent, self._waiting = _SignalQueue(), _SignalQueue()
+        self._lock = native_lock()  # guards the following; never held across a wait
+        self._thread = _DispatcherThread(self, on_crash, pool)
+        self._all_threads = [self._thread]
+        self._slow: dict[tuple[int, int], _SlowReceiver] = {}
+        self._errors: dict[str, _ReceiverErrors] = {}
         self._awake = False
         self._dropping = False
         self._ending = False
 
-    # What the node does with it
+    # Called by the node
 
     def send(self, signal: Signal, **fields: Any) -> None:
-        """Send soon, in order. Any thread, never blocks; costs next to nothing while nobody listens."""
-        if self.told.wanted or signal in STANDING:
-            self.told.note(signal, fields)
+        """Queue the signal. Any thread; never blocks. Costs next to nothing without receivers."""
+        if self.buffer.wanted or signal in STATE_SIGNALS:
+            self.buffer.note(signal, fields)
         if not signal.receivers:
             return
         waiting = (self._urgent if signal in URGENT else self._waiting).waiting
@@ -145,162 +157,161 @@ class Dispatcher:
             try:
                 waiting.popleft()
             except IndexError:
-                pass  # another thread has taken all of them
+                pass  # a dispatcher thread has emptied the queue
         else:
             self._dropping = False
-        waiting.append(_Sending(signal, fields))
+        waiting.append(_QueuedSignal(signal, fields))
         if not self._awake:
             self._awake = True
-            self._teller.queue.put(LOOK)
+            self._thread.queue.put(CHECK_QUEUES)
 
-    def listened(self, *of: Signal) -> bool:
-        """Whether anybody receives one of these signals of this node."""
+    def has_receivers(self, *of: Signal) -> bool:
+        """Whether one of these signals of this node has a receiver."""
         return any(signal.receivers and signal.has_receivers_for(self._sender) for signal in of)
 
     @property
     def waiting_count(self) -> int:
-        """Signals that nobody has heard yet. Any thread."""
+        """Number of queued signals. Any thread."""
         return len(self._waiting.waiting)
 
     @property
-    def telling(self) -> bool:
-        """Whether a receiver is at work for which others may have to wait. Any thread."""
-        return self._teller.telling is not None
+    def running(self) -> bool:
+        """Whether a receiver is running that may block others. Any thread."""
+        return self._thread.running is not None
 
-    def look_after(self) -> None:
-        """Let the others go on if one receiver keeps the thread. To be called now and then.
-
-        Any thread; never blocks.
-        """
-        teller = self._teller
-        telling = teller.telling
-        if telling is None or monotonic() - telling[1] < PATIENCE_SECONDS:
+    def replace_blocked_thread(self) -> None:
+        """Replace the thread if a receiver blocks it. To be called regularly, on any thread; never blocks."""
+        thread = self._thread
+        running = thread.running
+        if running is None or monotonic() - running[1] < PATIENCE_SECONDS:
             return
-        successor = _Teller(self, self._on_crash, self._pool)
+        successor = _DispatcherThread(self, self._on_crash, self._pool)
         try:
             successor.start(self._threads)
         except NodeStopped:
-            return  # the interpreter ends
+            return  # the interpreter is ending
         with self._lock:
-            needed = teller is self._teller and teller.telling is telling
+            needed = thread is self._thread and thread.running is running
             if needed:
-                receiver = telling[0]
-                teller.slow = self._slow[_identity(receiver)] = _Slow(receiver)
-                self._teller = successor
-                self._tellers = [one for one in self._tellers if not one.ended] + [successor]
+                receiver = running[0]
+                thread.slow = self._slow[_identity(receiver)] = _SlowReceiver(receiver)
+                self._thread = successor
+                self._all_threads = [one for one in self._all_threads if not one.ended] + [successor]
         if not needed:
             successor.end_soon()
             return
-        log.warning("%s: the receiver %s is slow: it gets a thread of its own for now", self._label, _name(receiver))
-        successor.queue.put(LOOK)
+        log.warning("%s: the receiver %s is slow: it gets its own thread for now", self._label, _name(receiver))
+        successor.queue.put(CHECK_QUEUES)
         if self._ending:
             successor.end_soon()
 
     @property
     def receivers(self) -> tuple[ReceiverStatus, ...]:
-        """Those that are slow at the moment, and those that ever raised, or for which signals were dropped."""
+        """Receivers that are slow at the moment, have raised, or have missed signals."""
         with self._lock:
             slow = {_name(one.receiver): one for one in self._slow.values()}
-            troubles = dict(self._troubles)
-        now, told = monotonic(), []
-        for name in sorted(slow.keys() | troubles.keys()):
-            one, trouble = slow.get(name), troubles.get(name) or _Trouble()
-            told.append(
+            errors = dict(self._errors)
+        now, statuses = monotonic(), []
+        for name in sorted(slow.keys() | errors.keys()):
+            one, counts = slow.get(name), errors.get(name) or _ReceiverErrors()
+            statuses.append(
                 ReceiverStatus(
                     name=name,
                     waiting=len(one.waiting) if one is not None else 0,
                     busy_seconds=now - one.since if one is not None else 0.0,
-                    dropped=trouble.dropped,
-                    failed=trouble.failed,
+                    dropped=counts.dropped,
+                    failed=counts.failed,
                 )
             )
-        return tuple(told)
+        return tuple(statuses)
 
-    # Its life, as that of a Worker
+    # Start and end, as for a WorkerThread
 
-    def start(self, threads: Threads = NATIVE) -> None:
-        """Begin to tell. threads: of which kind its own ones are."""
+    def start(self, threads: ThreadBackend = NATIVE_THREADS) -> None:
+        """Begin to send. threads: the kind of threads to use."""
         self._threads = threads
-        self._teller.start(threads)
-        self._teller.queue.put(LOOK)
+        self._thread.start(threads)
+        self._thread.queue.put(CHECK_QUEUES)
 
     @property
     def inside(self) -> bool:
-        """Whether a receiver makes this call."""
-        return any(teller.inside for teller in self._tellers)
+        """Whether the current call comes from a receiver."""
+        return any(thread.inside for thread in self._all_threads)
 
     def end_soon(self) -> None:
-        """Let the threads end once all that was sent is told; again is no error. Never blocks."""
+        """End the threads once all queued signals are sent. Never blocks; may be repeated."""
         self._ending = True
-        self._teller.end_soon()
+        self._thread.end_soon()
 
     def wait_until_ended(self, timeout_seconds: float) -> bool:
-        """After end_soon(): True once all is told. A receiver that hangs keeps no other one from hearing the end."""
+        """After end_soon: True once all signals are sent. A receiver that hangs does not delay the others."""
         deadline = monotonic() + timeout_seconds
-        while not self._teller.wait_until_ended(min(max(deadline - monotonic(), 0.0), PATIENCE_SECONDS)):
+        while not self._thread.wait_until_ended(min(max(deadline - monotonic(), 0.0), PATIENCE_SECONDS)):
             if monotonic() >= deadline:
                 return False
-            self.look_after()
-        return all(teller.wait_until_ended(max(deadline - monotonic(), 0.0)) for teller in self._tellers)
+            self.replace_blocked_thread()
+        return all(thread.wait_until_ended(max(deadline - monotonic(), 0.0)) for thread in self._all_threads)
 
     def stop(self, timeout_seconds: float) -> bool:
-        """End the threads once all is told; True if they ended in time."""
+        """End the threads once all signals are sent; True if they ended in time."""
         self.end_soon()
         return self.wait_until_ended(timeout_seconds)
 
-    # What its threads do
+    # Called by its threads
 
-    def tell_one(self, teller: _Teller) -> bool:
-        """Tell one receiver what is next; False if nothing is. In the thread that is not kept by anyone."""
-        self._awake = False  # first: whatever is sent from now on wakes us again
-        line = self._urgent if self._has_turn(self._urgent) else self._waiting
-        if not self._has_turn(line):
+    def deliver_next(self, thread: _DispatcherThread) -> bool:
+        """Call the next receiver; False if nothing is queued. Only on the thread that no receiver blocks."""
+        self._awake = False  # first: signals queued from now on wake the thread again
+        queue = self._urgent if self._has_delivery(self._urgent) else self._waiting
+        if not self._has_delivery(queue):
             return False
-        receiver, sending = line.turn.popleft()
-        if not (self._slow and self._left_to_slow(receiver, sending)):
-            teller.telling = receiver, monotonic()
+        receiver, sending = queue.deliveries.popleft()
+        if not (self._slow and self._queue_if_slow(receiver, sending)):
+            thread.running = receiver, monotonic()
             self._call(receiver, sending)
-            with self._lock:  # look_after has seen us with this receiver, or never will
-                teller.telling = None
+            with self._lock:  # replace_blocked_thread either has marked this receiver as slow, or will not
+                thread.running = None
         return True
 
-    def _has_turn(self, line: _Line) -> bool:
-        """Whether somebody of this line is to hear something now."""
-        waiting = line.waiting
-        while not line.turn and waiting:
+    def _has_delivery(self, queue: _SignalQueue) -> bool:
+        """Whether this queue has a receiver to call. Takes the next signal from it if needed."""
+        waiting = queue.waiting
+        while not queue.deliveries and waiting:
             try:
                 sending = waiting.popleft()
-                while waiting and sending.take_in(waiting[0]):
+                while waiting and sending.coalesce(waiting[0]):
                     waiting.popleft()
             except IndexError:
-                continue  # a thread that sends has just dropped it
-            line.turn.extend((receiver, sending) for receiver in list(sending.signal.receivers_for(self._sender)))
-        return bool(line.turn)
+                continue  # `send` has dropped it from the full queue
+            queue.deliveries.extend(
+                (receiver, sending) for receiver in list(sending.signal.receivers_for(self._sender))
+            )
+        return bool(queue.deliveries)
 
-    def _left_to_slow(self, receiver: Callable[..., object], sending: _Sending) -> bool:
-        """Whether the receiver is slow; then it gets this one later, in its own thread."""
+    def _queue_if_slow(self, receiver: Callable[..., object], sending: _QueuedSignal) -> bool:
+        """Queue the signal for the receiver's own thread if it is slow; True if so."""
         with self._lock:
             slow = self._slow.get(_identity(receiver))
             if slow is None:
                 return False
             waiting = slow.waiting
-            if waiting and waiting[-1].take_in(sending):
+            if waiting and waiting[-1].coalesce(sending):
                 return True
-            waiting.append(_Sending(sending.signal, dict(sending.fields)))
+            waiting.append(_QueuedSignal(sending.signal, dict(sending.fields)))
             if len(waiting) <= RECEIVER_QUEUE_MAX:
                 return True
             waiting.popleft()
-            trouble = self._trouble_of(receiver)
-            trouble.dropped += 1
-            first = trouble.dropped == 1
+            counts = self._errors_of(receiver)
+            counts.dropped += 1
+            first = counts.dropped == 1
         if first:
             log.warning(
                 "%s: some signals are dropped for the receiver %s, which is too slow", self._label, _name(receiver)
             )
         return True
 
-    def catch_up(self, slow: _Slow) -> None:
-        """In the receiver's own thread: tell it what has waited, until it hears what all others hear."""
+    def catch_up(self, slow: _SlowReceiver) -> None:
+        """Send a slow receiver its queued signals, on its own thread, until it has caught up."""
         while True:
             with self._lock:
                 if not slow.waiting:
@@ -308,31 +319,114 @@ class Dispatcher:
                     return
                 sending = slow.waiting.popleft()
                 slow.since = monotonic()
-            if slow.receiver in list(sending.signal.receivers_for(self._sender)):  # not disconnected meanwhile
+            if slow.receiver in list(sending.signal.receivers_for(self._sender)):  # it may have been disconnected
                 self._call(slow.receiver, sending)
 
-    def _call(self, receiver: Callable[..., object], sending: _Sending) -> None:
+    def _call(self, receiver: Callable[..., object], sending: _QueuedSignal) -> None:
         try:
             receiver(self._sender, **sending.fields)
-        except BaseException as error:  # one that calls sys.exit() ends neither us nor the node
-            log.exception("a receiver of the signal %s raised", getattr(sending.signal, "name", sending.signal))
+        except BaseException as error:  # sys.exit() in a receiver must end neither the thread nor the node
+            signal = getattr(sending.signal, "name", sending.signal)
+            if isinstance(error, NodeStopped) and error.cause is None:
+                log.info("a receiver of the signal %s called a stopped node", signal)
+                return
+            log.exception("a receiver of the signal %s raised", signal)
             with self._lock:
-                self._trouble_of(receiver).failed += 1
-            pass_on(error)
+                self._errors_of(receiver).failed += 1
+            forward_interrupt(error)
 
-    def _trouble_of(self, receiver: Callable[..., object]) -> _Trouble:
-        """What is remembered of it, from now on. With the lock held."""
+    def _errors_of(self, receiver: Callable[..., object]) -> _ReceiverErrors:
+        """The counts of this receiver. Call with the lock held."""
         name = _name(receiver)
-        if name not in self._troubles and len(self._troubles) >= TROUBLES_MAX:
-            del self._troubles[next(iter(self._troubles))]
-        return self._troubles.setdefault(name, _Trouble())
+        if name not in self._errors and len(self._errors) >= RECEIVER_ERRORS_MAX:
+            del self._errors[next(iter(self._errors))]
+        return self._errors.setdefault(name, _ReceiverErrors())
 
 
 def _identity(receiver: Any) -> tuple[int, int]:
-    """The same for each of the objects that stand for one bound method."""
+    """Identifies a receiver. Python makes a new object each time a bound method is accessed."""
     return id(getattr(receiver, "__func__", receiver)), id(getattr(receiver, "__self__", None))
 
 
 def _name(receiver: Any) -> str:
     name = getattr(receiver, "__qualname__", type(receiver).__qualname__)
     return f"{getattr(receiver, '__module__', '')}.{name}"
+
+
+PROCESS_SIGNALS = frozenset(
+    {
+        signals.node_started,
+        signals.node_stopping,
+        signals.node_stopped,
+        signals.hub_stalled,
+        signals.leader_confirmed,
+        signals.leader_lost,
+        signals.lease_lost,
+        signals.write_traced,
+    }
+)
+"""Signals about the process that runs the node, or that start work which only one process may do."""
+SHARED_SIGNALS: dict[str, Signal] = {
+    name: signal
+    for name, signal in vars(signals).items()
+    if isinstance(signal, NamedSignal) and signal not in PROCESS_SIGNALS
+}
+STATE_SIGNALS = frozenset({signals.role_changed, signals.leader_changed, signals.configuration_changed})
+"""Signals whose last occurrence describes the present state. A new reader gets them first."""
+KEPT_MAX = 1_000
+WANTED_SECONDS = 30.0
+"""How long other signals are kept after a read, as the reader will ask again."""
+
+
+class SignalBuffer:
+    """Keeps sent signals for other processes that have the node open. Any thread. Costs next to nothing without
+    readers.
+
+    wanted: whether it needs more signals than those of STATE_SIGNALS.
+    """
+
+    def __init__(self) -> None:
+        self.wanted = False
+        self._wanted_until = 0.0
+        self._guard = native_lock()  # protects the attributes below; held for a moment only
+        self._standing: dict[str, pb.Signal] = {}
+        self._kept: deque[pb.Signal] = deque(maxlen=KEPT_MAX)
+        self._last = time.time_ns() // 1000
+        """Number of the newest signal. Starts with the time, so that a later process of the node has higher numbers."""
+        self._waiting: list[Waiter] = []
+
+    def note(self, signal: Signal, fields: dict[str, Any]) -> None:
+        name = getattr(signal, "name", "")
+        if name not in SHARED_SIGNALS:
+            return
+        record = pb.Signal(name=name, fields=json.dumps(fields, default=repr))
+        with self._guard:
+            if signal in STATE_SIGNALS:
+                self._standing[name] = record
+            self._last += 1
+            if monotonic() > self._wanted_until:
+                self.wanted = False
+                self._kept.clear()
+            else:
+                self._kept.append(record)
+            waiting, self._waiting = self._waiting, []
+        finish(waiting, [None] * len(waiting))
+
+    def read(self, after: int, wait_seconds: float) -> pb.ReadSignalsRep:
+        """Signals after the number `after`. Blocks until there is one, at most wait_seconds."""
+        deadline = monotonic() + wait_seconds
+        while True:
+            waiter = Waiter()
+            with self._guard:
+                now = monotonic()
+                self.wanted, self._wanted_until = True, now + wait_seconds + WANTED_SECONDS
+                missed = self._last - after
+                if not 0 <= missed <= len(self._kept):
+                    return pb.ReadSignalsRep(signals=self._standing.values(), last=self._last)
+                if missed or now >= deadline:
+                    return pb.ReadSignalsRep(signals=list(self._kept)[len(self._kept) - missed :], last=self._last)
+                self._waiting.append(waiter)
+            waiter.wait(deadline - now)
+            with self._guard:
+                if waiter in self._waiting:
+                    self._waiting.remove(waiter)

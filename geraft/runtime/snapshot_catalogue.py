@@ -1,4 +1,4 @@
-"""Which snapshots a node has, which of them can be read, and whose bytes are to stay."""
+"""SnapshotCatalogue: which snapshots a node has, which are readable, and which may be deleted."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageCorrupt, StorageError
 from geraft.storage.base import StoredState
 from geraft.threads.native import native_lock
-from geraft.threads.queues import Lock
-from geraft.threads.yield_timer import Turns
+from geraft.threads.queues import CooperativeLock
+from geraft.threads.yield_timer import YieldTimer
 
 log = Logger(__name__)
 
@@ -23,11 +23,11 @@ SNAPSHOTS_KEPT = 2
 
 
 class SnapshotCatalogue:
-    """What the store's catalogue is, or is about to be, and the bytes that the app holds. Any thread.
+    """The catalogue in the store, including pending changes, and the snapshots that the app holds. Any thread.
 
-    forget: takes a snapshot out of the store's catalogue, and then calls `forgotten`. found_damaged: told of each that
-    can't be read, once; failed: of each that could not at the start. damaged: by index, why it can't be read.
-    unrecorded: the indexes of those that were made and are on their way into the catalogue.
+    forget: removes a snapshot from the store's catalogue, and then calls `forgotten`. found_damaged: called once for
+    each snapshot that turns out to be unreadable; failed: likewise at the start. damaged: errors of unreadable
+    snapshots, by index. unrecorded: indexes of new snapshots that the store is about to record.
     """
 
     def __init__(
@@ -41,39 +41,39 @@ class SnapshotCatalogue:
         self._app = app
         self._forget = forget
         self._found_damaged = found_damaged
-        self._tell_failed = failed
-        self._guard = native_lock()  # of what follows; held for a moment
+        self._report_failure = failed
+        self._guard = native_lock()  # guards the following; never held across a wait
         self._recorded: dict[int, Snapshot] = {}
         self.damaged: dict[int, str] = {}
-        self._leases: Counter[int] = Counter()
+        self._in_use: Counter[int] = Counter()
         self._forgetting: set[int] = set()
         self.unrecorded: set[int] = set()
-        self._arriving: Counter[int] = Counter()  # by index: fetches of it that may yet get into the catalogue
-        self._distrusted = range(0)  # indexes at which the app's state may have been wrong
-        self._deletion = Lock()  # held while bytes are deleted, and nothing is about to arrive in their place
+        self._arriving: Counter[int] = Counter()  # number of fetches by index that may yet be recorded
+        self._distrusted = range(0)  # indexes at which the app's state may have differed from the majority's
+        self._deletion = CooperativeLock()  # held while a snapshot is deleted, so that no fetch writes in its place
 
-    # What there is
+    # Queries
 
     @property
     def newest(self) -> Snapshot | None:
-        """The newest that can be read, as far as is known."""
+        """The newest snapshot that is not known to be damaged."""
         with self._guard:
             sound = self._sound()
             return self._recorded[sound[-1]] if sound else None
 
     @property
     def newest_index(self) -> int:
-        """The index of the newest that can be read, 0 if there is none."""
+        """Index of `newest`, 0 if there is none."""
         with self._guard:
             return max(self._sound(), default=0)
 
     def _sound(self) -> list[int]:
-        """The indexes of those that can be read, ascending. With the guard held."""
+        """Indexes of readable snapshots, ascending. Call with the guard held."""
         return sorted(self._recorded.keys() - self.damaged.keys())
 
     @property
     def lacks_newest(self) -> bool:
-        """Whether the newest snapshot can't be read, and no other one was made since."""
+        """Whether the newest snapshot is unreadable and no newer one was made."""
         if not self.damaged:
             return False
         with self._guard:
@@ -81,40 +81,41 @@ class SnapshotCatalogue:
 
     @property
     def error(self) -> str:
-        """Why the newest one can't be read; "" if it can."""
+        """Why the newest snapshot is unreadable; "" if it is readable."""
         with self._guard:
             return self.damaged.get(max(self._recorded, default=0), "")
 
     def is_there(self, index: int) -> tuple[bool, bool]:
-        """Whether one of index or a newer one is recorded and can be read, and whether that of index is about to be."""
+        """Whether this or a newer snapshot is recorded and readable, and whether this one is about to be recorded."""
         with self._guard:
             return max(self._sound(), default=0) >= index, self._may_be_recorded(index)
 
     def may_be_recorded(self, index: int) -> bool:
-        """Whether there are bytes, made here or the leader's, of which a record is on its way."""
+        """Whether the app holds a new or fetched snapshot of this index that is about to be recorded."""
         with self._guard:
             return self._may_be_recorded(index)
 
     def _may_be_recorded(self, index: int) -> bool:
         return index in self.unrecorded or self._arriving[index] > 0
 
-    # What comes and goes
+    # Changes
 
     def made(self, index: int) -> None:
-        """The app holds it durably, and its record is on the way."""
+        """The app has stored a new snapshot, which is about to be recorded."""
         with self._guard:
             self.unrecorded.add(index)
 
     def arrives(self, index: int) -> None:
-        """A fetched snapshot is about to be stored: its bytes stay as they are until it is recorded or discarded.
+        """A fetched snapshot is about to be stored. It is kept until it is recorded or discarded.
 
-        Blocks while another one is being deleted, which may have that index.
+        Blocks while a snapshot is being deleted, as that may have the same index.
         """
         with self._deletion, self._guard:
             self._arriving[index] += 1
 
     def discard(self, index: int, *, fetched: bool) -> None:
-        """It will not be recorded. fetched: it had arrived, or failed to."""
+        """End the protection of a new snapshot that will not be recorded. fetched: whether it comes from the leader,
+        complete or not."""
         with self._guard:
             if fetched:
                 self._end_arrival(index)
@@ -127,7 +128,7 @@ class SnapshotCatalogue:
             del self._arriving[index]
 
     def recorded(self, snapshot: Snapshot) -> None:
-        """The store's catalogue has it."""
+        """The store has recorded the snapshot."""
         with self._guard:
             self._recorded[snapshot.index] = snapshot
             self.damaged.pop(snapshot.index, None)
@@ -138,12 +139,12 @@ class SnapshotCatalogue:
             self.distrust(distrusted.start - 1, distrusted.stop - 1)
 
     def collect(self) -> None:
-        """The two newest that can be read stay. All others may go, but not before there are two."""
+        """Forget all snapshots but the two newest readable ones. Forgets none before there are two."""
         with self._guard:
             kept = self._sound()[-SNAPSHOTS_KEPT:]
             others = sorted(self._recorded.keys() - set(kept)) if len(kept) == SNAPSHOTS_KEPT else []
-            # One that is made again in place of a damaged one has its record on the way: to forget it would hit both.
-            busy = self._forgetting | {index for index in others if self._leases[index] or self._may_be_recorded(index)}
+            # A snapshot that replaces a damaged one of the same index is about to be recorded: both would be forgotten.
+            busy = self._forgetting | {index for index in others if self._in_use[index] or self._may_be_recorded(index)}
             outdated = [index for index in others if index not in busy]
             for index in outdated:
                 del self._recorded[index]
@@ -153,12 +154,12 @@ class SnapshotCatalogue:
             self._forget(index)
 
     def forgotten(self, index: int) -> None:
-        """The store's catalogue no longer has it: its bytes may go."""
+        """The store has removed the snapshot from its catalogue, so it may be deleted."""
         with self._guard:
             self._forgetting.discard(index)
 
     def delete(self, index: int) -> None:
-        """The bytes, unless what is there now is recorded, or may yet be: that was put in their place meanwhile."""
+        """Delete the snapshot from the app, unless a newer one with the same index is recorded or about to be."""
         with self._deletion:
             with self._guard:
                 if index in self._recorded or index in self._forgetting or self._may_be_recorded(index):
@@ -169,20 +170,20 @@ class SnapshotCatalogue:
                 log.exception("snapshot %d could not be deleted; the next start tries again", index)
 
     def distrust(self, sound_index: int, last_index: int) -> None:
-        """The app's state was wrong at last_index, and had been right at sound_index: what was made since is no use."""
+        """Mark snapshots as damaged that were made after sound_index, the last check that matched the majority's."""
         with self._guard:
             self._distrusted = range(sound_index + 1, last_index + 1)
             made_since = [self._recorded[index] for index in self._sound() if index in self._distrusted]
         for snapshot in made_since:
-            self._give_up(snapshot, StorageCorrupt("the state that it holds is not that of a majority"))
+            self._mark_damaged(snapshot, StorageCorrupt("the state that it holds is not that of a majority"))
 
-    # What is read
+    # Reading
 
     @contextlib.contextmanager
     def reading(self, last_entry: EntryId) -> Iterator[tuple[Snapshot, Iterator[bytes]]]:
-        """A snapshot and its bytes, which stay as long as the context lasts, and are checked while they are read.
+        """A snapshot and its bytes, which are checked while they are read. It is not deleted within the context.
 
-        Raises KeyError if there is none, StorageCorrupt if it is known that it can't be read.
+        Raises KeyError if there is no such snapshot, StorageCorrupt if it is known to be damaged.
         """
         with self._guard:
             snapshot = self._recorded[last_entry.index]
@@ -190,14 +191,14 @@ class SnapshotCatalogue:
                 raise KeyError(last_entry)
             if snapshot.index in self.damaged:
                 raise StorageCorrupt(self.damaged[snapshot.index])
-            self._leases[snapshot.index] += 1
+            self._in_use[snapshot.index] += 1
         try:
             yield snapshot, self._checked(snapshot)
         finally:
-            self._end_lease(snapshot.index)
+            self._release(snapshot.index)
 
     def _checked(self, snapshot: Snapshot) -> Iterator[bytes]:
-        """The bytes of a recorded snapshot. If they can't be read, or are not what was recorded, it gives way."""
+        """The bytes of a snapshot. Marks it as damaged if they can't be read or do not match the record."""
         size_bytes, checksum = 0, 0
         try:
             for chunk in self._app.open_snapshot(snapshot.index):
@@ -206,49 +207,49 @@ class SnapshotCatalogue:
                 yield chunk
             _compare(snapshot, size_bytes, checksum)
         except Exception as error:
-            self._give_up(snapshot, error)
+            self._mark_damaged(snapshot, error)
             raise
 
     def newest_checked(self, stack: contextlib.ExitStack) -> Snapshot | None:
-        """The newest that can be read, kept as long as the stack: what is made of a damaged one would look sound."""
+        """The newest snapshot that is really readable, kept until the stack ends. A fold must not use a damaged one."""
         while (snapshot := self.newest) is not None:
             with self._guard:
-                self._leases[snapshot.index] += 1
-            stack.callback(self._end_lease, snapshot.index)
+                self._in_use[snapshot.index] += 1
+            stack.callback(self._release, snapshot.index)
             try:
                 self._check(snapshot)
                 break
             except Exception as error:
-                self._give_up(snapshot, error)
+                self._mark_damaged(snapshot, error)
         return snapshot
 
-    def _end_lease(self, index: int) -> None:
+    def _release(self, index: int) -> None:
         with self._guard:
-            self._leases[index] -= 1
+            self._in_use[index] -= 1
         self.collect()
 
     def _check(self, snapshot: Snapshot) -> None:
         _compare(snapshot, *measure(self._app.open_snapshot(snapshot.index)))
 
-    def _give_up(self, snapshot: Snapshot, error: Exception) -> None:
-        """It can't be read: go on from the one before.
+    def _mark_damaged(self, snapshot: Snapshot, error: Exception) -> None:
+        """Mark a snapshot as damaged, so that the one before it is used.
 
-        Its record and its bytes stay until two others can be read: it may be a passing trouble of the disk.
+        Its record and its bytes stay until two others are readable, as the disk error may be temporary.
         """
         with self._guard:
             if self._recorded.get(snapshot.index) is not snapshot or snapshot.index in self.damaged:
                 return
             sentence = self.damaged[snapshot.index] = f"snapshot {snapshot.index} can't be read: {error}"
-        log.error("%s; the app is asked for another one", sentence)
+        log.error("%s; the app is asked for a new one", sentence)
         self._found_damaged(snapshot, error)
 
     # At the start
 
     def recover(self, state: StoredState) -> Snapshot | None:
-        """Let the app become the state of the newest snapshot that is whole, and sweep what no catalogue knows of.
+        """Install the newest readable snapshot in the app, and delete snapshots that the catalogue does not have.
 
-        Gives that snapshot, None if there is none and the log begins at 1. Damage is told, and kept as while we run.
-        On the applier's thread, before anything runs. Raises StorageCorrupt if no snapshot is left that the log
+        Returns that snapshot, or None if there is none and the log begins at 1. Reports damaged ones. Call on the
+        applier's thread before any other work. Raises StorageCorrupt if no readable snapshot is left that the log
         continues.
         """
         chosen = None
@@ -261,7 +262,7 @@ class SnapshotCatalogue:
             except StorageError as error:
                 self.damaged[snapshot.index] = f"snapshot {snapshot.index} can't be read: {error}"
                 log.error("%s", self.damaged[snapshot.index])
-                self._tell_failed(snapshot.index, error)
+                self._report_failure(snapshot.index, error)
                 continue
             chosen = snapshot
             break
@@ -269,7 +270,7 @@ class SnapshotCatalogue:
             if state.base.index > 0:
                 reasons = "; ".join(self.damaged.values()) or "the catalogue has none"
                 raise StorageCorrupt(
-                    f"the log begins after entry {state.base.index}, and no snapshot is left that reaches there"
+                    f"the log begins after entry {state.base.index}, and no readable snapshot reaches that entry"
                     f" ({reasons}). Restore the files of the snapshots, or remove the node from the cluster and add it"
                     " again under a new id with an empty store"
                 )
@@ -278,7 +279,7 @@ class SnapshotCatalogue:
         return chosen
 
     def keep(self, state: StoredState) -> Snapshot | None:
-        """As recover, for an app that has a newer state of its own: nothing is installed, and so none is read yet."""
+        """As `recover`, for an app that resumes from newer state on its own disk: installs and checks nothing."""
         self._begin_with(state)
         return state.snapshots[-1] if state.snapshots else None
 
@@ -286,23 +287,23 @@ class SnapshotCatalogue:
         self._recorded = {each.index: each for each in state.snapshots}
         for index in self._app.list_snapshots():
             if index not in self._recorded:
-                log.info("snapshot %d was never recorded: it is deleted", index)
+                log.info("snapshot %d was never recorded and is deleted", index)
                 self.delete(index)
 
 
 def _compare(snapshot: Snapshot, size_bytes: int, checksum: int) -> None:
     if (size_bytes, checksum) != (snapshot.size_bytes, snapshot.checksum):
         raise StorageCorrupt(
-            f"snapshot {snapshot.index} has {size_bytes} bytes with checksum {checksum:08x}, recorded are"
+            f"snapshot {snapshot.index} has {size_bytes} bytes with checksum {checksum:08x}, but its record says"
             f" {snapshot.size_bytes} with {snapshot.checksum:08x}"
         )
 
 
 def measure(chunks: Iterator[bytes]) -> tuple[int, int]:
-    """Size in bytes and CRC-32 of what the chunks hold; keeps none of them."""
-    size_bytes, checksum, turns = 0, 0, Turns()
+    """Size in bytes and CRC-32 of all chunks together."""
+    size_bytes, checksum, yield_timer = 0, 0, YieldTimer()
     for chunk in chunks:
-        turns.take()
+        yield_timer.yield_if_due()
         size_bytes += len(chunk)
         checksum = crc32(chunk, checksum)
     return size_bytes, checksum

@@ -1,4 +1,4 @@
-"""Fetches a snapshot from the leader: bytes stream from the network into the app, never all of them in memory."""
+"""SnapshotFetch: a snapshot that streams from the leader into the app, without ever being in memory as a whole."""
 
 from __future__ import annotations
 
@@ -10,29 +10,29 @@ from geraft.core.entries import EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageCorrupt
 from geraft.threads.native import monotonic
-from geraft.threads.queues import Queue
+from geraft.threads.queues import CooperativeQueue
 
 log = Logger(__name__)
 
 PIPE_BYTES_MAX = 4 * 1024 * 1024
-"""Between the network and the app; the network waits while so much has not been taken."""
+"""Most bytes between the network and the app. Beyond them, the network waits for the app."""
 PROGRESS_SECONDS = 5.0
-"""How often the log tells how far a fetch is."""
+"""Interval at which the progress of a fetch is logged."""
 
 
 class FetchCancelled(Exception):
-    """Raised into save_snapshot while it waits for bytes of a fetch that was given up."""
+    """The fetch was cancelled. Raised in save_snapshot while it waits for bytes."""
 
 
 class FetchFailed(Exception):
-    """Raised into save_snapshot: the rest can't be had."""
+    """The rest of the snapshot can't be fetched. Raised in save_snapshot while it waits for bytes."""
 
 
 class SnapshotFetch:
-    """One snapshot on its way from the leader.
+    """A snapshot that is being fetched from the leader. The transport puts bytes in; the applier's thread takes them
+    out.
 
-    The transport puts in what comes, from wherever it runs; one thread, the applier's, takes it out.
-    offset: how many bytes have come, so from where a broken stream is taken up again. error: why it could not be had.
+    offset: bytes received so far, which is where a broken stream resumes. error: why the fetch failed.
     """
 
     def __init__(self, leader: str, last_entry: EntryId) -> None:
@@ -45,19 +45,19 @@ class SnapshotFetch:
         self.error = ""
         self._taken_bytes = 0
         self._checksum = 0
-        self._pipe = Queue()  # of Snapshot | bytes | Exception | None
-        self._told_at = monotonic()
+        self._pipe = CooperativeQueue()  # of Snapshot | bytes | Exception | None
+        self._logged_at = monotonic()
 
-    # The transport's end ----------------------------------------------------------------------------------------------
+    # Called by the transport ------------------------------------------------------------------------------------------
 
     @property
     def full(self) -> bool:
-        """Whether the app shall take some of it first."""
+        """Whether the transport has to wait until the app has taken more bytes."""
         return self.offset - self._taken_bytes > PIPE_BYTES_MAX
 
     @property
     def size_bytes(self) -> int:
-        """The size of the whole snapshot; 0 until its record has come."""
+        """Size of the whole snapshot; 0 until its record has arrived."""
         return self.snapshot.size_bytes if self.snapshot is not None else 0
 
     @property
@@ -65,7 +65,7 @@ class SnapshotFetch:
         return self.snapshot is not None and self.offset == self.snapshot.size_bytes
 
     def begin(self, snapshot: Snapshot) -> bool:
-        """The record, at the head of every stream; False if it is another one than before: then it can't go on."""
+        """Take the record that begins every stream. False if it has changed, so the fetch can't resume."""
         if self.snapshot is None:
             if snapshot.last_entry != self.last_entry:
                 return False
@@ -78,41 +78,41 @@ class SnapshotFetch:
         snapshot = self.snapshot
         assert snapshot is not None, "the record comes first"
         if self.offset + len(chunk) > snapshot.size_bytes:
-            self.fail(f"{self.leader} sends more than the {snapshot.size_bytes} bytes that its record tells of")
+            self.fail(f"{self.leader} sends more than the {snapshot.size_bytes} bytes of the snapshot's record")
             return
         self.offset += len(chunk)
         self._pipe.put(chunk)
         now = monotonic()
-        if now - self._told_at >= PROGRESS_SECONDS:
-            self._told_at = now
+        if now - self._logged_at >= PROGRESS_SECONDS:
+            self._logged_at = now
             log.info("snapshot %d.%d: %d of %d bytes", *self.last_entry, self.offset, snapshot.size_bytes)
 
     def finish(self) -> None:
-        """All of it was put."""
+        """All bytes were put in."""
         self._pipe.put(None)
 
     def fail(self, sentence: str) -> None:
-        """The rest can't be had."""
+        """End the fetch, as the rest can't be had."""
         self.ended = True
         self._pipe.put(FetchFailed(sentence))
 
     def cancel(self) -> None:
-        """Give it up. Any thread; again is no error."""
+        """Cancel the fetch. Any thread; may be repeated."""
         self.cancelled = self.ended = True
         self._pipe.put(FetchCancelled())
 
-    # The app's end ----------------------------------------------------------------------------------------------------
+    # Called by the applier --------------------------------------------------------------------------------------------
 
     def save(self, save_snapshot: Callable[[Iterator[bytes], int], None]) -> Snapshot:
-        """Let the app store it, and give its record. Blocks until all has come, or raises what went wrong."""
+        """Have the app store the snapshot; returns its record. Blocks until it is complete, or raises the error."""
         snapshot = self._pipe.get()
         if not isinstance(snapshot, Snapshot):
             assert isinstance(snapshot, Exception), "the record comes first"
             raise snapshot
         chunks = self._chunks(snapshot)
         save_snapshot(chunks, snapshot.index)
-        for _ in chunks:  # an app that stops before the end has not seen whether the bytes are right
-            raise StorageCorrupt(f"save_snapshot of {snapshot.index} left some of the bytes")
+        for _ in chunks:  # the checksum is compared after the last chunk, so the app must take all of them
+            raise StorageCorrupt(f"save_snapshot of {snapshot.index} did not read all bytes")
         if self.cancelled:
             raise FetchCancelled
         return snapshot

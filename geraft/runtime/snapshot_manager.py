@@ -1,39 +1,98 @@
-"""Keeps the snapshots of a node: has new ones recorded, folds, and throws outdated ones away."""
+"""SnapshotManager: makes snapshots by copy or fold, has them recorded, and deletes outdated ones."""
 
 from __future__ import annotations
 
 import contextlib
 import logging
 import math
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, NamedTuple, overload
 
-from geraft.app import RaftApp, hears_time
+from gevent.event import Event
+
+from geraft.app import RaftApp, needs_copied_snapshots
 from geraft.common.logs import Logger
-from geraft.core.events import SnapshotDamaged, SnapshotMade
+from geraft.core.events import SnapshotCreated, SnapshotDamaged
 from geraft.core.snapshots import Snapshot
-from geraft.errors import SnapshotFailed, StorageError
-from geraft.runtime.logged_commands import LoggedCommands
+from geraft.errors import SnapshotFailed, StorageError, StorageFailed
+from geraft.replicated.sessions import SessionTable, commands_for_app
+from geraft.runtime.log_io import read_log
 from geraft.runtime.snapshot_catalogue import SnapshotCatalogue, measure
 from geraft.storage.base import RaftStorage
-from geraft.threads.native import native_lock
-from geraft.threads.pool import Pool
+from geraft.threads.native import monotonic, native_lock
+from geraft.threads.pool import ThreadPool
 from geraft.threads.waiters import Waiter, fail, finish
-from geraft.threads.worker import Worker
+from geraft.threads.worker import WorkerThread
+from geraft.threads.yield_timer import YieldTimer
 
 log = Logger(__name__)
 
+
+READ_BYTES = 4 * 1024 * 1024
+"""Bytes of the log that a fold reads at a time."""
+
+
+class LoggedCommands(Sequence[bytes]):
+    """Commands for a fold: those that the app got after a snapshot (None: from the start) up to the entry last_index.
+
+    Each iteration reads them from the store, a few MiB at a time. A command that a client repeated appears once, as
+    determined by the session table of the snapshot. Raises StorageFailed if the log has lost some of them.
+    """
+
+    def __init__(self, storage: RaftStorage, after: Snapshot | None, last_index: int) -> None:
+        self._storage = storage
+        self._first_index = after.index + 1 if after is not None else 1
+        self._sessions = after.sessions if after is not None else b""
+        self._last_index = last_index
+        self._length: int | None = None
+
+    def __iter__(self) -> Iterator[bytes]:
+        index, table, yield_timer = self._first_index, SessionTable.decode(self._sessions), YieldTimer()
+        while index <= self._last_index:
+            batches = read_log(self._storage, index, self._last_index, READ_BYTES)
+            if not batches:
+                raise StorageFailed(f"entry {index} is no longer in the log")
+            for command in commands_for_app(table, batches):
+                yield_timer.yield_if_due()
+                yield command
+            index = batches[-1].last_index + 1
+
+    def __len__(self) -> int:
+        if self._length is None:
+            self._length = sum(1 for _ in self)
+        return self._length
+
+    @overload
+    def __getitem__(self, key: int) -> bytes: ...
+
+    @overload
+    def __getitem__(self, key: slice) -> Sequence[bytes]: ...
+
+    def __getitem__(self, key: int | slice) -> bytes | Sequence[bytes]:
+        if isinstance(key, slice):
+            return list(self)[key]
+        wanted = key if key >= 0 else len(self) + key
+        for position, command in enumerate(self):
+            if position == wanted:
+                return command
+        raise IndexError(key)
+
+
+PREPARE_SECONDS = 0.002
+"""Pause between two steps by which an app prepares a copy."""
 FAILURES_MAX = 10
-"""More count as so many. Each doubles the time to the next attempt, and an app may ask in vain thousands of times."""
+"""Maximum number of counted failures. Each doubles the time to the next attempt, and an app may fail very often."""
 BATCH_BYTES = 256
-"""What a batch takes in the log beside its entries, roughly."""
+"""Approximate size of a batch in the log beside its entries."""
 ENDED = "the node ended before the snapshot was made and recorded"
 
 
-class Copy(NamedTuple):
-    """The app has a copy of its state after snapshot_index. store: makes it durable; None: it is already.
+class CopiedState(NamedTuple):
+    """A copy of the app's state after snapshot_index. store: makes it durable; None if it already is.
 
-    by_growth: nobody asked for it but the log, which had grown.
+    by_growth: whether only the size of the log caused it, not a request.
     """
 
     snapshot_index: int
@@ -42,10 +101,11 @@ class Copy(NamedTuple):
     by_growth: bool
 
 
-class Fold(NamedTuple):
-    """The app shall make the snapshot of snapshot_index from an older one and the log. waiting: who wants to know.
+class FoldWork(NamedTuple):
+    """Have the app fold an older snapshot and the log into a snapshot of snapshot_index. waiting: callers that asked
+    for it.
 
-    by_growth: as in Copy.
+    by_growth: as in CopiedState.
     """
 
     snapshot_index: int
@@ -54,22 +114,22 @@ class Fold(NamedTuple):
     by_growth: bool
 
 
-class Delete(NamedTuple):
-    """The bytes of the snapshot of snapshot_index are of no use, unless the catalogue has it, or may be about to."""
+class DeleteWork(NamedTuple):
+    """Delete the app's snapshot of snapshot_index, unless one of that index is recorded or about to be."""
 
     snapshot_index: int
 
 
-class SnapshotManager(Worker):
-    """Does with snapshots what takes long, beside the hub, the log writer and the applier.
+class SnapshotManager(WorkerThread):
+    """Makes snapshots on its own thread, beside the hub, the log writer and the applier. Any thread may call it.
 
-    tell: tells the node loop of a snapshot that the app holds durably, or that can't be read any more. forget: takes
-    one out of the store's catalogue, and then calls `forgotten`. ask_app: has the applier call back between two
-    entries, with the index of the last one applied and the state of the sessions. after_writes: calls back once all is
-    done that the store was given before, on any thread. failed: told the index of each snapshot that could not be made
-    or read, and why. renew: says whether the app's state is wrong, so that there is nothing to make a snapshot of; told
-    whether somebody waits for one, it has the state of another node taken then, on the applier's thread.
-    catalogue: which snapshots there are.
+    tell: reports to the core that a snapshot is durable in the app, or has become unreadable. forget: removes a
+    snapshot from the store's catalogue, and then calls `forgotten`. request_applied_state: calls back on the applier's
+    thread between two entries, with the index of the last applied one and the encoded session table. after_writes:
+    calls back once the store has completed earlier writes; any thread. failed: gets the index and the error of each
+    snapshot that could not be made or read. renew: returns whether the app's state is in quarantine, so that there is
+    nothing to make a snapshot of. If it is, and its argument says that a caller waits for a snapshot, it fetches the
+    state of another node. Called on the applier's thread. catalogue: the snapshots that exist.
     """
 
     def __init__(
@@ -77,14 +137,14 @@ class SnapshotManager(Worker):
         app: RaftApp,
         storage: RaftStorage,
         *,
-        tell: Callable[[SnapshotMade | SnapshotDamaged], None],
+        tell: Callable[[SnapshotCreated | SnapshotDamaged], None],
         forget: Callable[[int], None],
-        ask_app: Callable[[Callable[[int, bytes], None]], None],
+        request_applied_state: Callable[[Callable[[int, bytes], None]], None],
         after_writes: Callable[[Callable[[], None]], None],
         failed: Callable[[int, Exception], None],
         renew: Callable[[bool], bool] = lambda asked: False,
         on_crash: Callable[[BaseException], None],
-        pool: Pool | None = None,
+        pool: ThreadPool | None = None,
     ) -> None:
         super().__init__("geraft snapshots", on_crash, pool)
         self._app = app
@@ -94,83 +154,85 @@ class SnapshotManager(Worker):
         self.recover = self.catalogue.recover
         self.keep = self.catalogue.keep
         self._tell = tell
-        self._ask_app = ask_app
+        self._request_applied_state = request_applied_state
         self._after_writes = after_writes
-        self._tell_failed = failed
+        self._report_failure = failed
         self._renew = renew
-        self._failure = ""  # why the last one could not be made
-        self._failures = 0  # since one could, FAILURES_MAX at most
+        self._failure = ""  # why the last attempt failed
+        self._failures = 0  # since the last success, FAILURES_MAX at most
         self._log_bytes_min = 0
-        self._grown_bytes = 0  # of the log, since the app was asked last; the applier's thread only
-        self._due_bytes = math.inf  # at which it is asked again
-        self._guard = native_lock()  # of what follows; held for a moment
-        self._asking: list[Waiter] = []  # who wants a snapshot, of an index that is not known yet
-        self._wanted: dict[int, list[Waiter]] = {}  # by the index of the snapshot that they wait for
-        self._copy: Copy | None = None  # the newest that waits to be stored: an older one is of no use any more
+        self._grown_bytes = 0  # growth of the log since the last snapshot was started; the applier's thread only
+        self._due_bytes = math.inf  # growth that starts the next one
+        self._guard = native_lock()  # guards the following; never held across a wait
+        self._asking: list[Waiter] = []  # callers whose snapshot has no index yet
+        self._wanted: dict[int, list[Waiter]] = {}  # callers by the index of the snapshot that they wait for
+        self._copy: CopiedState | None = None  # the newest copy that has to be stored; it replaces older ones
+        self._is_storing = False  # whether a copy is being stored
+        self._postponed: list[Callable[[int, bytes], None]] = []  # requests that wait until no copy has to be stored
         self._over = False
-        self._asked = False  # for a snapshot that nobody waits for
+        self._asked = False  # whether a snapshot was started for which no caller waits
 
-    # For any thread ---------------------------------------------------------------------------------------------------
+    # Any thread -------------------------------------------------------------------------------------------------------
 
     @property
     def newest(self) -> Snapshot | None:
-        """The newest that can be read, as far as is known."""
+        """The newest snapshot that is not known to be damaged."""
         return self.catalogue.newest
 
     @property
     def lacks_newest(self) -> bool:
-        """Whether the newest snapshot can't be read, and no other one was made since."""
+        """Whether the newest snapshot is unreadable and no newer one was made."""
         return self.catalogue.lacks_newest
 
     @property
     def failures(self) -> int:
-        """How often no snapshot could be made, since one could; FAILURES_MAX at most."""
+        """Number of failed attempts since the last success; FAILURES_MAX at most."""
         return self._failures
 
     @property
     def error(self) -> str:
-        """Why the newest snapshot can't be read, or the last one could not be made; "" if all is well."""
+        """Why the newest snapshot is unreadable or the last attempt failed; "" if there is no error."""
         return "; ".join(filter(None, [self.catalogue.error, self._failure]))
 
     def tune(self, compaction_log_bytes: int) -> None:
-        """As in Config; 0 for no snapshots but those that somebody asks for."""
+        """Apply Config.compaction_log_bytes; 0 for no snapshots because of the size of the log."""
         self._log_bytes_min = compaction_log_bytes
         self._set_due()
 
     def _set_due(self) -> None:
-        """As much log as there is state, so that snapshots cost no more than the log does; later if they fail."""
+        """Make the next snapshot once the log has grown by the size of the state, later after failures.
+
+        So no more is written for snapshots than for the log.
+        """
         newest = self.newest
         size_bytes = max(self._log_bytes_min, newest.size_bytes if newest is not None else 0)
         self._due_bytes = size_bytes * 2.0**self._failures if self._log_bytes_min else math.inf
 
     def log_grew(self, size_bytes: int) -> None:
-        """The app gets so many more bytes of the log: once it is enough, make a snapshot. On the applier's thread."""
+        """Count a batch for the app; start a snapshot if the log has grown enough. On the applier's thread."""
         self._grown_bytes += size_bytes + BATCH_BYTES
         if self._grown_bytes >= self._due_bytes:
             self._ask(None, may_copy=True, by_growth=True)
 
     def copied(self, index: int, sessions: bytes, store: Callable[[], None] | None, *, by_growth: bool = False) -> None:
-        """The app has a copy of its state after index: have it stored, unless it did so itself, and recorded.
-
-        On the applier's thread.
-        """
+        """Have a copy of the state stored, unless the app has done that, and recorded. On the applier's thread."""
         self._grown_bytes = 0
         with self._guard:
             outdated = self._copy
             if outdated is not None:
-                by_growth &= outdated.by_growth  # else somebody asked for it
+                by_growth &= outdated.by_growth  # False if either was asked for
                 waiting = self._wanted.pop(outdated.snapshot_index, [])
                 self._wanted.setdefault(index, []).extend(waiting)
-            self._copy = Copy(index, sessions, store, by_growth)
+            self._copy = CopiedState(index, sessions, store, by_growth)
         if outdated is None:
             self.queue.put(self._store_copy)
         elif outdated.store is None:
-            self.queue.put(Delete(outdated.snapshot_index))
+            self.queue.put(DeleteWork(outdated.snapshot_index))
 
     def failed(self, index: int, error: Exception, *, by_growth: bool = False) -> None:
-        """The snapshot of index could not be made; the log stays as it is, and the next snapshot request tries again.
+        """Record that no snapshot of index could be made. The log is kept, and the next request tries again.
 
-        An app that has none to give is no trouble, as long as nobody wants one.
+        An app without snapshots causes no error as long as none is asked for.
         """
         self._failures = min(self._failures + 1, FAILURES_MAX)
         self._set_due()
@@ -183,8 +245,8 @@ class SnapshotManager(Worker):
             return
         sentence = f"no snapshot of {index} could be made: {error!r}"
         log.log(
-            logging.INFO if self._failure else logging.ERROR,  # an app may ask for one after every write
-            "%s; the log stays as it is",
+            logging.INFO if self._failure else logging.ERROR,  # an app may ask for a snapshot after every write
+            "%s; the log is kept",
             sentence,
             exc_info=None if self._failure or isinstance(error, StorageError) else error,
         )
@@ -192,42 +254,42 @@ class SnapshotManager(Worker):
             self._failure = sentence
             waiting = self._wanted.pop(index, [])
         fail(waiting, SnapshotFailed(sentence))
-        self._tell_failed(index, error)
+        self._report_failure(index, error)
 
     def arrives(self, index: int) -> None:
-        """A fetched snapshot is about to be stored. Blocks while another one of that index is being deleted."""
+        """A fetched snapshot is about to be stored. Blocks while a snapshot is being deleted."""
         self.catalogue.arrives(index)
 
     def discard(self, index: int, *, fetched: bool) -> None:
-        """Delete the bytes of a snapshot that is not in the catalogue. fetched: it had arrived, or failed to."""
+        """Delete a snapshot that will not be recorded. fetched: whether it comes from the leader, complete or not."""
         self.catalogue.discard(index, fetched=fetched)
         if not self.catalogue.may_be_recorded(index):
-            self._end_waiting(index, discarded=True)
-        self.queue.put(Delete(index))
+            self._answer_waiters(index, discarded=True)
+        self.queue.put(DeleteWork(index))
 
     def recorded(self, snapshot: Snapshot) -> None:
-        """The store's catalogue has it: older ones than the two newest may go."""
+        """The store has recorded the snapshot. Forget all but the two newest."""
         self.catalogue.recorded(snapshot)
         with self._guard:
             self._failure, self._failures = "", 0
         self._set_due()
-        self._end_waiting(snapshot.index)
+        self._answer_waiters(snapshot.index)
         self.catalogue.collect()
 
     def forgotten(self, index: int) -> None:
-        """The store's catalogue no longer has it: its bytes may go."""
+        """The store has removed the snapshot from its catalogue: delete it from the app."""
         self.catalogue.forgotten(index)
-        self.queue.put(Delete(index))
+        self.queue.put(DeleteWork(index))
 
     def fold(self) -> None:
-        """Make a snapshot of what the app has applied out of an older one and the log; one at a time.
+        """Make a snapshot from an older one and the log, one at a time.
 
-        The log gives a fold the commands, but not their times: an app that hears those is copied.
+        A fold gets commands without their times and feature levels. So an app that uses those is copied instead.
         """
-        self._ask(None, may_copy=hears_time(self._app))
+        self._ask(None, may_copy=needs_copied_snapshots(self._app))
 
     def make(self, waiter: Waiter | None = None) -> None:
-        """Make a snapshot of what the app has applied, by a copy if the app can; the waiter gets its index."""
+        """Make a snapshot of the applied state, by a copy if the app supports that. The waiter gets its index."""
         self._ask(waiter, may_copy=True)
 
     def _ask(self, waiter: Waiter | None, *, may_copy: bool, by_growth: bool = False) -> None:
@@ -245,20 +307,41 @@ class SnapshotManager(Worker):
                 return
         waiting = (waiter,) if waiter is not None else ()
 
-        def app_told(index: int, sessions: bytes) -> None:
+        def take_state(index: int, sessions: bytes) -> None:
+            if may_copy and self._postpone(take_state):
+                return
             self._grown_bytes = 0
             if self._renew(bool(waiting)):
-                self._stop_asking(index, waiting)
+                self._assign_index(index, waiting)
+                if self.catalogue.newest_index > index:  # another node's state has arrived and is about to be installed
+                    self._answer_waiters(index)
                 return
             if may_copy and self._copy_now(index, sessions, waiting, by_growth):
                 return
-            # What is applied may still be on its way to our own disk, where a fold reads it.
-            self._after_writes(lambda: self.queue.put(Fold(index, sessions, waiting, by_growth)))
+            # A fold reads from the store, which may still be writing the last applied entries.
+            self._after_writes(lambda: self.queue.put(FoldWork(index, sessions, waiting, by_growth)))
 
-        self._ask_app(app_told)
+        self._request_applied_state(take_state)
+
+    def _postpone(self, take_state: Callable[[int, bytes], None]) -> bool:
+        """Repeat the request later if a copy would hold up writes now; return whether this is so.
+
+        Some apps encode their copies beside the writes. For them a second copy at the same time would be expensive.
+        """
+        with self._guard:
+            is_storing = self._is_storing or self._copy is not None
+            if is_storing:
+                self._postponed.append(take_state)
+        if is_storing:
+            return True
+        prepare: Callable[[], bool] | None = getattr(self._app, "_geraft_prepare_snapshot", None)
+        if prepare is None or prepare():
+            return False
+        self.queue.put(partial(self._ask_again, take_state))
+        return True
 
     def _copy_now(self, index: int, sessions: bytes, waiting: Sequence[Waiter], by_growth: bool) -> bool:
-        """Have the app copy its state, if it can and there is no snapshot of it. On the applier's thread."""
+        """Have the app copy its state if it can and there is no snapshot of it yet. On the applier's thread."""
         if any(self.catalogue.is_there(index)):
             return False
         try:
@@ -266,20 +349,20 @@ class SnapshotManager(Worker):
             if store is None:
                 return False
         except Exception as error:
-            self._stop_asking(index, waiting)
+            self._assign_index(index, waiting)
             self.failed(index, error, by_growth=by_growth)
         else:
-            self._stop_asking(index, waiting)
+            self._assign_index(index, waiting)
             self.copied(index, sessions, store, by_growth=by_growth)
         return True
 
     def _found_damaged(self, snapshot: Snapshot, error: Exception) -> None:
-        """Go on from the one before, and have the app make another one."""
-        self._tell_failed(snapshot.index, error)
+        """Report a damaged snapshot, and ask the app for a new one."""
+        self._report_failure(snapshot.index, error)
         self._tell(SnapshotDamaged(last_entry=snapshot.last_entry))
         self.make()
 
-    def _end_waiting(self, index: int, *, discarded: bool = False) -> None:
+    def _answer_waiters(self, index: int, *, discarded: bool = False) -> None:
         newest = self.catalogue.newest_index
         with self._guard:
             ended = [at for at in self._wanted if at <= newest or at == index]
@@ -290,20 +373,20 @@ class SnapshotManager(Worker):
             else:
                 finish([waiter], [max(at, newest)])
 
-    # On its own thread ------------------------------------------------------------------------------------------------
+    # Its own thread ---------------------------------------------------------------------------------------------------
 
     def work(self, item: Any) -> bool:
         match item:
-            case Fold():
+            case FoldWork():
                 self._fold(item)
-            case Delete():
+            case DeleteWork():
                 self.catalogue.delete(item.snapshot_index)
             case _:
                 super().work(item)
         return False
 
     def drop(self, item: Any) -> None:
-        if isinstance(item, Fold):
+        if isinstance(item, FoldWork):
             with self._guard:
                 self._asking = [waiter for waiter in self._asking if waiter not in item.waiting]
             fail(item.waiting, SnapshotFailed(ENDED))
@@ -316,13 +399,28 @@ class SnapshotManager(Worker):
             self._wanted.clear()
         fail(waiting, SnapshotFailed(ENDED))
 
+    def _ask_again(self, take_state: Callable[[int, bytes], None]) -> None:
+        time.sleep(PREPARE_SECONDS)
+        self._request_applied_state(take_state)
+
     def _store_copy(self) -> None:
         with self._guard:
             copy, self._copy = self._copy, None
-        assert copy is not None, "it is asked for once for each"
-        index, sessions, store, by_growth = copy
+            self._is_storing = True
+        assert copy is not None, "each copy is queued once"
+        self._store(*copy)
+        del copy  # and with it the copied state
+        with self._guard:
+            self._is_storing = False
+            postponed: list[Callable[[int, bytes], None]] = []
+            if self._copy is None:
+                postponed, self._postponed = self._postponed, postponed
+        for take_state in postponed:
+            self._request_applied_state(take_state)
+
+    def _store(self, index: int, sessions: bytes, store: Callable[[], None] | None, by_growth: bool) -> None:
         if self._is_there(index):
-            self.catalogue.delete(index)  # the app's own, if a newer one is recorded
+            self.catalogue.delete(index)  # the app may have stored this copy itself
             return
         if store is not None:
             try:
@@ -334,31 +432,34 @@ class SnapshotManager(Worker):
         self._measure(index, sessions, by_growth)
 
     def _measure(self, index: int, sessions: bytes, by_growth: bool) -> None:
-        """Read what the app has made, as a follower would get it, and have it recorded.
+        """Read the new snapshot as a follower would get it, and have it recorded.
 
-        So much log does not lead to nothing: an empty snapshot that only growth asked for is that of an app which was
-        written to make none, and to cut the log behind it would lose the state.
+        An empty snapshot is rejected if only the size of the log caused it: such an app was written without snapshots,
+        and compacting the log would lose its state.
         """
         try:
             size_bytes, checksum = measure(self._app.open_snapshot(index))
             if by_growth and size_bytes == 0:
-                raise NotImplementedError("it gives an empty one")
+                raise NotImplementedError("its snapshot is empty")
         except Exception as error:
             self.failed(index, error, by_growth=by_growth)
             self.catalogue.delete(index)
             return
         self.catalogue.made(index)
-        self._tell(SnapshotMade(index=index, size_bytes=size_bytes, checksum=checksum, sessions=sessions))
+        self._tell(SnapshotCreated(index=index, size_bytes=size_bytes, checksum=checksum, sessions=sessions))
 
-    def _fold(self, work: Fold) -> None:
+    def _fold(self, work: FoldWork) -> None:
         index = work.snapshot_index
-        self._stop_asking(index, work.waiting)
+        self._assign_index(index, work.waiting)
         if self._is_there(index):
             return
         old = None
         try:
-            if hears_time(self._app):
-                raise NotImplementedError("an app with a time_passed needs a copy_snapshot, as a fold knows no times")
+            if needs_copied_snapshots(self._app):
+                raise NotImplementedError(
+                    "an app with a time_passed or a feature_level_raised needs a copy_snapshot: a fold knows neither"
+                    " times nor feature levels"
+                )
             with contextlib.ExitStack() as stack:
                 old = self.catalogue.newest_checked(stack)
                 requests = LoggedCommands(self._storage, old, index)
@@ -366,8 +467,8 @@ class SnapshotManager(Worker):
         except Exception as error:
             newest = self.newest
             if newest is not None and newest is not old:
-                log.info("the fold up to %d was overtaken by snapshot %d", index, newest.index)
-                self._end_waiting(index, discarded=True)
+                log.info("the fold up to %d was superseded by snapshot %d", index, newest.index)
+                self._answer_waiters(index, discarded=True)
             else:
                 self.failed(index, error, by_growth=work.by_growth)
             self.catalogue.delete(index)
@@ -375,20 +476,56 @@ class SnapshotManager(Worker):
         self._measure(index, work.sessions, work.by_growth)
 
     def _is_there(self, index: int) -> bool:
-        """Whether none need be made of index: who waits for one gets what is recorded, or about to be.
+        """Whether a snapshot of index is recorded or about to be, so that none has to be made.
 
-        Its record tells of the bytes that are there, so they must stay what they are.
+        Then its bytes must stay as they are. Answers callers that wait for it, once it is recorded.
         """
         is_recorded, is_about_to_be = self.catalogue.is_there(index)
         if is_recorded:
-            self._end_waiting(index)
+            self._answer_waiters(index)
         return is_recorded or is_about_to_be
 
-    def _stop_asking(self, index: int, waiting: Sequence[Waiter]) -> None:
-        """The app has said how far it is: from now on they wait for the snapshot of index."""
+    def _assign_index(self, index: int, waiting: Sequence[Waiter]) -> None:
+        """The index of the snapshot is known: its callers wait for that index from now on."""
         if not waiting:
             self._asked = False
             return
         with self._guard:
             self._asking = [waiter for waiter in self._asking if waiter not in waiting]
             self._wanted.setdefault(index, []).extend(waiting)
+
+
+class PeriodicFold:
+    """Starts a snapshot at regular intervals, if Config.compaction_interval_seconds is set.
+
+    fold: starts the snapshot; never blocks. now_seconds: of the same clock as in the other methods.
+    """
+
+    def __init__(self, interval_seconds: float, fold: Callable[[], None], now_seconds: float) -> None:
+        self._interval_seconds = interval_seconds
+        self._fold = fold
+        self._folded_at = now_seconds
+        self._changed = Event()
+
+    def tune(self, interval_seconds: float) -> None:
+        """Change the interval; 0 for no periodic snapshots. Hub only."""
+        self._interval_seconds = interval_seconds
+        self._changed.set()
+
+    def run(self) -> None:
+        while True:
+            self._changed.wait(self.seconds_left(monotonic()))
+            self._changed.clear()
+            self.look(monotonic())
+
+    def seconds_left(self, now_seconds: float) -> float | None:
+        """Seconds until the next snapshot is due; None if there are no periodic ones."""
+        if not self._interval_seconds:
+            return None
+        return max(self._folded_at + self._interval_seconds - now_seconds, 0.0)
+
+    def look(self, now_seconds: float) -> None:
+        """Start a snapshot if one is due."""
+        if self.seconds_left(now_seconds) == 0.0:
+            self._folded_at = now_seconds
+            self._fold()

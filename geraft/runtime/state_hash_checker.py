@@ -1,4 +1,4 @@
-"""Makes hashes of the app's state where the log asks for one, and compares them with what a majority had."""
+"""StateHashChecker: has the app compute hashes of its state, and compares them with the majority's."""
 
 from __future__ import annotations
 
@@ -6,23 +6,25 @@ from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
 
-from geraft.app import RaftApp, hashes_state
+from geraft.app import RaftApp, overrides_state_hash
 from geraft.common.logs import Logger
-from geraft.core.entries import HASH_VERSION_BYTES, StateHash, with_newest
+from geraft.core.entries import HASH_VERSION_BYTES, StateHash, append_state_hash
 from geraft.replicated.sessions import SessionTable
 
 log = Logger(__name__)
 
 HASH_BYTES = 16
-"""What a longer one is made into."""
+"""Longer hashes of an app are reduced to this size."""
 
 
-class StateJudge:
-    """On the applier's thread. The hashes themselves stand in the table of sessions, which goes into each snapshot: so
-    a node that starts from one made of a wrong state finds that out as well.
+class StateHashChecker:
+    """For the applier's thread.
 
-    beside: has something done on another thread, beside the next writes; made: told there each hash that comes of it.
-    sound_index: the last check at which the state was that of a majority. differing: those at which it was not.
+    The session table stores the hashes, and each snapshot includes it. So a node that starts from a snapshot of a wrong
+    state detects that, too.
+
+    beside: runs a function on another thread, while the applier goes on. made: gets each hash that was computed there.
+    sound_index: the last check at which the state matched the majority's. differing: the checks at which it did not.
     """
 
     def __init__(
@@ -30,27 +32,27 @@ class StateJudge:
     ) -> None:
         self._app = app
         self._beside = beside
-        self._tell_made = made
-        self._makes = hashes_state(app)
+        self._hash_ready = made
+        self._makes = overrides_state_hash(app)
         self._proved: StateHash | None = None
-        """Of a whole state, what a majority had; ours is not known yet."""
+        """The majority's hash of a whole state, while this node's own hash is still being computed."""
         self._error = ""
         self.states = 0
-        """How often the app has become another state: a hash that was begun before is of no use."""
+        """How often the app has taken over another state. Hashes begun before that are discarded."""
         self.sound_index = 0
         self.differing: list[int] = []
 
     def begin_anew(self) -> None:
-        """The app has become the state of a snapshot."""
+        """Start over, as the app has installed a snapshot."""
         self.states += 1
         self.sound_index = 0
         self._proved = None
 
     def is_wrong(self, table: SessionTable, agreed: StateHash | None) -> bool:
-        """Whether our state was certainly another one than a majority's. agreed: what that had at some check."""
+        """Whether this node's state certainly differs from the majority's. agreed: the majority's hash at a check."""
         own = next((one for one in table.state_hashes if agreed is not None and one.index == agreed.index), None)
         if agreed is None or own is None:
-            if agreed is not None and agreed.anew:
+            if agreed is not None and agreed.full:
                 self._proved = agreed
             return False
         if own.hash == agreed.hash:
@@ -58,36 +60,35 @@ class StateJudge:
         if not own.contradicts(agreed):
             return False
         self.differing.append(agreed.index)
-        return own.anew and agreed.anew
+        return own.full and agreed.full
 
     def take(self, table: SessionTable, made: StateHash) -> bool:
-        """Remember a hash of our own; whether it shows that the state is wrong."""
-        table.state_hashes = with_newest(table.state_hashes, made)
+        """Record a hash of this node's state. True if it proves that the state is wrong."""
+        table.state_hashes = append_state_hash(table.state_hashes, made)
         proved = self._proved
         return proved is not None and proved.index == made.index and self.is_wrong(table, proved)
 
     def make(self, index: int, anew: bool) -> StateHash | None:
-        """Have the app make a hash of its state, which is that after the entry at index; None if it comes later, or not
-        at all."""
+        """Have the app hash its state after the entry at index. None if the hash comes later or the app has none."""
         if not self._makes:
             return None
         try:
             hash = self._app.state_hash(index, anew)
             if callable(hash):
-                self._beside(partial(self._make_beside, hash, index, anew, self.states))
+                self._beside(partial(self._make_in_background, hash, index, anew, self.states))
                 return None
             return None if hash is None else self._made(hash, index, anew)
         except Exception as error:
             self._failed(error)
             return None
 
-    def _make_beside(self, make: Callable[[], bytes], index: int, anew: bool, state: int) -> None:
+    def _make_in_background(self, make: Callable[[], bytes], index: int, anew: bool, state: int) -> None:
         try:
             made = self._made(make(), index, anew)
         except Exception as error:
             self._failed(error)
         else:
-            self._tell_made(made, state)
+            self._hash_ready(made, state)
 
     def _made(self, hash: bytes, index: int, anew: bool) -> StateHash:
         if not isinstance(hash, bytes):
@@ -98,7 +99,7 @@ class StateJudge:
         return StateHash(index, version + hash, anew)
 
     def _failed(self, error: Exception) -> None:
-        """Without a hash a node is not compared; nothing else depends on it."""
+        """Log an error once. Without a hash the node's state is not compared; nothing else depends on it."""
         if self._error != (sentence := f"state_hash raised {error!r}"):
-            log.error("%s: the state of this node is not compared with that of the others", sentence, exc_info=error)
+            log.error("%s: the state of this node is not compared with the others'", sentence, exc_info=error)
             self._error = sentence

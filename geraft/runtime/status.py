@@ -1,4 +1,4 @@
-"""How a node stands, in values; explain.py reads them from its state."""
+"""Status of a node as values, and their protobuf records. report.py fills them in."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ from geraft.pb import geraft_pb2 as pb
 class PeerStatus:
     """What a node knows of another member.
 
-    connected: whether the replication stream to it is up; only a leader keeps one. match_index: as a leader, up to
-    where it is known to hold the log, and applied_index how far its app is known to be. heard_seconds_ago: None if
-    never. refusal: why it does not hear us, or we not it. carrier: what our messages go by, "frames" or "grpc", with
-    " over TLS" behind it if it is encrypted; "" if none has gone yet.
+    connected: whether the replication stream to it is up; only a leader has one. match_index, applied_index: on a
+    leader, up to where the member is known to hold the log and to have applied it. heard_seconds_ago: since its last
+    message, None if there was none. refusal: why it refuses this node's connection, or this node refuses its. carrier:
+    protocol of this node's messages to it: "frames" or "grpc", followed by " over TLS" if encrypted; "" before the
+    first message. clock_ahead_seconds: on a leader, how far the member's wall clock is ahead of the majority's; 0 if
+    unknown.
     """
 
     id: str
@@ -28,14 +30,15 @@ class PeerStatus:
     refusal: str
     applied_index: int = 0
     carrier: str = ""
+    clock_ahead_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReceiverStatus:
-    """A receiver of signals that is slow, or was, or raised. name: of its module, and its own.
+    """A receiver of signals that is slow, was slow, or has raised. name: of its module and its own.
 
-    waiting: signals that wait for it alone, as it has been with one for busy_seconds. dropped: those that it will never
-    hear, as too many waited; failed: how often it raised.
+    waiting: number of signals queued for it alone, as it has been busy with one for busy_seconds. dropped: number of
+    signals that it missed because too many were queued. failed: how often it raised.
     """
 
     name: str
@@ -47,10 +50,11 @@ class ReceiverStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FeedStatus:
-    """How far the consumer of a feed is, as far as the asked node has applied the log.
+    """Position of a feed's consumer, as far as the asked node has applied the log.
 
-    node_id: whose feed it is; "" for one of the whole cluster, and for that of a node that is no member any more, which
-    its store_id tells apart. index: all up to that entry is dealt with. lag_entries: applied since, at the asked node.
+    node_id: the node that the feed belongs to; "" for a feed of the whole cluster, or of a removed node, which store_id
+    identifies. index: last entry that the consumer has processed. lag_entries: entries that the asked node has applied
+    since.
     """
 
     name: str
@@ -60,9 +64,12 @@ class FeedStatus:
     lag_entries: int
 
 
-class Waiting(NamedTuple):
-    """Callers at a node, by what they wait for: a write to be committed, a read to be confirmed or for the app to come
-    so far, and anything at all while no leader is known."""
+class WaitingCounts(NamedTuple):
+    """Numbers of waiting calls at a node.
+
+    writes: until their entries are committed and applied. reads: until they are confirmed and the app has reached their
+    index. parked: until a leader is known.
+    """
 
     writes: int = 0
     reads: int = 0
@@ -71,22 +78,24 @@ class Waiting(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeStatus:
-    """One node's own view. role: follower, pre_candidate, candidate or leader; explanation: one sentence for people.
+    """Status of a node in its own view. role: follower, pre_candidate, candidate or leader.
 
-    snapshot_index, snapshot_size_bytes: of its newest snapshot, 0 if there is none. log_base_index: of the entry before
-    the oldest one in its log. fetching_from: the leader whose snapshot it fetches just now, "" if none; fetched_bytes
-    of fetch_size_bytes are here, which is 0 until it is known.
-    snapshot_error: why the last snapshot could not be made or read, "" if all is well with them.
-    writes_waiting, reads_waiting: callers at this node as the leader; calls_parked: those who wait for a leader.
-    membership: voter, learner, removed, or none yet, as the node knows. membership_change: on a leader, in words, the
-    one that is under way. process_id: of the process in which the node runs, on its machine.
-    receivers: those of signals that make trouble. hub_stalls, hub_stalled_seconds: how often something that the node
-    needs stood still, and for how long in all, as it was when that was noticed. feeds: all of the cluster.
-    app: the class of the state machine, as "KeyValueApp"; of a replicated object its name, as "object Bank".
-    log_size_bytes: of its log, about, as its entries are on the average.
-    state_error: why nothing is answered from the app's state, as that is not what a majority has; then it is
-    apply_error as well. "" if all is well.
-    release: of geraft; wire_version, log_version: what it speaks (docs/upgrades.md). Empty and 0 before 0.1.
+    explanation: the node's state in one sentence. snapshot_index, snapshot_size_bytes: of its newest snapshot, 0 if
+    there is none. log_base_index: of the entry before the oldest one in its log. fetching_from: the leader from which
+    it fetches a snapshot, "" if it fetches none; fetched_bytes of fetch_size_bytes have arrived. The latter is 0 until
+    it is known. snapshot_error: why the last snapshot could not be made or read, "" if there is no error.
+    writes_waiting, reads_waiting: calls that wait at this node as the leader. calls_parked: calls that wait for a
+    leader. membership: voter, learner, removed or none, as far as the node knows. membership_change: on a leader, the
+    current change in words. process_id: of the process that runs the node, on its machine. receivers: those of signals
+    that were slow or have raised. hub_stalls, hub_stalled_seconds: number and total duration of stalls of a hub or the
+    process, each as measured when it was detected. feeds: all feeds of the cluster. app: the class of the state
+    machine, such as "KeyValueApp", or the name of a replicated object, such as "object Bank". log_size_bytes:
+    approximate size of its log, from the average size of entries. state_error: why the state is in quarantine, as it
+    differs from the majority's; apply_error then has the same text. "" if it is not. release: of geraft. wire_version,
+    log_version: of its protocol and log (docs/upgrades.md). Empty and 0 before 0.1.0. feature_level: of the cluster, as
+    of last_applied. feature_level_supported: the highest of this release. feature_level_allowed: the highest that the
+    node's settings permit. All three are 0 before 0.2.0. clock_ahead_seconds, date_ahead_seconds: on a leader, how far
+    its wall clock, and the date and time that apps get, are ahead of the majority's wall clocks.
     """
 
     id: str
@@ -124,11 +133,16 @@ class NodeStatus:
     wire_version: int = 0
     log_version: int = 0
     state_error: str = ""
+    feature_level: int = 0
+    feature_level_supported: int = 0
+    feature_level_allowed: int = 0
+    clock_ahead_seconds: float = 0.0
+    date_ahead_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterInfo:
-    """Who leads and who is a member, as far as the asked node knows. leader_id: "" if it knows none."""
+    """The leader and the members, as far as the asked node knows. leader_id: "" if no leader is known."""
 
     cluster_id: str
     term: int
@@ -139,7 +153,7 @@ class ClusterInfo:
 
 
 def encode_status(status: NodeStatus) -> pb.StatusRep:
-    """The record has a field for each of ours, of the same name."""
+    """Convert to the protobuf record, which has a field of the same name for each of ours."""
     values = _values(status)
     peers = [_values(peer) for peer in status.peers]
     for peer in peers:
@@ -169,3 +183,8 @@ def _read(kind: type[NodeStatus | PeerStatus | ReceiverStatus | FeedStatus], rec
 
 def _values(status: NodeStatus | PeerStatus | ReceiverStatus | FeedStatus) -> dict[str, Any]:
     return {each.name: getattr(status, each.name) for each in fields(status)}
+
+
+def counted(count: int, one: str, many: str = "") -> str:
+    """The number with its noun: "1 entry", "2 entries". many: by default the singular with an "s"."""
+    return f"{count} {one if count == 1 else many or one + 's'}"

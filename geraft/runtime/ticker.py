@@ -1,4 +1,4 @@
-"""Turns passing time into ticks, and watches for a disk that hangs."""
+"""Ticker: gives the node loop its ticks, and detects a hanging write to the log store."""
 
 from __future__ import annotations
 
@@ -12,28 +12,43 @@ from gevent.hub import Waiter
 from geraft.config import Config
 from geraft.errors import StorageFailed
 from geraft.runtime.log_io import LogWriter
-from geraft.runtime.news import TICK_DUE, WOKEN
 from geraft.threads.inbox import Inbox
 from geraft.threads.native import monotonic
-from geraft.threads.stalls import Pulse
+from geraft.threads.stalls import WatchedHub
 
 LATE_SECONDS = 0.5
-"""A tick may be so late; what is more was a pause of ours."""
+"""A tick may be late by this much. Longer delays count as a pause of this process, not as a slow disk."""
 
-SURELY_SECONDS = 0.001
-"""A timer may end so much too early, and the tick would change nothing."""
-HURRY_SECONDS = 0.006
-"""Who hurries again and again gets a tick after so long each time."""
+TIMER_TOLERANCE_SECONDS = 0.001
+"""Added to the time until a tick is due: a timer may end early by so much, and the tick would have no effect."""
+EARLY_TICK_SECONDS = 0.006
+"""Delay of a tick that was asked for by tick_now. So frequent requests cause one tick per interval."""
 SLOWEST_BYTES_PER_SECOND = 1024 * 1024
-"""A disk that writes large entries no slower than this does not hang."""
+"""Large writes get additional time, as if the disk wrote at this rate."""
+
+
+class TickDue:
+    """Item in the inbox: time has passed."""
+
+
+TICK_DUE = TickDue()
+
+
+class WakeUp:
+    """Item in the inbox: wakes a quiescent node, as its keep-alive has stopped or forwarded calls have returned."""
+
+
+WAKE_UP = WakeUp()
 
 
 class Ticker:
-    """Ticks the node loop, up to a few times per heartbeat. due_seconds: says how long no tick can change anything.
-    stalled: told once, when a write to the store hangs. pulse: shows that the hub turns.
+    """Puts ticks into the node loop's inbox, up to four per heartbeat interval.
 
-    Runs by itself, or is asked to tick by whoever does so for many nodes at a time. An idle follower ticks in the turns
-    of the loop that heartbeats cause (NodeLoop.tick_along): so it wakes once for each, and hardly ever for us.
+    due_seconds: returns for how long no tick can have an effect. stalled: called once, when a write to the store hangs.
+    pulse: shows the stall detector that the hub runs.
+
+    Runs as a greenlet of the node, or is called by a SharedTicker. An idle follower ticks when heartbeats wake its loop
+    anyway (NodeLoop.tick_with_heartbeat), so the ticker itself hardly ever has to wake it.
     """
 
     def __init__(
@@ -44,7 +59,7 @@ class Ticker:
         interval_seconds: float,
         stall_seconds: float,
         stalled: Callable[[BaseException], None],
-        pulse: Pulse,
+        pulse: WatchedHub,
         due_seconds: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self.pulse = pulse
@@ -55,28 +70,28 @@ class Ticker:
         self.stall_seconds = stall_seconds
         self._stalled = stalled
         self._ticked_at = monotonic()
-        self._write_since: float | None = None  # of the write that ran at the last tick
-        self._write_seconds = 0.0  # how long we have seen it run
-        self._waiter: Any = None  # of the greenlet that runs, while it sleeps
+        self._write_since: float | None = None  # start of the write that was running at the last tick
+        self._write_seconds = 0.0  # how long it has run, without pauses of this process
+        self._waiter: Any = None  # set while the greenlet sleeps
 
     def tune(self, config: Config) -> None:
-        """Go by other settings from now on."""
+        """Apply changed settings."""
         self.interval_seconds = config.heartbeat_interval_seconds / 4
         self.stall_seconds = config.storage_stall_seconds
-        self.pulse.bear(config.acceptable_pause_seconds)
+        self.pulse.allow_pause(config.acceptable_pause_seconds)
 
     def run(self) -> None:
         while True:
             due_seconds = self._due_seconds()
-            seconds = due_seconds + SURELY_SECONDS if due_seconds > 0 else self.interval_seconds
+            seconds = due_seconds + TIMER_TOLERANCE_SECONDS if due_seconds > 0 else self.interval_seconds
             self.pulse.beat(seconds)
             self._sleep(seconds)
             if not self.tick():
                 return
-            gevent.sleep(0)  # the loop has its turn first, and knows then when the next tick is due
+            gevent.sleep(0)  # lets the node loop run first, as it determines when the next tick is due
 
     def _sleep(self, seconds: float) -> None:
-        """So long, or until a moment after hurry()."""
+        """Sleep for the time given, or until shortly after tick_now."""
         hub = gevent.get_hub()
         waiter = self._waiter = Waiter(hub)
         timer = hub.loop.timer(seconds)
@@ -88,17 +103,17 @@ class Ticker:
             timer.stop()
             timer.close()
         if hurried:
-            gevent.sleep(HURRY_SECONDS)
+            gevent.sleep(EARLY_TICK_SECONDS)
 
-    def hurry(self) -> None:
-        """Something has come that ticks must look at soon. Hub only."""
+    def tick_now(self) -> None:
+        """Cause a tick soon, as an event needs one. Hub only."""
         if self._waiter is not None:
             self._waiter.hub.loop.run_callback(self._waiter.switch, True)
 
     def tick(self) -> bool:
-        """False once the store hangs. Hub only.
+        """Tick if one is due, and check the current write. False once the store hangs. Hub only.
 
-        Time in which we did not run ourselves is no fault of the disk: this process was halted, or its machine slept.
+        Pauses of this process or its machine do not count as time of the write.
         """
         if self._due_seconds() <= 0:
             self._inbox.put(TICK_DUE)
@@ -117,24 +132,24 @@ class Ticker:
         return True
 
     def wake(self) -> None:
-        """End the quiescence of its node. Hub only."""
-        self._inbox.put(WOKEN)
+        """Wake the quiescent node. Hub only."""
+        self._inbox.put(WAKE_UP)
 
     def crashed(self, error: BaseException) -> None:
-        """Somebody else could not make us tick: the node would never learn again what time it is."""
+        """Stop the node, as its ticks have failed: without them it has no notion of time."""
         self._stalled(error)
 
 
 class SharedTicker:
-    """Ticks for all nodes of a process at the same moments, so that their heartbeats leave together. Hub only."""
+    """Ticks all nodes of a process at the same moments, so that their heartbeats are sent together. Hub only."""
 
     def __init__(self, interval_seconds: float) -> None:
-        self.pulse: Pulse | None = None
-        """Shows that the hub turns, once there is one."""
+        self.pulse: WatchedHub | None = None
+        """Shows the stall detector that the hub runs. None before the start."""
         self._interval_seconds = interval_seconds
         self._tickers: set[Ticker] = set()
         self._wake_at: dict[Ticker, float] = {}
-        self._alarms: list[tuple[float, int, Ticker]] = []  # a heap of all that were set, also those of no use any more
+        self._alarms: list[tuple[float, int, Ticker]] = []  # heap of wake-up times; may contain outdated ones
         self._count = 0
 
     def add(self, ticker: Ticker) -> None:
@@ -142,7 +157,7 @@ class SharedTicker:
         self._wake_at.pop(ticker, None)
 
     def wake_in(self, ticker: Ticker, seconds: float) -> None:
-        """Wake its node, which is quiescent, after so long, unless it is added before."""
+        """Wake a quiescent node after so many seconds, unless it is added again before."""
         self._count += 1
         at = self._wake_at[ticker] = monotonic() + seconds
         heapq.heappush(self._alarms, (at, self._count, ticker))
@@ -156,7 +171,7 @@ class SharedTicker:
                 ticker.wake()
 
     def discard(self, ticker: Ticker) -> None:
-        """Its node is quiescent, or is gone; again is no error."""
+        """Stop ticking a node that is quiescent or has ended. May be repeated."""
         self._tickers.discard(ticker)
         self._wake_at.pop(ticker, None)
 
@@ -170,7 +185,7 @@ class SharedTicker:
             for ticker in list(self._tickers):
                 try:
                     goes_on = ticker.tick()
-                except Exception as error:  # of one node: time goes on for the others
+                except Exception as error:  # concerns one node; the others need their ticks
                     goes_on = False
                     ticker.crashed(error)
                 if not goes_on:

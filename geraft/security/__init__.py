@@ -1,8 +1,9 @@
-"""Who somebody is, and how a process shows it; and what keeps snapshots from others. Nothing here opens a connection.
+"""Certificates, tokens and encryption of stored data. Nothing here opens a connection.
 
-identity    Identity and Role, and the names in certificates that say them
-tls         Tls: the certificate, the key and the authorities of a process, read anew when their files change
-tokens      words in the place of certificates, for clients
-authority   makes certificates, for `geraft certs`; needs the extra `tls`
-at_rest     EncryptedRepository: snapshots that can lie where others may look; needs it too
+tls         Tls: certificate, key and trusted authorities of a process; reloads changed files
+identity    which member or client a certificate names, and its role
+tokens      tokens for clients without a certificate
+authority   creates authorities, certificates and tokens for `geraft certs`; needs the extra `tls`
+text_files  reads key files in any text encoding
+at_rest     EncryptedRepository: encrypted snapshots and backups; needs the extra `tls`
 """

@@ -1,8 +1,8 @@
-"""EncryptedRepository, and sealed backups: what can lie where others may look. Needs the extra `tls`.
+"""EncryptedRepository and encrypted backups. Needs the extra `tls`.
 
-Each of them has a key of its own, derived from yours and a random salt that stands at its beginning. It is cut into
-pieces, each sealed by AES-256-GCM; the number of a piece, and whether it is the last one, are part of its nonce. So
-pieces can be neither changed nor left out, moved nor taken from another one.
+Each file has a key of its own, derived from the user's key and a random salt at the beginning of the file. The data is
+split into pieces, each encrypted with AES-256-GCM. The nonce contains the number of the piece and whether it is the
+last one, so pieces can't be changed, removed, reordered or taken from another file.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from hashlib import sha256
 
 from geraft.errors import ConfigError, StorageCorrupt, StorageFailed
 from geraft.names import abridged
+from geraft.security.text_files import text_of
 from geraft.simple import CHUNK_BYTES, SnapshotRepository
 
 try:
@@ -21,13 +22,13 @@ try:
     from cryptography.hazmat.primitives.hashes import SHA256
     from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 except ImportError as missing:
-    raise ConfigError(f"to encrypt snapshots takes the extra tls, pip install geraft[tls]: {missing}") from None
+    raise ConfigError(f"encryption needs cryptography, run `pip install cryptography`: {missing}") from None
 
 MAGIC = b"geraft encrypted 1\n"
 KEY_BYTES = 32
 SALT_BYTES = 32
 KEY_NAME_BYTES = 8
-"""So much of a key's digest stands in the file, to find it among several."""
+"""Length of the key's digest in the file, which identifies the key among several."""
 HEAD_BYTES = len(MAGIC) + KEY_NAME_BYTES + SALT_BYTES
 TAG_BYTES = 16
 
@@ -35,17 +36,17 @@ Keys = Callable[[], Sequence[bytes]]
 
 
 class EncryptedRepository(SnapshotRepository):
-    """Keeps snapshots in another repository, encrypted.
+    """Encrypts the snapshots in another repository.
 
         openssl rand -hex 32 > snapshots.key
         to_raft_app(app, EncryptedRepository(FsspecRepository("s3://bucket/n1"), "snapshots.key"))
 
-    keys: a file with a key of 64 hexadecimal digits on each line, or a function that gives keys of 32 bytes. They are
-    asked for each time: the first one encrypts, and each decrypts what it has encrypted. So a new key goes on top, and
-    an old one may go when no snapshot is left that needs it. Whoever loses a key loses the snapshots.
+    keys: a file with one key of 64 hexadecimal digits per line, or a function that returns keys of 32 bytes. It is read
+    each time. The first key encrypts, and each key decrypts what it has encrypted. To change keys, add the new key at
+    the top, and remove the old one when no snapshot needs it any more. Without its key a snapshot is lost.
 
-    The log beside them, and the snapshots that other nodes fetch, are not encrypted by this; backups are by
-    `geraft backup --key-file`.
+    The log, and snapshots that other nodes fetch, are not encrypted by this. `geraft backup --key-file` encrypts
+    backups.
     """
 
     def __init__(self, repository: SnapshotRepository, keys: str | os.PathLike[str] | Keys) -> None:
@@ -70,7 +71,7 @@ class EncryptedRepository(SnapshotRepository):
 
 
 def seal(chunks: Iterable[bytes], keys: Keys, name: str) -> Iterator[bytes]:
-    """The bytes encrypted with the first of the keys. name: says what they are, and is asked for again."""
+    """Encrypt with the first key. name: identifies the data; `unseal` needs the same one."""
     key, salt = _checked(keys)[0], os.urandom(SALT_BYTES)
     cipher = _cipher(key, salt, name)
     yield MAGIC + _name_of(key) + salt
@@ -79,13 +80,13 @@ def seal(chunks: Iterable[bytes], keys: Keys, name: str) -> Iterator[bytes]:
 
 
 def unseal(stored: Iterator[bytes], keys: Keys, name: str) -> Iterator[bytes]:
-    """What was sealed under that name. Raises StorageCorrupt, as late as at the end, and StorageFailed without its
-    key."""
+    """Decrypt data sealed under this name. Raises StorageCorrupt, possibly only at the end, and StorageFailed if its
+    key is missing."""
     head = b""
     while len(head) < HEAD_BYTES and (more := next(stored, b"")):
         head += more
     if not head.startswith(MAGIC) or len(head) < HEAD_BYTES:
-        raise StorageCorrupt(f"{name} is not one that was encrypted")
+        raise StorageCorrupt(f"{name} is not an encrypted file")
     key_name = head[len(MAGIC) : HEAD_BYTES - SALT_BYTES]
     salt = head[HEAD_BYTES - SALT_BYTES : HEAD_BYTES]
     key = next((key for key in _checked(keys) if _name_of(key) == key_name), None)
@@ -101,24 +102,26 @@ def unseal(stored: Iterator[bytes], keys: Keys, name: str) -> Iterator[bytes]:
         try:
             yield cipher.decrypt(_nonce(number, is_last), piece, None)
         except InvalidTag:
-            raise StorageCorrupt(f"{name} is not what was saved") from None
+            raise StorageCorrupt(f"{name} was changed or damaged after it was saved") from None
 
 
 def _checked(keys: Keys) -> Sequence[bytes]:
     found = keys()
     if not found or any(not isinstance(key, bytes) or len(key) != KEY_BYTES for key in found):
-        raise ConfigError(f"there must be a key, and each must have {KEY_BYTES} bytes")
+        raise ConfigError(f"there must be at least one key, and each must have {KEY_BYTES} bytes")
     return found
 
 
 def keys_in(given: str | os.PathLike[str]) -> Keys:
-    """Reads the keys that a file has, one in hexadecimal on each line, whenever they are asked for."""
+    """Return a function that reads the keys from the file: one per line, in hexadecimal. Lines that begin with # are
+    comments."""
     path = os.path.abspath(given)
 
     def read() -> list[bytes]:
         try:
-            with open(path, encoding="ascii") as file:
-                return [bytes.fromhex(line) for line in file.read().split()]
+            with open(path, "rb") as file:
+                lines = text_of(file.read()).splitlines()
+            return [bytes.fromhex(word) for line in lines if not line.startswith("#") for word in line.split()]
         except (OSError, ValueError) as error:
             raise ConfigError(f"{abridged(path)} must have keys of 64 hexadecimal digits: {error}") from None
 
@@ -130,7 +133,7 @@ def _name_of(key: bytes) -> bytes:
 
 
 def _cipher(key: bytes, salt: bytes, name: str) -> AESGCM:
-    """For one snapshot alone: no two share a key, so that nonces may be numbers."""
+    """Cipher for one file. No two files share a key, so nonces may be numbers."""
     return AESGCM(HKDF(SHA256(), KEY_BYTES, salt, f"geraft {name}".encode()).derive(key))
 
 
@@ -139,7 +142,8 @@ def _nonce(number: int, is_last: bool) -> bytes:
 
 
 def _pieces(chunks: Iterable[bytes], size_bytes: int) -> Iterator[tuple[bytes, bool]]:
-    """The same bytes in pieces of that size, each with whether it is the last. That one may be shorter, or empty."""
+    """Split the data into pieces of this size, each with whether it is the last. The last one may be shorter, or
+    empty."""
     waiting = bytearray()
     for chunk in chunks:
         waiting += chunk

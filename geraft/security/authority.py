@@ -1,6 +1,6 @@
-"""Makes certificates: an authority, and by it members and clients. Needs the extra `tls`.
+"""Creates certificate authorities, and the certificates and tokens of members and clients. Needs the extra `tls`.
 
-All keys are of the curve P-256: what greets with them costs a fraction of a millisecond.
+All keys use the curve P-256: a handshake with them takes a fraction of a millisecond.
 """
 
 from __future__ import annotations
@@ -15,9 +15,17 @@ from typing import Any, NamedTuple
 from geraft.errors import ConfigError
 from geraft.files import make_directory, new_file, write_all
 from geraft.names import check_id, check_text
-from geraft.security.identity import SERVER_NAME, Identity, Role, Unnamed, identity_in, member_name
+from geraft.security.identity import (
+    SERVER_NAME,
+    InvalidIdentity,
+    SecurityRole,
+    TlsIdentity,
+    identity_from_uris,
+    member_dns_name,
+)
+from geraft.security.text_files import pem_in, text_of
 from geraft.security.tls import AUTHORITIES, CERTIFICATE, CLIENT_AUTHORITIES, DAY, KEY, TOKEN, TOKENS
-from geraft.security.tokens import Token, digest_of, new_token, read_tokens, write_tokens
+from geraft.security.tokens import ClientToken, digest_of, new_token, read_tokens, write_tokens
 
 try:
     from cryptography import x509
@@ -26,24 +34,22 @@ try:
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.x509.oid import ExtendedKeyUsageOID
 except ImportError as missing:
-    raise ConfigError(f"certificates need the extra tls, pip install geraft[tls]: {missing}") from None
+    raise ConfigError(f"certificates need cryptography, run `pip install cryptography`: {missing}") from None
 
 AUTHORITY_KEY = "ca.key"
 NOBODYS = frozenset({AUTHORITY_KEY, AUTHORITIES, CLIENT_AUTHORITIES, TOKENS})
-"""What lies beside an authority, so that no directory of credentials can be called like it."""
+"""Files beside an authority. No directory of credentials may have one of these names."""
 AUTHORITY_DAYS = 3650
 DAYS = 365
 LAST = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
-"""No date that can be shown is much later."""
+"""About the latest date that can be displayed."""
 SLOW_CLOCKS = timedelta(hours=1)
-"""So long ago every certificate begins: not all clocks say the same."""
+"""Certificates are valid from this long ago, as some clocks are slow."""
 
 
-class Authority:
-    """A certificate and a key that make others. cluster: that they are for, as its own name says.
-
-    others: authorities that are believed beside it, while one takes the place of another.
-    """
+class CertificateAuthority:
+    """A certificate authority of one cluster, with its key. others: certificates of authorities that are trusted as
+    well, while one replaces another."""
 
     def __init__(self, certificate: x509.Certificate, key: Any, others: Sequence[x509.Certificate] = ()) -> None:
         self._certificate = certificate
@@ -53,29 +59,30 @@ class Authority:
         self.cluster = str(named[0].value) if named else ""
 
     @classmethod
-    def new(cls, cluster: str, days: int = AUTHORITY_DAYS) -> Authority:
-        """Make one for that cluster. Raises ConfigError."""
+    def new(cls, cluster: str, days: int = AUTHORITY_DAYS) -> CertificateAuthority:
+        """Create an authority for the cluster. Raises ConfigError."""
         _check_cluster(cluster)
         key = ec.generate_private_key(ec.SECP256R1())
         name = _subject(cluster, "geraft authority")
-        made = _begun(name, name, key.public_key(), days)
+        made = _builder(name, name, key.public_key(), days)
         made = made.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         made = made.add_extension(_usage(signs_certificates=True), critical=True)
         return cls(made.sign(key, hashes.SHA256()), key)
 
     @classmethod
-    def read(cls, directory: str) -> Authority:
-        """The one that is kept there. Raises ConfigError."""
+    def read(cls, directory: str) -> CertificateAuthority:
+        """Load the authority in the directory. Raises ConfigError."""
         paths = os.path.join(directory, AUTHORITIES), os.path.join(directory, AUTHORITY_KEY)
         try:
-            with open(paths[0], "rb") as file:
-                certificates = x509.load_pem_x509_certificates(file.read())
-            with open(paths[1], "rb") as file:
-                key: Any = serialization.load_pem_private_key(file.read(), None)
+            reading = paths[0]
+            certificates = _certificates_in(reading)
+            reading = paths[1]
+            with open(reading, "rb") as file:
+                key: Any = serialization.load_pem_private_key(pem_in(file.read(), "PRIVATE KEY"), None)
         except FileNotFoundError as error:
             raise ConfigError(f"{error.filename} is missing: make an authority by `geraft certs ca`") from None
         except (OSError, ValueError, TypeError, UnsupportedAlgorithm) as error:
-            raise ConfigError(f"{directory} has no authority that can be used: {error}") from None
+            raise ConfigError(f"{directory} has no usable authority: {reading}: {error}") from None
         ours = [each for each in certificates if each.public_key() == key.public_key()]
         if not ours:
             raise ConfigError(f"{paths[1]} is not the key of {paths[0]}")
@@ -83,38 +90,41 @@ class Authority:
 
     @property
     def pem(self) -> bytes:
-        """What members and clients are to believe."""
+        """The certificates that members and clients must trust."""
         return b"".join(each.public_bytes(serialization.Encoding.PEM) for each in (self._certificate, *self._others))
 
     def keep(self, directory: str) -> None:
-        """Write it there. Raises ConfigError rather than replace one, whose key may be kept elsewhere."""
+        """Write the authority to the directory. Raises ConfigError if one exists there, as its key may be kept
+        elsewhere."""
         if any(os.path.exists(os.path.join(directory, name)) for name in (AUTHORITIES, AUTHORITY_KEY)):
             raise ConfigError(
-                f"{directory} has an authority, and what it made would be worth nothing: name another place"
+                f"{directory} already has an authority, and its certificates would become invalid:"
+                " choose another directory"
             )
         make_directory(directory)
         _write(directory, AUTHORITY_KEY, _pem_of_key(self._key))
         _write(directory, AUTHORITIES, self.pem)
 
-    def issue(self, identity: Identity, days: float = DAYS) -> tuple[bytes, bytes]:
-        """A certificate for somebody, and its key, in PEM. A client's is no good for a server.
+    def issue(self, identity: TlsIdentity, days: float = DAYS) -> tuple[bytes, bytes]:
+        """Issue a certificate, and return it with its key, in PEM. A client's certificate can't be used by a server.
 
-        It ends with the authority at the latest, as it would be worth nothing from then on: so its owner is warned in
-        time. Raises ConfigError if that has come.
+        It expires no later than the authority, without which it would be useless, so its owner is warned in time.
+        Raises ConfigError if the authority has expired.
         """
         last = self._certificate.not_valid_after_utc
         if last <= datetime.now(UTC):
             raise ConfigError(
-                f"the authority ended {last:%Y-%m-%d}, and nobody believes what it makes: make another one"
+                f"the authority expired on {last:%Y-%m-%d}, so its certificates would not be trusted:"
+                " create another one"
             )
         key = ec.generate_private_key(ec.SECP256R1())
-        made = _begun(
+        made = _builder(
             _subject(identity.cluster, identity.name), self._certificate.subject, key.public_key(), days, last
         )
         names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
-        if identity.role is Role.MEMBER:
-            names += [x509.DNSName(name) for name in (member_name(identity.cluster, identity.name), SERVER_NAME)]
+        if identity.role is SecurityRole.MEMBER:
+            names += [x509.DNSName(name) for name in (member_dns_name(identity.cluster, identity.name), SERVER_NAME)]
             uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
         made = made.add_extension(x509.SubjectAlternativeName(names), critical=False)
         made = made.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -126,25 +136,24 @@ class Authority:
         return certificate.public_bytes(serialization.Encoding.PEM), _pem_of_key(key)
 
 
-def keep_credentials(directory: str, identity: Identity, authority: Authority, days: float) -> str:
-    """Make somebody's credentials beside the authority, and give the place.
-
-    A member gets what the others have, too: the tokens and the authorities of clients.
-    """
-    place = place_for(identity, directory)
-    write_credentials(place, *authority.issue(identity, days), authority.pem)
+def save_credentials(directory: str, identity: TlsIdentity, authority: CertificateAuthority, days: float) -> str:
+    """Issue credentials into a directory beside the authority, and return its path. A member also gets the tokens and
+    the authorities of clients."""
+    target = credentials_directory(identity, directory)
+    write_credentials(target, *authority.issue(identity, days), authority.pem)
     for name in (TOKENS, CLIENT_AUTHORITIES) if identity.is_member else ():
         path = os.path.join(directory, name)
         if os.path.exists(path):
             with open(path, "rb") as file:
-                _write(place, name, file.read())
-    return place
+                _write(target, name, file.read())
+    return target
 
 
 def write_credentials(
     directory: str, certificate: bytes, key: bytes, authorities: bytes, client_authorities: bytes = b""
 ) -> None:
-    """What a Tls reads, for the owner alone. A process that uses the directory takes the new pair once it is whole."""
+    """Write the files that Tls reads, for their owner alone. A running process uses the new pair once it is
+    complete."""
     make_directory(directory)
     _write(directory, KEY, key)
     _write(directory, CERTIFICATE, certificate)
@@ -153,61 +162,62 @@ def write_credentials(
         _write(directory, CLIENT_AUTHORITIES, client_authorities)
 
 
-def keep_token(directory: str, name: str, role: Role | None, days: int) -> str:
-    """Make a token for a client beside the authority: the directory with it. role: None to withdraw the one there is.
+def save_token(directory: str, name: str, role: SecurityRole | None, days: int) -> str:
+    """Create a client's token in a directory beside the authority, and return its path. role: None to withdraw the
+    token.
 
-    The members' credentials there get the new list, as running nodes take it from them. Raises ConfigError, also if
-    there is none to withdraw.
+    The credentials of members there get the new list, from which running nodes read it. Raises ConfigError, also if
+    there is no token to withdraw.
     """
-    authority = Authority.read(directory)
+    authority = CertificateAuthority.read(directory)
     path = os.path.join(directory, TOKENS)
-    known: tuple[Token, ...] = ()
+    known: tuple[ClientToken, ...] = ()
     if os.path.exists(path):
-        with open(path, encoding="utf-8") as file:
-            known = read_tokens(file.read())
+        with open(path, "rb") as file:
+            known = read_tokens(text_of(file.read()))
     others = [token for token in known if token.name != name]
     if role is None and len(others) == len(known):
         names = ", ".join(token.name for token in known) or "nobody"
-        raise ConfigError(f"{path} has no token of {name}, and nothing was withdrawn: it has those of {names}")
-    place = os.path.join(directory, name)
+        raise ConfigError(f"{path} has no token of {name}, so nothing was withdrawn: it has tokens of {names}")
+    target = os.path.join(directory, name)
     if role is not None:
-        place = place_for(identity_for(role, name, authority.cluster), directory)
-        if os.path.exists(os.path.join(place, CERTIFICATE)):
+        target = credentials_directory(identity_for(role, name, authority.cluster), directory)
+        if os.path.exists(os.path.join(target, CERTIFICATE)):
             raise ConfigError(
-                f"{place} has a certificate, which would be shown in the place of a token: choose another name"
+                f"{target} has a certificate, which would be used instead of a token: choose another name"
             )
         word = new_token()
-        others.append(Token(digest_of(word), role, time.time() + days * DAY, name))
-        make_directory(place)
-        _write(place, AUTHORITIES, authority.pem)
-        _write(place, TOKEN, f"{word}\n".encode())
+        others.append(ClientToken(digest_of(word), role, time.time() + days * DAY, name))
+        make_directory(target)
+        _write(target, AUTHORITIES, authority.pem)
+        _write(target, TOKEN, f"{word}\n".encode())
     listed = write_tokens(others).encode()
     _write(directory, TOKENS, listed)
     for member in os.listdir(directory):
         certificate = os.path.join(directory, member, CERTIFICATE)
         if os.path.exists(certificate) and (identity := described(certificate)[0].identity) and identity.is_member:
             _write(os.path.join(directory, member), TOKENS, listed)
-    return place
+    return target
 
 
-def place_for(identity: Identity, directory: str) -> str:
-    """The directory of credentials made beside an authority. Raises ConfigError if somebody else has the place."""
+def credentials_directory(identity: TlsIdentity, directory: str) -> str:
+    """Directory for the credentials of an identity. Raises ConfigError if another identity uses it."""
     name = identity.name.replace("/", "_")
-    place = os.path.join(directory, name)
-    path = os.path.join(place, CERTIFICATE)
+    target = os.path.join(directory, name)
+    path = os.path.join(target, CERTIFICATE)
     if not name.strip(".") or name.removesuffix(".new") in NOBODYS:
-        raise ConfigError(f"no directory can be called {name}: choose another name")
+        raise ConfigError(f"no directory can have the name {name}: choose another name")
     if os.path.exists(path):
         there = described(path)[0].identity
         if there is None or (there.name, there.is_member) != (identity.name, identity.is_member):
-            raise ConfigError(f"{path} is that of {there or 'somebody else'}: choose another name for {identity}")
-    return place
+            raise ConfigError(f"{path} belongs to {there or 'another identity'}: choose another name for {identity}")
+    return target
 
 
-class Described(NamedTuple):
-    """What a certificate says. identity: None if it names nobody of ours, as an authority's."""
+class CertificateSummary(NamedTuple):
+    """Contents of a certificate. identity: None if it names no member or client, as that of an authority."""
 
-    identity: Identity | None
+    identity: TlsIdentity | None
     cluster: str
     ends_at: datetime
 
@@ -216,56 +226,63 @@ class Described(NamedTuple):
         return (self.ends_at - datetime.now(UTC)).days
 
 
-def described(path: str) -> list[Described]:
-    """What the certificates in a file say. Raises ConfigError."""
+def described(path: str) -> list[CertificateSummary]:
+    """Contents of the certificates in a file. Raises ConfigError."""
     try:
-        with open(path, "rb") as file:
-            certificates = x509.load_pem_x509_certificates(file.read())
+        certificates = _certificates_in(path)
     except (OSError, ValueError) as error:
-        raise ConfigError(f"{path} holds no certificate that can be read: {error}") from None
+        raise ConfigError(f"{path} has no readable certificate: {error}") from None
     return [_described(each) for each in certificates]
 
 
-def described_tokens(path: str) -> list[Described]:
-    """The same of a file with tokens, which do not say for which cluster they are. Raises ConfigError."""
+def _certificates_in(path: str) -> list[x509.Certificate]:
+    """Load certificates. Raises OSError and ValueError."""
+    with open(path, "rb") as file:
+        return x509.load_pem_x509_certificates(pem_in(file.read(), "CERTIFICATE"))
+
+
+def described_tokens(path: str) -> list[CertificateSummary]:
+    """Contents of the tokens in a file, which do not name their cluster. Raises ConfigError."""
     try:
-        with open(path, encoding="utf-8") as file:
-            tokens = read_tokens(file.read())
+        with open(path, "rb") as file:
+            tokens = read_tokens(text_of(file.read()))
     except (OSError, ValueError) as error:
         raise ConfigError(f"{path} can't be read: {error}") from None
     return [
-        Described(Identity("", token.role, token.name), "", datetime.fromtimestamp(min(token.ends_at, LAST), UTC))
+        CertificateSummary(
+            TlsIdentity("", token.role, token.name), "", datetime.fromtimestamp(min(token.ends_at, LAST), UTC)
+        )
         for token in tokens
     ]
 
 
-def _described(certificate: x509.Certificate) -> Described:
+def _described(certificate: x509.Certificate) -> CertificateSummary:
     ends_at = certificate.not_valid_after_utc
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        identity = identity_in(names.get_values_for_type(x509.UniformResourceIdentifier))
-    except (x509.ExtensionNotFound, Unnamed):
-        authority = Authority(certificate, None)
-        return Described(None, authority.cluster, ends_at)
-    return Described(identity, identity.cluster, ends_at)
+        identity = identity_from_uris(names.get_values_for_type(x509.UniformResourceIdentifier))
+    except (x509.ExtensionNotFound, InvalidIdentity):
+        authority = CertificateAuthority(certificate, None)
+        return CertificateSummary(None, authority.cluster, ends_at)
+    return CertificateSummary(identity, identity.cluster, ends_at)
 
 
-def identity_for(role: Role, name: str, cluster: str) -> Identity:
-    """Somebody whom a certificate may name. Raises ConfigError."""
+def identity_for(role: SecurityRole, name: str, cluster: str) -> TlsIdentity:
+    """Identity for a new certificate. Raises ConfigError."""
     check_id(name, "the name")
     _check_cluster(cluster)
-    return Identity(cluster, role, name)
+    return TlsIdentity(cluster, role, name)
 
 
 def _check_cluster(cluster: str) -> None:
     if not check_text(cluster, "the cluster"):
-        raise ConfigError("an authority is for one cluster, and says so in its certificate: name the cluster")
+        raise ConfigError("an authority belongs to one cluster, which its certificate names: name the cluster")
 
 
-def _begun(
+def _builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: float, last: datetime | None = None
 ) -> x509.CertificateBuilder:
-    """What all certificates have. last: when it ends at the latest."""
+    """Builder with the fields that all certificates have. last: latest time of expiry."""
     now = datetime.now(UTC)
     end = now + timedelta(days=days)
     return (
@@ -281,7 +298,7 @@ def _begun(
 
 
 def _subject(cluster: str, name: str) -> x509.Name:
-    """For people: what counts stands among the alternative names. X.509 has room for 64 characters."""
+    """Subject, for people only: programs read the alternative names. X.509 allows 64 characters."""
     return x509.Name(
         [
             x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, cluster),

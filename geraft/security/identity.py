@@ -1,11 +1,11 @@
-"""Who a certificate names, and what that one may do.
+"""Identities in certificates: which member or client a certificate names, and its role.
 
-    geraft://CLUSTER/member/ID         a member, for which all others take it
-    geraft://CLUSTER/ROLE/NAME         a client with the role read, write or admin
+    geraft://CLUSTER/member/ID    a member
+    geraft://CLUSTER/ROLE/NAME    a client with the role read, write or admin
 
-These are URIs among the subject's alternative names; each part is percent-encoded. A member's certificate has names for
-DNS as well, by which a dialling gRPC knows it. They are derived from its id, and none is ever looked up: so addresses
-may change as they like.
+These URIs are subject alternative names, with each part percent-encoded. A member's certificate also has DNS names, by
+which a gRPC client verifies it. They are derived from the member's id and never resolved, so addresses may change
+freely.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from urllib.parse import quote, unquote
 from geraft.names import abridged, printable
 
 SERVER_NAME = "server.geraft"
-"""The name that every member has, for whoever dials one and does not care which."""
+"""DNS name in every member's certificate, for clients that accept any member."""
 
 
-class Role(IntEnum):
-    """What somebody may do; each role may do all that the ones before it may."""
+class SecurityRole(IntEnum):
+    """What an identity may do. Each role includes the ones before it."""
 
     READ = 1
     WRITE = 2
@@ -33,26 +33,26 @@ class Role(IntEnum):
 
     @property
     def word(self) -> str:
-        """As it stands in certificates, and in sentences."""
+        """Name of the role in certificates and messages."""
         return self.name.lower()
 
 
-CLIENT_ROLES = {role.word: role for role in Role if role is not Role.MEMBER}
+CLIENT_ROLES = {role.word: role for role in SecurityRole if role is not SecurityRole.MEMBER}
 
-_WORDS = {role.word: role for role in Role}
+_WORDS = {role.word: role for role in SecurityRole}
 _URI = re.compile(r"geraft://([^/]+)/([a-z]+)/([^/]+)")
 _LABEL = re.compile(r"(?!x--)[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
-class Unnamed(ValueError):
-    """A certificate that names nobody whom geraft knows; the message says what is missing."""
+class InvalidIdentity(ValueError):
+    """A certificate without a valid geraft identity."""
 
 
-class Identity(NamedTuple):
-    """Somebody of a cluster. name: of a member its id."""
+class TlsIdentity(NamedTuple):
+    """A member or client of a cluster. name: for a member its id."""
 
     cluster: str
-    role: Role
+    role: SecurityRole
     name: str
 
     @property
@@ -61,7 +61,7 @@ class Identity(NamedTuple):
 
     @property
     def is_member(self) -> bool:
-        return self.role is Role.MEMBER
+        return self.role is SecurityRole.MEMBER
 
     def __str__(self) -> str:
         if self.is_member:
@@ -69,30 +69,34 @@ class Identity(NamedTuple):
         return f"client {printable(self.name)} with the role {self.role.word}"
 
 
-def identity_of(certificate: Mapping[str, Any]) -> Identity:
-    """Whom a certificate names, as ssl gives it once it is verified. Raises Unnamed."""
+def identity_from_certificate(certificate: Mapping[str, Any]) -> TlsIdentity:
+    """Identity in a verified certificate, as ssl returns it. Raises InvalidIdentity."""
     uris = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
-    return identity_in(uris)
+    return identity_from_uris(uris)
 
 
-def identity_in(uris: list[str]) -> Identity:
-    """The one that these URIs name. Raises Unnamed."""
+def identity_from_uris(uris: list[str]) -> TlsIdentity:
+    """Identity among these URIs. Raises InvalidIdentity."""
     ours = [uri for uri in uris if uri.startswith("geraft:")]
     if len(ours) != 1:
         named = "several" if ours else "none"
-        raise Unnamed(f"the certificate must have one name of the form geraft://CLUSTER/ROLE/NAME, and has {named}")
+        raise InvalidIdentity(
+            f"the certificate must have one name of the form geraft://CLUSTER/ROLE/NAME, and has {named}"
+        )
     match = _URI.fullmatch(ours[0])
     role = _WORDS.get(match[2]) if match is not None else None
     if match is None or role is None:
-        raise Unnamed(f"{abridged(ours[0])} is not of the form geraft://CLUSTER/ROLE/NAME with one of {list(_WORDS)}")
-    return Identity(unquote(match[1]), role, unquote(match[3]))
+        raise InvalidIdentity(
+            f"{abridged(ours[0])} is not of the form geraft://CLUSTER/ROLE/NAME with one of {list(_WORDS)}"
+        )
+    return TlsIdentity(unquote(match[1]), role, unquote(match[3]))
 
 
-def member_name(cluster: str, id: str) -> str:
-    """The name for DNS that only this member has."""
+def member_dns_name(cluster: str, id: str) -> str:
+    """DNS name of this member alone."""
     return f"{_label(id)}.{_label(cluster)}.geraft"
 
 
 def _label(name: str) -> str:
-    """The name itself if DNS can hold it, else a digest of it."""
+    """The name itself if it is a valid DNS label, else a digest of it."""
     return name if _LABEL.fullmatch(name) else f"x--{sha256(name.encode()).hexdigest()[:40]}"

@@ -1,11 +1,11 @@
-"""Tls: the certificate, the key and the authorities of a process.
+"""Tls: certificate, key and trusted authorities of a process.
 
-Whoever uses them asks for the credentials of the moment each time it dials or is dialled: so new files are in use a few
-seconds after they were written.
+Each new connection uses the current credentials, so changed files take effect within a few seconds.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import ssl
 import time
@@ -16,9 +16,18 @@ from functools import cached_property
 from typing import Any, Literal
 
 from geraft.common.logs import Logger
-from geraft.errors import ConfigError, NodeStopped
+from geraft.common.platform import unshared_file
+from geraft.errors import AccessDenied, ConfigError, NodeStopped
 from geraft.names import abridged
-from geraft.security.identity import SERVER_NAME, Identity, Role, Unnamed, identity_of, member_name
+from geraft.security.identity import (
+    SERVER_NAME,
+    InvalidIdentity,
+    SecurityRole,
+    TlsIdentity,
+    identity_from_certificate,
+    member_dns_name,
+)
+from geraft.security.text_files import pem_in, text_of
 from geraft.security.tokens import read_token, read_tokens
 from geraft.threads.native import fork_generation, native_lock, start_native_thread
 
@@ -28,28 +37,30 @@ AUTHORITIES = "ca.crt"
 CERTIFICATE = "tls.crt"
 KEY = "tls.key"
 CLIENT_AUTHORITIES = "clients-ca.crt"
-"""The names in a directory of credentials. The first three are those that orchestrators give to a secret with them."""
+"""File names in a directory of credentials. Orchestrators use the first three for TLS secrets."""
 TOKENS = "tokens"
-"""The digests of the tokens that a node takes."""
+"""File with the digests of the tokens that a node accepts."""
 TOKEN = "token"
-"""What a client shows who has no certificate."""
+"""File with a client's token, used in place of a certificate."""
 WATCH_SECONDS = 5.0
-"""How often the files are looked at."""
+"""Interval at which the files are checked."""
+EXPIRED = 10
+"""OpenSSL's error code for an expired certificate."""
 DAY = 86_400.0
 WARNED_SECONDS = 30 * DAY
-"""So long before its end a member's certificate is told to end soon."""
+"""A member's certificate causes warnings this long before it expires."""
 PROTOCOLS = ["geraft", "http/1.1", "h2"]
-"""What a port speaks behind TLS. Browsers speak both of the last, and get their pages by the older one, which is first;
-who speaks gRPC offers the newer one alone."""
+"""Protocols behind TLS, in order of preference. Browsers support the last two and use HTTP/1 for the pages; gRPC
+clients offer only h2."""
 
 Plain = Literal["refuse", "accept", "dial"]
 
 
-class Credentials:
-    """What the files held at one moment, checked: the key is the certificate's.
+class TlsCredentials:
+    """Checked contents of the credential files at one moment; the key belongs to the certificate.
 
-    authorities: of members. client_authorities: of clients; those of members if clients have none of their own.
-    tokens: that a node takes. token: that a client shows who has no certificate.
+    authorities: for members. client_authorities: for clients; the same as for members if clients have none of their
+    own. tokens: accepted by a node. token: used by a client in place of a certificate.
     """
 
     def __init__(
@@ -61,13 +72,12 @@ class Credentials:
         tokens: bytes = b"",
         token: bytes = b"",
     ) -> None:
-        """As the files have them, the first four in PEM. Raises ssl.SSLError or ValueError."""
-        self.tokens = read_tokens(tokens.decode())
+        """Contents of the files, the first four in PEM. Raises ssl.SSLError or ValueError."""
+        self.tokens = read_tokens(text_of(tokens))
         self.token = "" if certificate else read_token(token)
         self.certificate, self.key, self.authorities = certificate, key, authorities
         self.client_authorities = client_authorities
-        self.dialling = self._context(ssl.PROTOCOL_TLS_CLIENT, authorities)
-        """For frames. It knows the other end by its id, whatever name it was reached by."""
+        self._dialling = self._context(ssl.PROTOCOL_TLS_CLIENT, authorities)
 
     def _context(self, protocol: Any, authorities: bytes) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
@@ -76,21 +86,52 @@ class Credentials:
         context.load_verify_locations(cadata=authorities.decode("ascii"))
         if not self.certificate:
             return context
-        # As a file without a name: ssl takes nothing else, and what lies in the directory may have changed by now.
-        descriptor = os.memfd_create("geraft credentials", os.MFD_CLOEXEC)
-        try:
+        # From a file of its own: ssl accepts only paths, and the files in the directory may have changed.
+        with unshared_file("geraft credentials") as (descriptor, path):
             os.write(descriptor, self.certificate + b"\n" + self.key)
-            context.load_cert_chain(f"/proc/self/fd/{descriptor}", password=_no_password)
-        finally:
-            os.close(descriptor)
+            context.load_cert_chain(path, password=_no_password)
         return context
+
+    @property
+    def dialling(self) -> ssl.SSLContext:
+        """Context for outgoing connections in frames. The other end is identified by its member id, whatever its host
+        name.
+
+        Raises AccessDenied if this process's certificate has expired, as the other end would close the connection
+        without a reason.
+        """
+        if self._shown_until < time.time():
+            raise AccessDenied(
+                "the certificate of this process has expired: make a new one by `geraft certs`, whose verb `show` lists"
+                " when each ends"
+            )
+        return self._dialling
+
+    @cached_property
+    def _shown_until(self) -> float:
+        """Expiry of this process's certificate, in seconds since 1970; infinity without one."""
+        if not self.certificate:
+            return math.inf
+        # A handshake with itself, in which the process trusts its own certificate: the issuing authority may be unknown
+        # here.
+        shows = self._context(ssl.PROTOCOL_TLS_CLIENT, self.authorities)
+        looks = self._context(ssl.PROTOCOL_TLS_SERVER, self.certificate)
+        shows.verify_mode = ssl.CERT_NONE
+        looks.verify_mode = ssl.CERT_REQUIRED
+        looks.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        try:
+            return expiry_of(_memory_handshake(shows, looks)[1])
+        except ssl.SSLCertVerificationError as error:
+            return 0.0 if error.verify_code == EXPIRED else math.inf
+        except (ssl.SSLError, ValueError):
+            return math.inf  # the other end reports the error
 
     @cached_property
     def listening(self) -> ssl.SSLContext:
-        """For whoever dials us. Who shows no certificate gets in, and is nobody."""
+        """Context for incoming connections. Clients without a certificate are accepted, but not authenticated."""
         context = self._context(ssl.PROTOCOL_TLS_SERVER, self.authorities + b"\n" + self.client_authorities)
         context.verify_mode = ssl.CERT_OPTIONAL
-        context.num_tickets = 0  # a session that is taken up again would outlive the certificate
+        context.num_tickets = 0  # a resumed session could outlive the certificate
         context.set_alpn_protocols(PROTOCOLS)
         return context
 
@@ -100,59 +141,48 @@ class Credentials:
 
     @cached_property
     def roots(self) -> frozenset[bytes]:
-        """All authorities, in DER."""
+        """DER of all authorities."""
         return self._member_roots | _roots(self.client_authorities)
 
     def may_name_members(self, chain: Sequence[bytes]) -> bool:
-        """Whether a certificate with that verified chain, in DER, may be a member's.
-
-        The authority for clients may stand below that of members, as a company has one above all others.
-        """
+        """Whether a certificate with this verified chain (DER) may name a member. The authority for clients may itself
+        be issued by that for members, as in a company with one root."""
         return chain[-1] in self._member_roots and (self.roots - self._member_roots).isdisjoint(chain)
 
     @cached_property
     def own_certificate(self) -> dict[str, Any]:
-        """Our own certificate as the other members see it: we greet ourselves. Raises ssl.SSLError if they would refuse
-        it."""
-        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-        dialling = self.dialling.wrap_bio(back, there)
-        listening = self.listening.wrap_bio(there, back, server_side=True)
-        waiting = [dialling, listening]
-        while waiting:
-            end = waiting.pop(0)
-            try:
-                end.do_handshake()
-            except ssl.SSLWantReadError:
-                waiting.append(end)
-        return dict(dialling.getpeercert() or {})
+        """This process's certificate as other members see it, from a handshake with itself. Raises ssl.SSLError if they
+        would reject it."""
+        return _memory_handshake(self._dialling, self.listening)[0]
 
     @cached_property
-    def identity(self) -> Identity:
-        """Which member we are. Raises Unnamed, and ssl.SSLError."""
-        identity = identity_of(self.own_certificate)
-        if identity.role is not Role.MEMBER:
-            raise Unnamed(f"it is the certificate of {identity}, and a node needs one of a member")
+    def identity(self) -> TlsIdentity:
+        """Member that the certificate names. Raises InvalidIdentity and ssl.SSLError."""
+        identity = identity_from_certificate(self.own_certificate)
+        if identity.role is not SecurityRole.MEMBER:
+            raise InvalidIdentity(f"it is the certificate of {identity}, but a node needs that of a member")
         return identity
 
     @property
     def expires_at(self) -> float:
-        """When our certificate ends, in seconds since 1970."""
+        """Expiry of this process's certificate, in seconds since 1970."""
         return expiry_of(self.own_certificate)
 
 
 class Tls:
-    """The certificate with which a process shows who it is, and the authorities that it believes.
+    """Certificate of a process, and the authorities that it trusts.
 
         RaftNode(..., tls="certs/n1")
         Client("10.0.0.1:7001", tls=Tls("certs/ops"))
 
-    directory: with ca.crt, tls.crt and tls.key, as `geraft certs` writes them, and as an orchestrator mounts them; each
-    file may be named by itself as well. clients-ca.crt beside them is an authority for clients: then ca.crt is for
-    members alone, and the other one can make none. All in PEM. A client may have a `token` in the place of certificate
-    and key. The files are watched: new ones are in use within seconds, and broken ones are told and not used.
+    directory: has ca.crt, tls.crt and tls.key in PEM, as `geraft certs` writes them and orchestrators mount them. Each
+    file can also be named on its own. An optional clients-ca.crt is the authority for clients; ca.crt is then for
+    members alone, and clients-ca.crt can't issue certificates for members. A client may have a file `token` in place of
+    certificate and key. The files are watched: valid changes take effect within seconds, and invalid ones are logged
+    and ignored.
 
-    plain: what becomes of connections without TLS while a running cluster is moved over (docs/security.md). "refuse"
-    them; "accept" them, from anybody and for everything; or "dial" others so, too.
+    plain: treatment of connections without TLS while a running cluster changes to TLS (docs/security.md). "refuse"
+    rejects them; "accept" allows them to everybody and for everything; "dial" also connects to others without TLS.
 
     Raises ConfigError, which names the file.
     """
@@ -177,11 +207,11 @@ class Tls:
             return os.path.abspath(given) if given else os.path.join(place, name)
 
         self.plain: Plain = plain
-        """May be changed until a node or a client has it."""
+        """May be changed until a node or client uses this object."""
         self._paths = path(certificate, CERTIFICATE), path(key, KEY), path(authorities, AUTHORITIES)
         self._client_authorities = path(client_authorities, CLIENT_AUTHORITIES) if client_authorities or place else ""
         self._must_have_them = bool(client_authorities)
-        self._watched = -1  # the generation of forks in which a thread does
+        self._watched = -1  # fork generation in which a thread watches the files
         self._tokens = (os.path.join(place, TOKENS), os.path.join(place, TOKEN)) if place else ()
         self._complaint = ""
         self._warned_at = 0.0
@@ -197,36 +227,37 @@ class Tls:
 
     @property
     def secret_paths(self) -> tuple[str, ...]:
-        """The files that nobody else may read: the key, and the token in its place."""
+        """Files that other users must not be able to read: the key, and the token."""
         return self._paths[1], *self._tokens[1:]
 
     @property
-    def credentials(self) -> Credentials:
-        """Those of the moment. Any thread; never blocks."""
+    def credentials(self) -> TlsCredentials:
+        """Current credentials. Any thread; never blocks."""
         if self._watched != fork_generation():
             self._watch()
         return self._credentials
 
     def check_member(self, id: str) -> None:
-        """Raise ConfigError unless a node of that id can show the certificate."""
+        """Raise ConfigError unless a node with this id can use the certificate."""
         certificate = self._paths[0]
         try:
             identity = self.credentials.identity
-        except (ssl.SSLError, Unnamed) as error:
-            raise ConfigError(f"{certificate}: other members would refuse it: {said(error)}") from None
+        except (ssl.SSLError, InvalidIdentity) as error:
+            raise ConfigError(f"{certificate}: other members would reject it: {tls_error_reason(error)}") from None
         if identity.name != id:
             raise ConfigError(
-                f"{certificate} is that of {identity}, and this node is {id}: make it one by `geraft certs member {id}`"
+                f"{certificate} belongs to {identity}, but this node is {id}:"
+                f" make its own by `geraft certs member {id}`"
             )
 
     def server_name(self, id: str = "") -> str:
-        """The name that a server shows if it is this member, by default if it is any."""
-        return member_name(self.credentials.identity.cluster, id) if id else SERVER_NAME
+        """DNS name to expect in a server's certificate: that of this member, or of any member."""
+        return member_dns_name(self.credentials.identity.cluster, id) if id else SERVER_NAME
 
-    # The files
+    # Reloading of the files
 
     def refresh(self) -> bool:
-        """Look at the files, and use what is new and sound; whether there was such. Blocks for the disk."""
+        """Reload the files if they have changed. Returns whether new credentials are in use. Blocks for the disk."""
         try:
             seen = self._read()
             if seen == self._seen:
@@ -234,10 +265,10 @@ class Tls:
             made = self._checked(seen)
             if "identity" in vars(self._credentials) and made.identity != self._credentials.identity:
                 raise ConfigError(f"{self._paths[0]} names {made.identity}, not {self._credentials.identity}")
-        except (ConfigError, ssl.SSLError, Unnamed) as error:
+        except (ConfigError, ssl.SSLError, InvalidIdentity) as error:
             if str(error) != self._complaint:
                 self._complaint = str(error)
-                log.error("the new credentials are not used, and the old ones go on: %s", said(error))
+                log.error("the new credentials are invalid, so the old ones stay in use: %s", tls_error_reason(error))
             return False
         self._complaint = ""
         self._seen, self._credentials = seen, made
@@ -245,42 +276,44 @@ class Tls:
         return True
 
     def warn(self, now: float) -> None:
-        """Say so if a member's certificate ends soon: a month before, or a third of its life. Once a day, or again when
-        it has ended. now: seconds since 1970."""
+        """Log a warning if a member's certificate expires within a month, or within a third of its lifetime if that is
+        shorter. Once a day, and again when it has expired. now: seconds since 1970."""
         credentials = self._credentials
         if "own_certificate" not in vars(credentials):
-            return  # a client's: who uses it will see
+            return  # a client's certificate, whose expiry its user notices
         end = credentials.expires_at
         left = end - now
         life = end - ssl.cert_time_to_seconds(credentials.own_certificate["notBefore"])
         if left < min(WARNED_SECONDS, life / 3) and (now - self._warned_at > DAY or self._warned_at < end <= now):
             self._warned_at = now
             if left > 0:
-                log.warning("%s ends in %.1f days: put a new one in its place", self._paths[0], left / DAY)
+                log.warning("%s expires in %.1f days: replace it", self._paths[0], left / DAY)
             else:
-                log.error("%s has ended, and nobody lets us in any more: put a new one in its place", self._paths[0])
+                log.error("%s has expired, and other members reject it: replace it", self._paths[0])
 
     def _read(self) -> tuple[bytes, ...]:
-        """What is in the files."""
+        """Read all files."""
         tokens, token = [_content(path) if os.path.exists(path) else b"" for path in self._tokens] or [b"", b""]
         certificate = key = b""
         if not token or os.path.exists(self._paths[0]):
-            certificate, key = map(_content, self._paths[:2])
-        authorities = _content(self._paths[2])
+            certificate, key = _pem(self._paths[0], "CERTIFICATE"), _pem(self._paths[1], "PRIVATE KEY")
+        authorities = _pem(self._paths[2], "CERTIFICATE")
         others = self._client_authorities
-        clients = _content(others) if others and (self._must_have_them or os.path.exists(others)) else authorities
+        has_others = others and (self._must_have_them or os.path.exists(others))
+        clients = _pem(others, "CERTIFICATE") if has_others else authorities
         return certificate, key, authorities, clients, tokens, token
 
-    def _checked(self, seen: tuple[bytes, ...]) -> Credentials:
+    def _checked(self, seen: tuple[bytes, ...]) -> TlsCredentials:
         try:
-            return Credentials(*seen)
+            return TlsCredentials(*seen)
         except (ssl.SSLError, ValueError) as error:
             where = f"{self._paths[0]} with its key and {self._paths[2]}"
-            raise ConfigError(f"{where} can't be used: {said(error)}") from None
+            raise ConfigError(f"{where} can't be used: {tls_error_reason(error)}") from None
 
     def _watch(self) -> None:
-        """Have a thread look at the files from time to time, as long as anybody holds us."""
-        self._watched = fork_generation()  # without a lock, which a forked child might find held; two would do no harm
+        """Start a thread that checks the files periodically while this object is in use."""
+        # Without a lock, which a forked child might find locked; two threads would do no harm.
+        self._watched = fork_generation()
         held = weakref.ref(self)
         sleeping = native_lock()
         sleeping.acquire()
@@ -294,12 +327,12 @@ class Tls:
                 tls.warn(time.time())
                 del tls
 
-        with suppress(NodeStopped):  # an ending interpreter starts no thread, and needs no new files
+        with suppress(NodeStopped):  # an interpreter that is shutting down starts no threads, and needs no new files
             start_native_thread(run, name="geraft credentials")
 
 
 def checked_tls(given: Tls | str | os.PathLike[str] | None) -> Tls | None:
-    """What a parameter `tls` gives. Raises ConfigError."""
+    """Convert a parameter `tls` to Tls. Raises ConfigError."""
     if given is None or isinstance(given, Tls):
         return given
     if not isinstance(given, str | os.PathLike):
@@ -307,13 +340,28 @@ def checked_tls(given: Tls | str | os.PathLike[str] | None) -> Tls | None:
     return Tls(given)
 
 
+def _memory_handshake(dialling: ssl.SSLContext, listening: ssl.SSLContext) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Do a handshake in memory. Returns the certificate that each end received. Raises ssl.SSLError."""
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = dialling.wrap_bio(back, there), listening.wrap_bio(there, back, server_side=True)
+    waiting = [*ends]
+    while waiting:
+        end = waiting.pop(0)
+        try:
+            end.do_handshake()
+        except ssl.SSLWantReadError:
+            waiting.append(end)
+    first, second = (end.getpeercert() or {} for end in ends)
+    return dict(first), dict(second)
+
+
 def expiry_of(certificate: dict[str, Any]) -> float:
-    """When it ends, in seconds since 1970."""
+    """Expiry of a certificate, in seconds since 1970."""
     return float(ssl.cert_time_to_seconds(certificate["notAfter"]))
 
 
-def said(error: BaseException) -> str:
-    """What TLS found wrong, in short, for people."""
+def tls_error_reason(error: BaseException) -> str:
+    """Short reason of a TLS error, for people."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return str(error.verify_message)
     if isinstance(error, ssl.SSLError) and error.reason:
@@ -329,12 +377,20 @@ def _content(path: str) -> bytes:
         raise ConfigError(f"{path} can't be read: {error.strerror}") from None
 
 
+def _pem(path: str, kind: str) -> bytes:
+    """As pem_in, for the file at the path. Raises ConfigError."""
+    try:
+        return pem_in(_content(path), kind)
+    except ValueError as error:
+        raise ConfigError(f"{path} can't be used: {error}") from None
+
+
 def _no_password() -> str:
-    raise ValueError("the key is encrypted: give one that is not, in a file that nobody else can read")
+    raise ValueError("the key is encrypted: use an unencrypted one, in a file that no other user can read")
 
 
 def _roots(authorities: bytes) -> frozenset[bytes]:
-    """Each certificate in the PEM, in DER."""
+    """DER of each certificate in the PEM."""
     end = "-----END CERTIFICATE-----"
     blocks = [block.partition("-----BEGIN")[2] for block in authorities.decode("ascii").split(end)]
     return frozenset(ssl.PEM_cert_to_DER_cert(f"-----BEGIN{block}{end}") for block in blocks if block)

@@ -1,6 +1,7 @@
-"""Tokens: long random words for clients to whom certificates are too much. A node knows only their digests.
+"""Tokens: random secrets for clients without a certificate. A node stores only their digests.
 
-A file of tokens has a line for each: SHA-256 in hexadecimal, role, end in seconds since 1970, name.
+Each line of a token file has the SHA-256 in hexadecimal, the role, the time of expiry in seconds since 1970, and the
+name.
 """
 
 from __future__ import annotations
@@ -13,20 +14,21 @@ from hmac import compare_digest
 from secrets import token_urlsafe
 from typing import NamedTuple
 
-from geraft.security.identity import CLIENT_ROLES, Role
+from geraft.security.identity import CLIENT_ROLES, SecurityRole
+from geraft.security.text_files import text_of
 
 
-class Token(NamedTuple):
-    """One whom somebody may show. digest: of the word, in hexadecimal."""
+class ClientToken(NamedTuple):
+    """A token as a node stores it. digest: of the secret, in hexadecimal."""
 
     digest: str
-    role: Role
+    role: SecurityRole
     ends_at: float
     name: str
 
 
 def new_token() -> str:
-    """A word that nobody can guess."""
+    """Create a random secret."""
     return f"geraft_{token_urlsafe(32)}"
 
 
@@ -34,8 +36,8 @@ def digest_of(word: str) -> str:
     return sha256(word.encode()).hexdigest()
 
 
-def read_tokens(text: str) -> tuple[Token, ...]:
-    """The tokens in a file. Raises ValueError, which names the line."""
+def read_tokens(text: str) -> tuple[ClientToken, ...]:
+    """Parse a token file. Raises ValueError with the number of the invalid line."""
     found = []
     for number, line in enumerate(text.splitlines(), 1):
         words = line.split()
@@ -45,27 +47,27 @@ def read_tokens(text: str) -> tuple[Token, ...]:
             digest, role, ends_at, name = words
             if len(bytes.fromhex(digest)) != sha256().digest_size:
                 raise ValueError
-            found.append(Token(digest.lower(), CLIENT_ROLES[role], float(ends_at), name))
+            found.append(ClientToken(digest.lower(), CLIENT_ROLES[role], float(ends_at), name))
         except (ValueError, KeyError):
             raise ValueError(f"line {number} of the tokens is not of the form SHA256 ROLE END NAME") from None
     return tuple(found)
 
 
 def read_token(content: bytes) -> str:
-    """The word in a client's file. Raises ValueError, which does not tell it."""
-    word = content.decode("ascii", "replace").strip()
+    """Read the secret in a client's file. Raises ValueError, whose text does not contain it."""
+    word = text_of(content).strip()
     if content and re.fullmatch("[!-~]+", word) is None:
-        raise ValueError("the file `token` must have one word of printable ASCII")
+        raise ValueError("the file `token` must contain one word of printable ASCII")
     return word
 
 
-def write_tokens(tokens: Iterable[Token]) -> str:
-    """The inverse of read_tokens."""
+def write_tokens(tokens: Iterable[ClientToken]) -> str:
+    """Format a token file."""
     return "".join(f"{each.digest} {each.role.word} {each.ends_at:.0f} {each.name}\n" for each in tokens)
 
 
-def valid_token(tokens: Iterable[Token], digest: str) -> Token | None:
-    """The one with that digest, if it has not ended. Takes as long for any digest."""
+def valid_token(tokens: Iterable[ClientToken], digest: str) -> ClientToken | None:
+    """Find an unexpired token by its digest, in constant time."""
     found = None
     for token in tokens:
         if compare_digest(token.digest, digest):

@@ -1,23 +1,30 @@
-"""A SQLite database that every node of a cluster holds alike.
+"""A SQLite database that is replicated to every node of a cluster.
 
     import geraft.sql
 
     db = geraft.open("n1", geraft.sql.Database, id="n1", members={...})
     db.execute("insert into dogs(name) values (?)", ["Cleo"])
 
-database      Database: what people hold; result: what a statement has led to
-statements    statements, answers and errors as bytes, and what is refused before anything is sent
-scripts       scripts and dumps as single statements
-app           the app behind it: each node's own file
-writer        does the statements of the log there; queries: answers queries beside that
-functions     random() and now, the same on every node; authorizers: refuses by name what can't be
-snapshots     snapshots: a copy of the file in steps, and back into it
-hashes        by which the nodes find out whether theirs differ
+database        Database, the class that programs use
+result          Result: rows and counts of one statement
+statements      statements, results and errors as bytes; checks of the text before anything is sent
+scripts         scripts and dumps, split into statements
+app             DatabaseApp: the state machine, with one database file per node
+writer          executes the statements of the log on that file
+queries         answers queries beside the writer
+authorizers     deny actions of statements that can't be replicated, and functions and tables for queries
+functions       replacements of SQL functions: time and random numbers from the log, searches in linear time
+schema_rules    rules that depend on the tables in the database
+internal_table  hides the table in which a node stores its own records
+limits          what a call may read, return and add
+light_calls     which calls are costly, so that the leader executes them first
+snapshots       copies of the database file, and their installation
+hashes          state hashes, by which nodes find out whether their databases differ
 
-docs/sql.md begins with nothing and ends with a replicated table.
+docs/sql.md is the user's manual.
 """
 
-TYPE_CHECKING = False  # as in typing, which would take longer to import than all of this
+TYPE_CHECKING = False  # as in typing, whose import takes longer than that of this package
 if TYPE_CHECKING:
     from geraft.sql.app import DatabaseApp
     from geraft.sql.database import Database
@@ -27,9 +34,9 @@ if TYPE_CHECKING:
 __all__ = ["Database", "DatabaseApp", "Result", "Statement", "read_results", "read_statements"]
 
 if not TYPE_CHECKING:
-    from geraft.common.lazy import lazily
+    from geraft.common.lazy import lazy_exports
 
-    __getattr__, __dir__ = lazily(
+    __getattr__, __dir__ = lazy_exports(
         globals(),
         {
             "geraft.sql.app": ["DatabaseApp"],

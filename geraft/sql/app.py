@@ -1,11 +1,11 @@
-"""DatabaseApp: the state machine behind a Database, which writes the statements of the log to a file of the node's.
+"""DatabaseApp: the state machine behind a Database. It executes the statements of the log on a file of this node.
 
-The file is in WAL mode with synchronous=NORMAL. So a commit waits for no disk: the log has the entries, synced, on a
-majority. When the power fails the file goes back to an earlier commit, whole and with the records of that one, and the
-node applies the entries since once more. The log still has them: it is cut behind snapshots only, and before one of
-those counts, the file is synced up to it.
+The file is in WAL mode with synchronous=NORMAL, so a commit does not wait for the disk: a majority of the nodes has the
+entries, synced, in the log. After a power failure SQLite returns to an earlier commit, together with the records of
+that commit, and the node applies the later entries again. The log still has them, as it is truncated only behind
+snapshots, and the file is synced before a snapshot counts.
 
-writer.py does the entries, many of them in one transaction.
+writer.py executes the entries, many of them in one transaction.
 """
 
 from __future__ import annotations
@@ -22,36 +22,54 @@ from geraft.app import DiskRaftApp, LogTime, MakeSnapshot
 from geraft.common.logs import Logger
 from geraft.errors import ReadFailed, StorageCorrupt, StorageFailed
 from geraft.files import make_directory, sync, wait_for_disk
+from geraft.objects.omitted import OmittedEntries, explain, way_out
+from geraft.replicated.costly_commands import CostlyCommand, LeaderFirst
 from geraft.simple import FileRepository
-from geraft.sql.hashes import hash_of_some
-from geraft.sql.queries import Queries
-from geraft.sql.snapshots import OWN_TABLE, Copy, connect, install, open_new, remove
-from geraft.sql.statements import OWN_SQLITE, read_statements
-from geraft.sql.writer import Writer
-from geraft.storage.sqlite import Grip
+from geraft.sql.hashes import hash_sample
+from geraft.sql.light_calls import REFUSED_ANSWER, TooCostly
+from geraft.sql.limits import VALUE_BYTES_MAX, limit_memory
+from geraft.sql.queries import QueryRunner
+from geraft.sql.snapshots import (
+    INTERNAL_TABLE,
+    DatabaseCopy,
+    connect,
+    create_database,
+    install_copy,
+    remove_database,
+)
+from geraft.sql.statements import LOCAL_SQLITE_VERSION, read_statements
+from geraft.sql.writer import StatementWriter
+from geraft.storage.sqlite_file import WalGuard
 
 log = Logger(__name__)
 
 FILE_NAME = "data.db"
-WAL_BYTES_TOLD = 256 * 1024 * 1024
-"""A WAL of this size is told of, and again each time it has doubled."""
+WAL_BYTES_WARNED = 256 * 1024 * 1024
+"""Size of the WAL at which a warning is logged; the next one follows when the size has doubled."""
 WAL_BYTES_KEPT = 64 * 1024 * 1024
-TIME = "app/time"
-"""The record of the time that the log had. Snapshots have those that begin so."""
 
 SETTINGS = (
     *("synchronous = NORMAL", "foreign_keys = ON", "temp_store = MEMORY", f"journal_size_limit = {WAL_BYTES_KEPT}"),
-    "cache_spill = OFF",  # as writer.OF_THIS_NODE counts on
+    "fullfsync = ON",  # for macOS, whose fsync does not keep writes in order
+    "cache_spill = OFF",  # writer.NODE_ERRORS relies on it: nothing is written to the disk before the commit
 )
-LEFT_OUT = "left-out"
-"""The record of why a command was left out: once applied, it is not seen again after a restart."""
-CREATE_OWN = f"CREATE TABLE IF NOT EXISTS {OWN_TABLE} (name TEXT PRIMARY KEY, value BLOB) WITHOUT ROWID"
-KEEP = f"INSERT OR REPLACE INTO {OWN_TABLE} VALUES (?, ?)"
-DROP = f"DELETE FROM {OWN_TABLE} WHERE name = ?"
+
+# Names of records in the internal table. Snapshots contain those that begin with "app/".
+TIME_RECORD = "app/time"
+"""Time of the log."""
+LONGEST_CALL_RECORD = "app/longest call"
+"""Size of the longest call, stored once it is large enough to raise the limit for values."""
+OMITTED_RECORD = "app/left out"
+"""Entries that every node has omitted, see OmittedEntries."""
+UNKNOWN_COMMAND_RECORD = "left-out"
+"""Why the first unknown command was skipped. After a restart an applied command is not read again."""
+CREATE_INTERNAL_TABLE = f"CREATE TABLE IF NOT EXISTS {INTERNAL_TABLE} (name TEXT PRIMARY KEY, value BLOB) WITHOUT ROWID"
+STORE_RECORD = f"INSERT OR REPLACE INTO {INTERNAL_TABLE} VALUES (?, ?)"
+DELETE_RECORD = f"DELETE FROM {INTERNAL_TABLE} WHERE name = ?"
 
 
 def data_path(snapshots_path: str) -> str:
-    """The database of a node whose snapshots are kept there: n1/data.db for n1/snapshots."""
+    """Path of the database of a node with this snapshot directory: n1/data.db for n1/snapshots."""
     directory, name = os.path.split(snapshots_path)
     if name == "snapshots":
         return os.path.join(directory, FILE_NAME)
@@ -59,23 +77,28 @@ def data_path(snapshots_path: str) -> str:
 
 
 class DatabaseApp(DiskRaftApp):
-    """One node's copy of a Database. For RaftNode and RaftHost; geraft.open makes it by itself.
+    """One node's copy of a Database, for RaftNode and RaftHost. geraft.open creates it by itself.
 
     node = RaftNode(DatabaseApp(), SqliteStorage("n1/log.db"), ...)
     db = Database.over(node, path="n1/data.db")
 
-    The file lies beside the log, and in a temporary directory for a log in memory.
+    The file is stored beside the log, or in a temporary directory for a log in memory.
     """
 
     reads_in_callers = False  # a query may take long
-    state_hash_version = OWN_SQLITE  # which may answer a statement, or keep a row, in another way
+    leader_first: LeaderFirst | None = None
+    """Set by the node that runs this app."""
+    state_hash_version = LOCAL_SQLITE_VERSION  # another version may return other results or store other rows
 
     def __init__(self) -> None:
         self.path = ""
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
         self._repository: FileRepository | None = None
         self._time = LogTime()
-        self._wal_bytes_told = WAL_BYTES_TOLD
+        self._omitted = OmittedEntries() or None
+        self._omitted_before: set[str] = set()
+        self._wal_bytes_warned = WAL_BYTES_WARNED
+        self._newest = 0, b""  # the entry that was begun last
 
     # The file
 
@@ -92,85 +115,133 @@ class DatabaseApp(DiskRaftApp):
             make_directory(os.path.dirname(path))
             self._repository = FileRepository(self.snapshots_directory)
             for leftover in ("-copy", "-install"):
-                remove(path + leftover)
+                remove_database(path + leftover)
             if not os.path.exists(path):
-                with open_new(path) as connection:
+                with create_database(path) as connection:
                     connection.execute("PRAGMA journal_mode = WAL").fetchone()
                 sync(os.path.dirname(path))
             with contextlib.ExitStack() as stack:
                 connection = stack.enter_context(contextlib.closing(connect(path, "rw")))
+                limit_memory(connection)
                 for setting in SETTINGS:
                     connection.execute(f"PRAGMA {setting}")
                 (mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
                 if mode != "wal":
-                    raise StorageFailed(f"{path} can't be in WAL mode, which its file system must allow", path=path)
-                connection.execute(CREATE_OWN)
-                records = dict(connection.execute(f"SELECT name, value FROM {OWN_TABLE}"))
-                self._grip = Grip(path)
-                self._writer = Writer(connection, path)
-                self._writer.left_out.reason = records.get(LEFT_OUT, b"").decode()
+                    raise StorageFailed(
+                        f"{path} can't be in WAL mode: put it on a file system that supports it, such as one of a"
+                        " local disk",
+                        path=path,
+                    )
+                connection.execute(CREATE_INTERNAL_TABLE)
+                records = dict(connection.execute(f"SELECT name, value FROM {INTERNAL_TABLE}"))
+                self._wal_guard = WalGuard(path)
+                self._writer = StatementWriter(connection, path)
+                self._writer.unknown_commands.reason = records.get(UNKNOWN_COMMAND_RECORD, b"").decode()
                 stack.pop_all()
         except (sqlite3.Error, OSError) as error:
             if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
                 raise StorageCorrupt(
-                    f"{path} is damaged: {error}. Remove it, and the node makes it again of its log and snapshots",
+                    f"{path} is damaged: {error}. Remove it: the node then creates it again from its log and snapshots",
                     path=path,
                 ) from error
             raise StorageFailed(f"{path} can't be used: {error}", path=path) from error
-        self._queries = Queries(path)
-        self._take_time(records)
+        self._queries = QueryRunner(path, lambda: self._writer.longest_call_bytes)
+        self._restore_records(records)
         return records
 
-    def _take_time(self, records: Mapping[str, bytes]) -> None:
-        self._time = LogTime(*msgpack.unpackb(records[TIME])) if TIME in records else LogTime()
+    def _restore_records(self, records: Mapping[str, bytes]) -> None:
+        """Take over the app's own records. The feature level is 1 until feature_level_raised is called."""
+        self._time = LogTime(*msgpack.unpackb(records[TIME_RECORD])) if TIME_RECORD in records else LogTime()
+        self._writer.longest_call_bytes = int(records.get(LONGEST_CALL_RECORD, 0))
+        self._writer.level = 1
+        self._omitted_before = set(records.get(OMITTED_RECORD, b"").decode().split())
 
     def close(self) -> None:
         if not hasattr(self, "_queries"):
             return
         self._queries.close()
-        self._writer.forget()
-        self._grip.loosen()
+        self._writer.discard()
+        self._wal_guard.release_locks()
         self._writer.close()
-        self._grip.close()
+        self._wal_guard.close()
         if self._temporary is not None:
             self._temporary.cleanup()
 
     def commit(self, records: Mapping[str, bytes | None], entry_index: int) -> None:
         writer = self._writer
-        writer.begin()
-        connection = writer.connection
-        kept = [(name, value) for name, value in records.items() if value is not None]
-        kept.append((TIME, msgpack.packb(self._time)))
-        if reason := writer.left_out.reason:
-            kept.append((LEFT_OUT, reason.encode()))
-        connection.executemany(KEEP, kept)
-        if None in records.values():
-            connection.executemany(DROP, [(name,) for name, value in records.items() if value is None])
+        writer.ensure_transaction()
+        writer.lift_value_limit()
+        stored = [(name, value) for name, value in records.items() if value is not None]
+        stored.append((TIME_RECORD, msgpack.packb(self._time)))
+        if 2 * writer.longest_call_bytes > VALUE_BYTES_MAX:
+            stored.append((LONGEST_CALL_RECORD, b"%d" % writer.longest_call_bytes))
+        if self._omitted_before:
+            stored.append((OMITTED_RECORD, " ".join(sorted(self._omitted_before)).encode()))
+        if reason := writer.unknown_commands.reason:
+            stored.append((UNKNOWN_COMMAND_RECORD, reason.encode()))
+        deleted = [(name,) for name, value in records.items() if value is None]
+        try:
+            self._write_records(stored, deleted)
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode != sqlite3.SQLITE_FULL or not writer.lift_growth_limit():
+                raise
+            writer.ensure_transaction()
+            self._write_records(stored, deleted)
         writer.commit()
-        self._watch_wal()
+        self._check_wal_size()
 
-    def _watch_wal(self) -> None:
-        """Who reads for long keeps SQLite from using the WAL again, and it grows."""
+    def _write_records(self, stored: Iterable[tuple[str, bytes]], deleted: Sequence[tuple[str]]) -> None:
+        connection = self._writer.connection
+        connection.executemany(STORE_RECORD, stored)
+        if deleted:
+            connection.executemany(DELETE_RECORD, deleted)
+
+    def _check_wal_size(self) -> None:
+        """Warn about a large WAL: SQLite can't reuse its space while a read transaction is open."""
         with contextlib.suppress(OSError):
             size_bytes = os.stat(f"{self.path}-wal").st_size
-            if size_bytes > self._wal_bytes_told:
+            if size_bytes > self._wal_bytes_warned:
                 log.warning(
-                    "%s-wal has grown to %d MB: somebody has been reading the database for long, in one transaction or"
-                    " one statement. End that, and the space is used again",
+                    "%s-wal has grown to %d MB, because a connection has been reading the database in one transaction"
+                    " or statement for long. End that one, and SQLite uses the space again",
                     self.path,
                     size_bytes // 1_000_000,
                 )
-                self._wal_bytes_told = 2 * size_bytes
-            elif size_bytes < WAL_BYTES_TOLD // 2:
-                self._wal_bytes_told = WAL_BYTES_TOLD
+                self._wal_bytes_warned = 2 * size_bytes
+            elif size_bytes < WAL_BYTES_WARNED // 2:
+                self._wal_bytes_warned = WAL_BYTES_WARNED
 
     # Writes
+
+    def feature_level_raised(self, level: int) -> None:
+        self._writer.level = level
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
         self._time = time
 
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
-        return self._writer.write(request, entry_index, self._time), MakeSnapshot.NONE
+        if self._omitted is not None:
+            self._omitted.check(entry_index, request, self._omitted_before)
+        self._newest = entry_index, request
+        leader, writer, time = self.leader_first, self._writer, self._time
+        try:
+            if leader is None or writer.level < 2:
+                return writer.execute(request, entry_index, time), MakeSnapshot.NONE
+            return writer.execute_light(request, entry_index, time, leader), MakeSnapshot.NONE
+        except TooCostly as costly:
+            assert leader is not None, "without a leader every call is executed"
+            raise CostlyCommand(
+                is_certain=costly.is_certain,
+                attempt=lambda: (writer.attempt(request, entry_index, time, leader), MakeSnapshot.NONE),
+                apply=lambda: (writer.execute(request, entry_index, time), MakeSnapshot.NONE),
+                refuse=lambda: (REFUSED_ANSWER, MakeSnapshot.NONE),
+            ) from None
+        except MemoryError as error:
+            explain(error, entry_index, request)
+            raise
+
+    def _geraft_way_out(self) -> str:
+        return way_out(*self._newest)
 
     # Reads
 
@@ -181,49 +252,51 @@ class DatabaseApp(DiskRaftApp):
             raise ReadFailed(f"a geraft.sql database takes one query, not {request[:100]!r}: {error}") from None
         return self._queries.answer(query)
 
-    # Whether the nodes have the same
+    # State hashes
 
     def state_hash(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
         writer = self._writer
+        writer.ensure_transaction()
+        writer.lift_value_limit()
         if anew:
-            writer.answered = 0
-            return Copy(self.path).hash
-        answered, writer.answered = writer.answered, 0
-        if answered is None:
-            return None  # we have not seen all since the last check
-        return (hash_of_some(writer.connection, entry_index) + answered).to_bytes(16, "big")
+            writer.results_checksum = 0
+            return DatabaseCopy(self.path).hash
+        results, writer.results_checksum = writer.results_checksum, 0
+        if results is None:
+            return None  # this node has not executed all entries since the last check
+        return (hash_sample(writer.connection, entry_index) + results).to_bytes(16, "big")
 
     # Snapshots
 
     @property
     def _snapshots(self) -> FileRepository:
-        assert self._repository is not None, "it is opened first"
+        assert self._repository is not None, "open() was not called"
         return self._repository
 
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
-        self._writer.left_out.check_snapshot(knows_any=self._writer.knows_any)
-        copy = Copy(self.path)
+        self._writer.unknown_commands.check_snapshot(knows_any=self._writer.has_user_tables)
+        copy = DatabaseCopy(self.path)
 
         def store() -> None:
             self._snapshots.save(snapshot_index, copy.chunks())
-            # The log may be cut behind it from now on. So what power takes from the file must be no older than that.
+            # The log may be truncated up to the snapshot now, so a power failure must not take back earlier commits.
             wait_for_disk(sync, f"{self.path}-wal")
 
         return store
 
     def install_snapshot(self, snapshot_index: int | None) -> None:
-        self._writer.forget()
+        self._writer.discard()
         connection = self._writer.connection
         if snapshot_index is None:
             with contextlib.closing(sqlite3.connect(":memory:", isolation_level=None)) as empty:
-                empty.execute(CREATE_OWN)
+                empty.execute(CREATE_INTERNAL_TABLE)
                 empty.backup(connection)
         else:
-            install(self._snapshots.open(snapshot_index), self.path, connection)
-        self._take_time(dict(connection.execute(f"SELECT name, value FROM {OWN_TABLE}")))
+            install_copy(self._snapshots.open(snapshot_index), self.path, connection)
+        self._restore_records(dict(connection.execute(f"SELECT name, value FROM {INTERNAL_TABLE}")))
 
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
-        raise NotImplementedError("the database is copied instead, which takes less")
+        raise NotImplementedError("copy_snapshot copies the database instead, which costs less")
 
     def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
         self._snapshots.save(snapshot_index, chunks)

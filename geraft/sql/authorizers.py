@@ -1,12 +1,69 @@
-"""Refuses by name what can't be the same on every node, wherever in a statement it stands."""
+"""Authorizers: SQLite calls them for each action of a statement that it prepares, and they deny what is not allowed.
+
+WriteAuthorizer denies what can't be the same on every node. QueryAuthorizer denies what reads more than this database
+or changes the process.
+
+On feature level 1 writes are checked against lists of refused names. From level 2 on writes are checked against lists
+of allowed names, as queries always are. The texts of refused writes are results of log entries, the same on all nodes,
+so those of level 1 never change.
+"""
 
 from __future__ import annotations
 
 import sqlite3
 
-from geraft.sql.statements import SCHEMA_PRAGMAS, STORED_PRAGMAS, keyword_of
+from geraft.sql.internal_table import LISTS_OF_TABLES, SCHEMA_TABLES, SCHEMA_VIEW, TABLES_VIEW, VIEWS
+from geraft.sql.schema_rules import ID_TRIGGER, module_of
+from geraft.sql.statements import INTERNAL_PREFIX, SCHEMA_PRAGMAS, STORED_PRAGMAS, keyword_of
 
-NO_ANSWER_OF_THE_LOG = "its answer depends on the node"
+# Functions. Check those of a new SQLite release before adding them. --------------------------------------------------
+
+
+def _names(listed: str) -> frozenset[str]:
+    return frozenset(listed.split())
+
+
+DETERMINISTIC_FUNCTIONS = (
+    _names(
+        """-> ->> abs changes char coalesce concat concat_ws format glob hex if ifnull iif instr last_insert_rowid
+        length like likelihood likely lower ltrim match max min nullif octet_length printf quote random randomblob
+        replace round rtrim sign soundex substr substring subtype trim typeof unhex unicode unistr unistr_quote unlikely
+        upper zeroblob"""
+    )
+    # Date and time, which come from the log in writes.
+    | _names("current_date current_time current_timestamp date datetime julianday strftime time timediff unixepoch")
+    # Aggregates and window functions.
+    | _names(
+        """avg count group_concat median percentile percentile_cont percentile_disc string_agg sum total
+        cume_dist dense_rank first_value lag last_value lead nth_value ntile percent_rank rank row_number"""
+    )
+    | _names(
+        """acos acosh asin asinh atan atan2 atanh ceil ceiling cos cosh degrees exp floor ln log log10 log2 mod pi pow
+        power radians sin sinh sqrt tan tanh trunc"""
+    )
+    | _names(
+        """json json_array json_array_insert json_array_length json_error_position json_extract json_group_array
+        json_group_object json_insert json_object json_patch json_pretty json_quote json_remove json_replace json_set
+        json_type json_valid jsonb jsonb_array jsonb_array_insert jsonb_extract jsonb_group_array jsonb_group_object
+        jsonb_insert jsonb_object jsonb_patch jsonb_remove jsonb_replace jsonb_set"""
+    )
+    # Search indexes, R-trees and polygons.
+    | _names(
+        """bm25 fts5_get_locale fts5_insttoken fts5_locale highlight matchinfo offsets optimize snippet
+        rtreecheck rtreedepth rtreenode
+        geopoly_area geopoly_bbox geopoly_blob geopoly_ccw geopoly_contains_point geopoly_group_bbox geopoly_json
+        geopoly_overlap geopoly_regular geopoly_svg geopoly_within geopoly_xform"""
+    )
+)
+"""Functions with the same result on every node, partly because geraft replaces them (functions.py)."""
+
+QUERY_ONLY_FUNCTIONS = _names(
+    """fts5_source_id regexp sqlite_compileoption_get sqlite_compileoption_used sqlite_offset sqlite_source_id
+    sqlite_version total_changes"""
+)
+"""Functions for queries only: their result depends on the node, or they may never end."""
+
+DEPENDS_ON_NODE = "its answer depends on the node"
 REFUSED_FUNCTIONS = {
     "load_extension": "a node may lack the file",
     "fts3_tokenizer": "a node may lack the tokenizer",
@@ -15,61 +72,107 @@ REFUSED_FUNCTIONS = {
             *("sqlite_version", "sqlite_source_id", "sqlite_compileoption_get", "sqlite_compileoption_used"),
             *("sqlite_offset", "sqlite_log", "total_changes"),
         ),
-        NO_ANSWER_OF_THE_LOG,
+        DEPENDS_ON_NODE,
     ),
 }
-MODULES = frozenset({"fts3", "fts4", "fts5", "fts5vocab", "geopoly", "rtree", "rtree_i32"})
-"""Virtual tables whose content is in the database. Others read files, or the state of the process."""
-READ_PRAGMAS = STORED_PRAGMAS | SCHEMA_PRAGMAS | {"data_version"}
-"""Those, and the one that FTS5 asks for by itself."""
+"""Refused in writes on every feature level, with the reason."""
 
-ASKED_PRAGMAS = frozenset(
+# Virtual tables and PRAGMAs ------------------------------------------------------------------------------------------
+
+MODULES = frozenset({"fts3", "fts4", "fts5", "fts5vocab", "geopoly", "rtree", "rtree_i32"})
+"""Modules whose virtual tables keep their content in the database. Others read files or the state of the process."""
+EPONYMOUS_MODULES = frozenset({"bytecode", "dbstat", "json_each", "json_tree", "tables_used"})
+"""Modules whose virtual tables exist without CREATE, and that queries may read."""
+R_TREES = frozenset({"geopoly", "rtree", "rtree_i32"})
+"""Modules that read PRAGMA page_size when a table is created. New databases have the same page size on all nodes."""
+
+READ_PRAGMAS = STORED_PRAGMAS | SCHEMA_PRAGMAS | {"data_version"}
+"""PRAGMAs that any statement may read. FTS5 reads data_version by itself."""
+QUERY_ONLY_PRAGMAS = frozenset(
     {
         *("collation_list", "compile_options", "encoding", "foreign_keys", "freelist_count", "function_list"),
         *("integrity_check", "module_list", "page_count", "page_size", "pragma_list", "quick_check"),
     }
 )
-"""They tell of the file and the SQLite of one node, so they are for queries alone."""
+"""PRAGMAs for queries only: they describe the file and the SQLite library of one node."""
 
 
-class Guard:
-    """Asked by SQLite for each thing that a statement would do, when the statement is prepared.
+def foreign_modules(connection: sqlite3.Connection) -> frozenset[str]:
+    """Modules of this SQLite whose tables show more than the database, such as statements, raw pages or files."""
+    found = {name.lower() for (name,) in connection.execute("PRAGMA module_list")}
+    return frozenset(found - MODULES - EPONYMOUS_MODULES)
 
-    A statement that was let through is prepared once and used again, so this costs little. refusal: why the last one
-    was not let through.
+
+def _deny_table(table: str, by: str) -> str:
+    """Reason why a statement may not read a table that shows the node's internal one; "" if it may.
+
+    by: the view or trigger that reads it, "" for the statement itself.
+    """
+    if table in VIEWS:
+        return ""
+    if table.startswith(INTERNAL_PREFIX):
+        return f"names that begin with {INTERNAL_PREFIX} belong to the node"
+    if table in SCHEMA_TABLES and not by:
+        return ""  # SQLite reads its schema: in the statement, rewrite_schema_names has replaced this name
+    if table in LISTS_OF_TABLES:
+        return f"{table} can only be read by a statement itself, and without arguments"
+    return ""
+
+
+class WriteAuthorizer:
+    """Authorizer of the connection that executes the log.
+
+    SQLite calls it only when it prepares a statement, and reuses prepared statements, so it costs little. After a
+    change of the feature level, install it again: SQLite then prepares all statements again.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, connection: sqlite3.Connection) -> None:
         self.refusal = ""
+        """Why the last denied statement was denied."""
+        self.creates_tables = False
+        """Whether a statement has created tables. Virtual tables also create some while they are written to."""
+        self.level = 1
         self._sql: str | None = None
+        self._foreign_modules = foreign_modules(connection) | {"bytecode", "dbstat", "tables_used"}
 
     def begin(self, sql: str | None) -> None:
-        """What comes now belongs to this statement; None: to the node's own, which may do everything."""
+        """Apply the rules to this statement from now on. None: allow everything, for the node's own statements."""
         self._sql = sql
         self.refusal = ""
 
     @property
-    def is_asked(self) -> bool:
-        """Whether a statement of somebody else's runs."""
+    def is_active(self) -> bool:
+        """Whether a replicated statement runs, and not one of the node itself."""
         return self._sql is not None
 
     def __call__(self, action: int, first: str | None, second: str | None, database: str | None, by: str | None) -> int:
         if self._sql is None:
             return sqlite3.SQLITE_OK
-        why_not = self._why_not(action, first or "", second or "", database or "")
-        if not why_not:
+        reason = ""
+        if self.level > 1:
+            by = (by or "").lower()
+            if by in (SCHEMA_VIEW, TABLES_VIEW) or by.startswith(ID_TRIGGER):
+                return sqlite3.SQLITE_OK
+            if action in (sqlite3.SQLITE_CREATE_TABLE, sqlite3.SQLITE_CREATE_VTABLE):
+                self.creates_tables = True
+            elif self._is_internal(action, first or "", second or "", database or ""):
+                return sqlite3.SQLITE_OK
+            reason = self._deny_unlisted(action, (first or "").lower(), (second or "").lower(), by)
+        reason = reason or self._deny(action, first or "", second or "", database or "")
+        if not reason:
             return sqlite3.SQLITE_OK
-        self.refusal = why_not
+        self.refusal = reason
         return sqlite3.SQLITE_DENY
 
-    def _why_not(self, action: int, first: str, second: str, database: str) -> str:
+    def _deny(self, action: int, first: str, second: str, database: str) -> str:
+        """Reason to deny an action on every feature level; "" if there is none."""
         if action == sqlite3.SQLITE_FUNCTION and second.lower() in REFUSED_FUNCTIONS:
             return f"{second}() can't be replicated: {REFUSED_FUNCTIONS[second.lower()]}"
         if action == sqlite3.SQLITE_READ:
-            return self._why_not_read(first.lower(), second.lower())
+            return self._deny_read(first.lower(), second.lower())
         if action in (sqlite3.SQLITE_ATTACH, sqlite3.SQLITE_DETACH):
             return "ATTACH and DETACH can't be replicated: other files are not"
-        if database == "temp" and action not in (sqlite3.SQLITE_READ, sqlite3.SQLITE_UPDATE):  # ALTER looks there
+        if database == "temp" and action not in (sqlite3.SQLITE_READ, sqlite3.SQLITE_UPDATE):  # ALTER does these two
             return "temporary tables, views and triggers can't be replicated: they end with a connection of one node"
         if action == sqlite3.SQLITE_CREATE_VTABLE and second.lower() not in MODULES:
             return f"virtual tables of {second} can't be replicated; those of {', '.join(sorted(MODULES))} can"
@@ -77,29 +180,82 @@ class Guard:
             return f"PRAGMA {first} can't be replicated"
         return ""
 
-    def _why_not_read(self, table: str, column: str) -> str:
+    def _deny_read(self, table: str, column: str) -> str:
         if table.startswith("pragma_") and table.removeprefix("pragma_") not in STORED_PRAGMAS | SCHEMA_PRAGMAS:
-            return f"{table} can't be replicated: {NO_ANSWER_OF_THE_LOG}"
-        of_schema = column == "rootpage" and table.startswith("sqlite_")
-        if of_schema and keyword_of(self._sql or "") not in ("ALTER", "DROP"):  # these two look for themselves
+            return f"{table} can't be replicated: {DEPENDS_ON_NODE}"
+        is_root_page = column == "rootpage" and table.startswith(("sqlite_", INTERNAL_PREFIX))
+        if is_root_page and not self._only_sqlite_reads_schema:
             return "rootpage can't be replicated: where a table lies in the file depends on the node"
         return ""
 
+    def _is_internal(self, action: int, first: str, second: str, database: str) -> bool:
+        """Whether SQLite does by itself what statements may not do, such as dropping the id triggers of a table."""
+        if action == sqlite3.SQLITE_PRAGMA:
+            return first == "page_size" and not second and module_of(self._sql or "") in R_TREES
+        if action == sqlite3.SQLITE_DROP_TEMP_TRIGGER:
+            return self._only_sqlite_reads_schema and first.startswith(ID_TRIGGER)
+        is_temporary = action == sqlite3.SQLITE_DELETE and database == "temp" and first.startswith("sqlite_temp_")
+        return is_temporary and self._only_sqlite_reads_schema
 
-class ReadingGuard:
-    """For connections that answer the queries of others: they read this database, and no file beside it.
+    @property
+    def _only_sqlite_reads_schema(self) -> bool:
+        """Whether reads of the schema come from SQLite itself, as these statements can't contain any."""
+        return keyword_of(self._sql or "") in ("ALTER", "DROP")
 
-    refusal: why the last statement was not let through.
-    """
+    def _deny_unlisted(self, action: int, first: str, second: str, by: str) -> str:
+        """Reason to deny an action from feature level 2 on; "" if there is none. Names are in lower case."""
+        if self._only_sqlite_reads_schema:
+            return ""
+        if (
+            action == sqlite3.SQLITE_FUNCTION
+            and second not in DETERMINISTIC_FUNCTIONS
+            and second not in REFUSED_FUNCTIONS
+        ):
+            return f"{second}() can't be replicated: it is none of the functions that are the same on every node"
+        if action == sqlite3.SQLITE_READ:
+            if first in self._foreign_modules:
+                return f"{first} can't be replicated: {DEPENDS_ON_NODE}"
+            return _deny_table(first, by)
+        if action == sqlite3.SQLITE_PRAGMA and INTERNAL_PREFIX in second:
+            return f"names that begin with {INTERNAL_PREFIX} belong to the node"
+        if action in (sqlite3.SQLITE_TRANSACTION, sqlite3.SQLITE_SAVEPOINT):
+            return "a statement can't begin or end a transaction: each call is one"
+        return ""
+
+
+class QueryAuthorizer:
+    """Authorizer of a connection that answers queries: they read this database and don't change the process."""
 
     refusal = ""
+    """Why the last denied statement was denied."""
+    value_bytes_max = 0
+    """Size limit of values that is set on the connection."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._foreign_modules = foreign_modules(connection)
 
     def __call__(self, action: int, first: str | None, second: str | None, database: str | None, by: str | None) -> int:
-        name = (first or "").lower()
-        if action in (sqlite3.SQLITE_ATTACH, sqlite3.SQLITE_DETACH):
-            self.refusal = "ATTACH and DETACH are no queries: other files are not replicated"
-        elif action != sqlite3.SQLITE_PRAGMA or name in READ_PRAGMAS or (name in ASKED_PRAGMAS and second is None):
+        reason = self._deny(action, (first or "").lower(), second and second.lower(), (by or "").lower())
+        if not reason:
             return sqlite3.SQLITE_OK
-        else:
-            self.refusal = f"PRAGMA {name} is no query: it is for a connection of your own (Database.connect)"
+        self.refusal = reason
         return sqlite3.SQLITE_DENY
+
+    def _deny(self, action: int, first: str, second: str | None, by: str) -> str:
+        if by in VIEWS:
+            return ""
+        if action == sqlite3.SQLITE_READ:
+            if first in self._foreign_modules:
+                return f"{first} is not part of the database"
+            return _deny_table(first, by)
+        if action == sqlite3.SQLITE_FUNCTION:
+            if second not in DETERMINISTIC_FUNCTIONS and second not in QUERY_ONLY_FUNCTIONS:
+                return f"queries can't call {second}(): it is not on the list of allowed functions"
+        elif action in (sqlite3.SQLITE_ATTACH, sqlite3.SQLITE_DETACH):
+            return "queries can't use ATTACH and DETACH: other files are not replicated"
+        elif action == sqlite3.SQLITE_PRAGMA:
+            if first not in READ_PRAGMAS and (first not in QUERY_ONLY_PRAGMAS or second is not None):
+                return f"queries can't use PRAGMA {first}: open a connection of your own with Database.connect"
+            if INTERNAL_PREFIX in (second or ""):
+                return f"names that begin with {INTERNAL_PREFIX} belong to the node"
+        return ""

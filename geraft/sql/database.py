@@ -1,26 +1,26 @@
-"""Database: a SQLite database that every node holds alike, for people who know sqlite3 and sqlite-utils."""
+"""Database: a replicated SQLite database with the interface of sqlite3 and sqlite_utils."""
 
 from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from geraft.app import AppHandle
-from geraft.errors import ArgumentRefused, ConfigError
-from geraft.objects.link import Cluster, Link
+from geraft.errors import ArgumentRefused, ConfigError, Refused
+from geraft.objects.link import Cluster, ClusterLink
 from geraft.sql.result import Result
-from geraft.sql.scripts import split_script
+from geraft.sql.scripts import line_of, split_script
 from geraft.sql.snapshots import connect
 from geraft.sql.statements import (
-    OWN_SQLITE,
+    LOCAL_SQLITE_VERSION,
     Parameters,
     Statement,
-    check_statement,
-    checked_statement,
-    is_read,
+    check_replicable,
+    is_read_only,
+    make_statement,
     pack_statements,
     read_results,
 )
@@ -34,28 +34,29 @@ if TYPE_CHECKING:
 
 
 class Database(AppHandle):
-    """A SQLite database that every node of a cluster holds alike.
+    """A SQLite database that is replicated to every node of a cluster.
 
         db = geraft.open("n1", geraft.sql.Database, id="n1", members={...})
         db.execute("create table dogs (id integer primary key, name text, born text default current_timestamp)")
         db.execute("insert into dogs (name) values (?)", ["Cleo"]).lastrowid
         db.query("select * from dogs")
 
-    Each call that writes is a transaction. It blocks until a majority of the nodes has it on disk, and this cluster has
-    done it; then its results are here. random(), 'now' and the like come from the log, so that all nodes store the
-    same. A statement that fails raises the error of sqlite3 and changes nothing; what can't be the same on all nodes
-    raises geraft.Refused. Raises as RaftNode.apply besides, when there is no leader or the outcome is unknown.
+    Each call that writes is one transaction. It blocks until a majority of the nodes has it on disk and the cluster has
+    executed it, and returns its results. random(), 'now' and the like come from the log, so that all nodes store the
+    same. A failed statement raises the error of sqlite3 and changes nothing. A statement that can't have the same
+    effect on all nodes raises geraft.Refused. Without a leader, or if the outcome is unknown, calls raise as
+    RaftNode.apply does.
 
-    Reads have all that was answered before they began, unless with_options says otherwise. Each node has the database
-    in a file, `path`, which any tool may read while it is written: connect() and sqlite_utils() open it.
+    Reads see all writes that were answered before they began, unless with_options says otherwise. Each node stores the
+    database in a file, `path`, which any tool may read while it is written; connect() and sqlite_utils() open it.
 
-    Any thread, any greenlet, any process. geraft.open and Database.over make it.
+    Objects can be used by any thread, greenlet and forked process. geraft.open and Database.over create them.
     """
 
-    def __init__(self, link: Link, path: str) -> None:
+    def __init__(self, link: ClusterLink, path: str) -> None:
         self._link = link
         self.path = path
-        """The file of the node here; "" if there is none, as for a Client."""
+        """Database file of the node in this process; "" if there is none, as with a Client."""
 
     @classmethod
     def make_app(cls) -> DatabaseApp:
@@ -67,7 +68,7 @@ class Database(AppHandle):
     def of_node(cls, node: OpenedNode) -> Self:
         from geraft.sql.app import FILE_NAME
 
-        return cls(Link.to(node, cls, owned=True), os.path.join(os.path.dirname(node.lock_path), FILE_NAME))
+        return cls(ClusterLink.to(node, cls, owned=True), os.path.join(os.path.dirname(node.lock_path), FILE_NAME))
 
     @classmethod
     def over(
@@ -79,14 +80,14 @@ class Database(AppHandle):
         consistency: str = "linearizable",
         exactly_once: bool = False,
     ) -> Self:
-        """The database of a cluster whose nodes run a DatabaseApp, reached through a RaftNode or a Client.
+        """Open the database of a cluster whose nodes run a DatabaseApp, through a RaftNode or a Client.
 
-        path: the database file of that node, so that connect() can read it. The rest is as in with_options. What is
-        given stays yours to close. Asks nobody yet. Raises ConfigError.
+        path: database file of that RaftNode, for connect(). The other arguments are those of with_options. The cluster
+        object stays open when the database is closed. Sends nothing yet. Raises ConfigError.
         """
         if path and not hasattr(cluster, "session"):
-            raise ConfigError("path is the file of a node: a client is no node, and may ask another one")
-        return cls(Link.to(cluster, cls, timeout_seconds, consistency, exactly_once), os.fspath(path))
+            raise ConfigError("path is for a RaftNode: a client is no node, and may read from any of them")
+        return cls(ClusterLink.to(cluster, cls, timeout_seconds, consistency, exactly_once), os.fspath(path))
 
     def with_options(
         self,
@@ -97,10 +98,11 @@ class Database(AppHandle):
         min_index: int | None = None,
         max_age_seconds: float | None = None,
     ) -> Self:
-        """The same database, called in another way, as ReplicatedObject.with_options tells.
+        """Return the same database with other options, see ReplicatedObject.with_options.
 
-        So db.with_options(exactly_once=True).execute("insert ...") is repeated until its outcome is known, and done
-        once; db.with_options(consistency="stale").query("select ...") is answered here, without asking a leader.
+        db.with_options(exactly_once=True).execute("insert ...") retries until the outcome is known and takes effect
+        once. db.with_options(consistency="stale").query("select ...") is answered by this node without asking the
+        leader.
         """
         changed = self._link.changed(timeout_seconds, consistency, exactly_once, min_index, max_age_seconds)
         return type(self)(changed, self.path)
@@ -108,69 +110,83 @@ class Database(AppHandle):
     # Writes
 
     def execute(self, sql: str, parameters: Parameters = ()) -> Result:
-        """Do one statement. Gives its rows, RETURNING among them, rowcount and lastrowid.
+        """Execute one statement and return its rows, including those of RETURNING, its rowcount and lastrowid.
 
-        A SELECT is answered as by query(), without an entry in the log.
+        A SELECT is answered as by query(), without a log entry.
         """
-        statement = checked_statement(sql, parameters)
-        if is_read(sql):
+        statement = make_statement(sql, parameters)
+        if is_read_only(statement.sql):
             return self._read(statement)
         return self._write([statement])[0]
 
     def executemany(self, sql: str, parameters: Iterable[Parameters]) -> Result:
-        """Do a statement once for each of the parameters, all or none of them. Gives their rowcount.
+        """Execute a statement once for each item of parameters, all or none of them. The result has their total
+        rowcount.
 
-        All travel as one entry of the log, which may be as large as Config.message_bytes_max: give thousands of rows,
-        not millions.
+        All of them are one log entry, whose size is limited by Config.message_bytes_max: pass thousands of rows, not
+        millions.
         """
-        return self._write([checked_statement(sql, parameters, many=True)])[0]
+        return self._write([make_statement(sql, parameters, many=True)])[0]
 
     def executescript(self, script: str) -> list[Result]:
-        """Do all statements of a script, or none. A BEGIN and COMMIT around them, as in a dump, is left out.
+        """Execute all statements of a script or none. BEGIN and COMMIT around them, as in a dump, are ignored.
 
-        The rows of a dump come in an order that foreign keys allow. It can't bring virtual tables.
+        Rows of a dump are inserted in an order that satisfies foreign keys. A dump can't contain virtual tables. An
+        error has a note with the line of the failed statement.
         """
-        return self.transaction(split_script(script))
+        statements = split_script(script)
+
+        def name_of(place: int) -> str:
+            line = line_of(script, statements, place - 1)
+            return f"the statement on line {line} of the script" if line else f"statement {place} of the script"
+
+        return self._write([make_statement(one) for one in statements], name_of) if statements else []
 
     def transaction(self, statements: Iterable[str | tuple[str, Parameters]]) -> list[Result]:
-        """Do several statements, all or none of them, and nothing else in between. Gives the result of each.
+        """Execute several statements as one transaction, all or none of them, and return the result of each.
 
             db.transaction([
                 ("update accounts set cents = cents - ? where name = ?", [500, "ann"]),
                 ("update accounts set cents = cents + ? where name = ?", [500, "bob"]),
             ])
 
-        A CHECK or a trigger with RAISE(ABORT, ...) makes it depend on what it finds.
+        To make it depend on the data, use a CHECK constraint or a trigger with RAISE(ABORT, ...).
         """
         if isinstance(statements, str):
             raise ArgumentRefused("statements must be a list of them: write [sql], or call executescript")
-        checked = [checked_statement(one) if isinstance(one, str) else checked_statement(*one) for one in statements]
+        checked = [make_statement(one) if isinstance(one, str) else make_statement(*one) for one in statements]
         return self._write(checked) if checked else []
 
-    def _write(self, statements: list[Statement]) -> list[Result]:
-        for one in statements:
-            check_statement(one.sql)
-        return read_results(self._link.apply(pack_statements(statements, OWN_SQLITE if self.path else 0)))
+    def _write(self, statements: list[Statement], name_of: Callable[[int], str] | None = None) -> list[Result]:
+        for place, one in enumerate(statements, 1):
+            try:
+                check_replicable(one.sql)
+            except Refused as error:
+                if name_of is not None:
+                    error.add_note(f"{name_of(place)} was refused, and nothing of the script was executed")
+                raise
+        answer = self._link.apply(pack_statements(statements, LOCAL_SQLITE_VERSION if self.path else 0))
+        return read_results(answer, name_of)
 
     # Reads
 
     def query(self, sql: str, parameters: Parameters = ()) -> list[dict[str, Any]]:
-        """The rows of a SELECT, each as a dict, as sqlite_utils has them. It runs on a read-only connection."""
-        return self._read(checked_statement(sql, parameters)).dicts()
+        """Return the rows of a SELECT as dicts, as sqlite_utils does. The query runs on a read-only connection."""
+        return self._read(make_statement(sql, parameters)).dicts()
 
     def _read(self, statement: Statement) -> Result:
         return read_results(self._link.read(pack_statements([statement])))[0]
 
     def catch_up(self) -> None:
-        """Block until the file at `path` has all writes that were answered before. Raises as RaftNode.read."""
+        """Block until the file at `path` has all writes that were answered so far. Raises as RaftNode.read."""
         self._link.catch_up()
 
     def connect(self, *, stale: bool = False) -> sqlite3.Connection:
-        """A read-only connection to the file of the node here, which has all writes that were answered before.
+        """Open a read-only connection to the database file of the node in this process.
 
-        It sees later ones as they come; catch_up() waits for those answered by now. stale: take the file as it is, and
-        ask nobody. A transaction that is left open keeps SQLite from using its WAL again, so end it soon. Raises
-        ConfigError if there is no file here.
+        It has all writes that were answered before this call, and sees later ones as the node executes them; catch_up()
+        waits for those answered so far. stale: don't wait, open the file as it is. End transactions soon: SQLite can't
+        reuse the space of its WAL while one is open. Raises ConfigError if this process has no database file.
         """
         if not self.path:
             raise ConfigError("this database is reached through a client, which has no file: use query(), or pass path")
@@ -179,7 +195,7 @@ class Database(AppHandle):
         return connect(self.path, "ro")
 
     def sqlite_utils(self, *, stale: bool = False) -> sqlite_utils.Database:
-        """The same as a sqlite_utils.Database, to read from."""
+        """Open a connection as connect() does, and return it as a sqlite_utils.Database for reading."""
         from sqlite_utils import Database as Utilities
 
         return Utilities(self.connect(stale=stale), execute_plugins=False)
@@ -188,11 +204,11 @@ class Database(AppHandle):
 
     @property
     def node(self) -> RaftNode | OpenedNode:
-        """The node through which it is reached, for status, members, snapshots. Raises ConfigError for a client."""
+        """The node behind this object, for status, members and snapshots. Raises ConfigError for a client."""
         return self._link.node()
 
     def close(self) -> None:
-        """End the node, if geraft.open started it for this object."""
+        """Stop the node if geraft.open started it for this object."""
         self._link.close()
 
     def __enter__(self) -> Self:

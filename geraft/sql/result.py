@@ -1,4 +1,4 @@
-"""Result: what a statement has led to, to be used like the cursor of sqlite3."""
+"""Result: rows and counts of one statement, with the methods of a sqlite3 cursor."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ Row = tuple[Any, ...]
 
 
 class Result:
-    """The rows and numbers that a statement has given, complete: nothing is fetched later.
+    """The complete result of a statement; nothing is fetched later.
 
-    columns: their names, empty if the statement gives no rows. rowcount: how many rows it has changed, -1 if that means
-    nothing. lastrowid: the id of the last row that the call had inserted by then, None if there was none.
+    columns: names, empty if the statement returns no rows. rows: a tuple for each. rowcount: number of changed rows, -1
+    if the statement changes none by its kind. lastrowid: id of the row that the call inserted last up to this
+    statement, None if there is none.
     """
 
     __slots__ = ("_next", "columns", "lastrowid", "rowcount", "rows")
@@ -31,23 +32,27 @@ class Result:
 
     @property
     def description(self) -> tuple[tuple[str, None, None, None, None, None, None], ...] | None:
-        """As of a cursor: a tuple for each column, that begins with its name; None if the statement gives no rows."""
+        """As cursor.description: a tuple for each column that begins with its name; None if the statement returns no
+        rows.
+        """
         return tuple((name, None, None, None, None, None, None) for name in self.columns) or None
 
     def fetchone(self) -> Row | None:
-        """The next row, None after the last one."""
+        """Return the next row, or None after the last one."""
         return next(self, None)
 
     def fetchmany(self, size: int = 1) -> list[Row]:
-        """The next rows, so many at most."""
+        """Return up to size of the next rows."""
         return [row for row, _ in zip(self, range(size), strict=False)] if size > 0 else []
 
     def fetchall(self) -> list[Row]:
-        """All rows that are left."""
+        """Return all remaining rows."""
         return list(self)
 
     def dicts(self) -> list[dict[str, Any]]:
-        """All rows, each as a dict by the names of the columns. Of two that have one name the second is name_2."""
+        """Return all rows as dicts by column name. The second column of the same name is called name_2, as in
+        sqlite_utils.
+        """
         columns: Sequence[str] = self.columns
         if len(set(columns)) < len(columns):
             from sqlite_utils.utils import dedupe_keys

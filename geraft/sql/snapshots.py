@@ -1,8 +1,8 @@
-"""Snapshots of a database that is written meanwhile: a copy of its file in steps, and back into it.
+"""Snapshots of a database: copies of its file, made while the database is written, and installed as one transaction.
 
-A copy begins with a read transaction. It sees the state of that moment, whatever is written since, and SQLite's backup
-goes on from page to page without starting again. Back into the database goes a copy as one transaction of it: who reads
-the file meanwhile, in whatever process, has the state of before until then, and the new one with his next look.
+A copy begins with a read transaction, so it holds the state of that moment, whatever is written later, and SQLite's
+backup never starts again. While a snapshot is installed, readers of the file in any process see the earlier state;
+after the commit they see the new one.
 """
 
 from __future__ import annotations
@@ -16,56 +16,59 @@ from urllib.parse import quote
 
 from geraft.errors import StorageFailed
 from geraft.files import open_file, wait_for_disk, write_all
-from geraft.sql.hashes import hash_of_all
-from geraft.sql.statements import OWN_PREFIX
+from geraft.sql.hashes import hash_database
+from geraft.sql.statements import INTERNAL_PREFIX
 
 STEP_PAGES = 1000
-"""Copied at a time: so long the disk and the processor are not shared."""
+"""Pages copied without a pause for others that need the disk and the processor."""
 CHUNK_BYTES = 256 * 1024
 BUSY_SECONDS = 30.0
-"""For so long a connection waits while another program has locked the database."""
-OWN_TABLE = OWN_PREFIX
-"""What the node keeps beside the state."""
+"""Time that a connection waits while another program has locked the database."""
+INTERNAL_TABLE = INTERNAL_PREFIX
+"""Table of the node's own records. Snapshots contain only those whose names begin with "app/"."""
 
 
 def connect(path: str, mode: str = "rwc") -> sqlite3.Connection:
-    """A connection whose transactions are the caller's. mode: "ro", "rw", or "rwc" to make the file if need be."""
+    """Open a connection without implicit transactions. mode: "ro", "rw", or "rwc" to create a missing file."""
     uri = f"file:{quote(os.path.abspath(path))}?mode={mode}"
     return sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False, timeout=BUSY_SECONDS)
 
 
-class Copy:
-    """The database at path as it is now. Made between two transactions; the rest is for any other thread."""
+class DatabaseCopy:
+    """The database at path as it was when this object was made, between two transactions.
+
+    Any thread may then call hash() or chunks(), one of them and once.
+    """
 
     def __init__(self, path: str) -> None:
         self._path = path
         self._source = connect(path, "ro")
         try:
             self._source.execute("BEGIN")
-            self._source.execute("SELECT 1 FROM sqlite_schema LIMIT 1").fetchone()  # from now on it sees no change
+            self._source.execute("SELECT 1 FROM sqlite_schema LIMIT 1").fetchone()  # starts the read transaction
         except BaseException:
             self._source.close()
             raise
 
     def __del__(self) -> None:
         if hasattr(self, "_source"):
-            self._source.close()  # it may be outdated before anybody wants its bytes
+            self._source.close()  # neither method was called
 
     def hash(self) -> bytes:
-        """A hash of all that it holds. In place of the chunks."""
+        """Hash the schema and all rows."""
         with contextlib.closing(self._source):
-            return hash_of_all(self._source)
+            return hash_database(self._source)
 
     def chunks(self) -> Iterator[bytes]:
-        """The bytes of a database file of its own, without what the node keeps beside the state. To be used once."""
+        """Yield the bytes of a database file with the state, without the node's own records."""
         temporary = f"{self._path}-copy"
-        remove(temporary)
+        remove_database(temporary)
         try:
-            with contextlib.closing(self._source), open_new(temporary) as target:
+            with contextlib.closing(self._source), create_database(temporary) as target:
                 target.execute("PRAGMA synchronous = OFF")
                 wait_for_disk(lambda: self._source.backup(target, pages=STEP_PAGES, sleep=0.001))
                 target.execute("PRAGMA journal_mode = DELETE").fetchone()
-                target.execute(f"DELETE FROM {OWN_TABLE} WHERE name NOT LIKE 'app/%'")
+                target.execute(f"DELETE FROM {INTERNAL_TABLE} WHERE name NOT LIKE 'app/%'")
             descriptor = open_file(temporary, os.O_RDONLY)
             try:
                 while chunk := wait_for_disk(os.read, descriptor, CHUNK_BYTES):
@@ -73,13 +76,13 @@ class Copy:
             finally:
                 os.close(descriptor)
         finally:
-            remove(temporary)
+            remove_database(temporary)
 
 
-def install(chunks: Iterable[bytes], path: str, database: sqlite3.Connection) -> None:
-    """Let the database at path, to which the connection belongs, become the copy that the chunks give."""
+def install_copy(chunks: Iterable[bytes], path: str, database: sqlite3.Connection) -> None:
+    """Replace the content of the database at path by a copy. database: an open connection to it."""
     temporary = f"{path}-install"
-    remove(temporary)
+    remove_database(temporary)
     try:
         descriptor = open_file(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
@@ -94,31 +97,31 @@ def install(chunks: Iterable[bytes], path: str, database: sqlite3.Connection) ->
     except OSError as error:
         raise StorageFailed(f"the snapshot could not be written to {temporary}: {error}", path=temporary) from error
     finally:
-        remove(temporary)
+        remove_database(temporary)
 
 
 @contextlib.contextmanager
-def open_new(path: str) -> Iterator[sqlite3.Connection]:
-    """A connection to a new file, which belongs to its owner alone."""
+def create_database(path: str) -> Iterator[sqlite3.Connection]:
+    """Create a file that only its owner can read, and connect to it. Raises FileExistsError."""
     os.close(open_file(path, os.O_RDWR | os.O_CREAT | os.O_EXCL))
     with contextlib.closing(connect(path, "rw")) as connection:
         yield connection
 
 
-def remove(path: str) -> None:
-    """The database file, and what SQLite puts beside it; none there is no error."""
+def remove_database(path: str) -> None:
+    """Remove the database file, if there is one, and the journal and WAL that belong to it."""
     for name in (path, f"{path}-journal", f"{path}-wal", f"{path}-shm"):
         with contextlib.suppress(FileNotFoundError):
             os.unlink(name)
 
 
 def items_of(snapshot: bytes) -> dict[str, tuple[Any, ...]]:
-    """The rows in a snapshot, by table and number, and the schema: for who compares two of them."""
+    """Schema and rows of a snapshot, by table and row number, to show where two snapshots differ."""
     items: dict[str, tuple[Any, ...]] = {}
     with contextlib.closing(sqlite3.connect(":memory:")) as database:
         database.deserialize(snapshot)
-        schema = database.execute("SELECT type, name, sql FROM sqlite_schema WHERE name <> ?", (OWN_TABLE,)).fetchall()
-        for kind, name, sql in schema:
+        columns = "SELECT type, name, sql FROM sqlite_schema WHERE name <> ?"
+        for kind, name, sql in database.execute(columns, (INTERNAL_TABLE,)).fetchall():
             items[f"{kind} {name}"] = (sql,)
             if kind == "table":
                 quoted = name.replace('"', '""')

@@ -1,14 +1,14 @@
-"""Statements, results and errors as bytes; and what is refused by the look of it, before anything is sent.
+"""Statements, their results and errors as bytes, and the checks of a statement's text before it is sent.
 
-What is refused here is refused again when the entry is applied, so it is a part of what the log means: whoever changes
-the list lets a new VERSION begin with it, and keeps the old one for entries of before.
+Every node repeats the checks when it applies the entry, so they and their error texts are part of the log format. To
+change them, add a new VERSION and keep the present checks for older entries.
 """
 
 from __future__ import annotations
 
 import re
 import sqlite3
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgpack
@@ -22,7 +22,10 @@ Parameters = Sequence[Any] | Mapping[str, Any]
 
 
 class Statement(NamedTuple):
-    """One statement. parameters: a list, or a dict by name. many: a list of them, for executemany."""
+    """One SQL statement.
+
+    parameters: a list, or a dict for named ones; with many, a list of those, as for executemany.
+    """
 
     sql: str
     parameters: Any = ()
@@ -33,24 +36,33 @@ class ParameterRefused(ArgumentRefused, sqlite3.ProgrammingError):
     """Parameters that no statement can have. Nothing was sent."""
 
 
-class Malformed(ValueError):
-    """The bytes are no statements."""
+class MalformedStatements(ValueError):
+    """The bytes don't encode statements."""
 
 
-# What is refused by its look -----------------------------------------------------------------------------------------
+# Checks of the text --------------------------------------------------------------------------------------------------
 
-OWN_PREFIX = "_geraft"
-"""Tables that are named so are the node's, and differ from node to node."""
+INTERNAL_PREFIX = "_geraft"
+"""Name of the node's internal table, and prefix of its temporary tables, views and triggers. They differ between nodes.
+"""
 
 ROWS_MAX = 100_000
-"""More can't be answered: nothing else runs in the process while they are put into bytes, no heartbeat either."""
+"""Limit of the rows in an answer. While they are encoded, no other thread of the process runs, not even for heartbeats.
+"""
 
-_BLANK = r"(?>\s|--[^\n]*|/\*.*?(?:\*/|$))*+"
-_KEYWORD = re.compile(rf"{_BLANK}([a-z]+)", re.I | re.S)
-_PRAGMA = re.compile(rf"{_BLANK}pragma{_BLANK}(?:main{_BLANK}\.{_BLANK})?([a-z_]+){_BLANK}(=|\(|;|$)", re.I | re.S)
-_NOT_CODE = re.compile(
-    r"'(?:[^']|'')*'|\"(?:[^\"]|\"\")*\"|`(?:[^`]|``)*`|\[[^\]]*(?:\]|$)|--[^\n]*|/\*.*?(?:\*/|$)", re.S
+BLANK = r"(?>\s|--[^\n]*|/\*.*?(?:\*/|$))*+"
+_KEYWORD = re.compile(rf"{BLANK}([a-z]+)", re.I | re.S)
+_PRAGMA = re.compile(rf"{BLANK}pragma{BLANK}(?:main{BLANK}\.{BLANK})?([a-z_]+){BLANK}(=|\(|;|$)", re.I | re.S)
+NOT_CODE = re.compile(
+    r"""'(?:[^']++|'')*+'|"(?:[^"]++|"")*+"|`(?:[^`]++|``)*+`|\[[^\]]*+(?:\]|$)|--[^\n]*+|/\*.*?(?:\*/|$)""", re.S
 )
+"""Texts, quoted names and comments. Quantifiers are possessive: backtracking would need 100 times the size of a long
+text.
+"""
+BYTE_ORDER_MARK = "\ufeff"
+_NOT_CODE_OR_MARK = re.compile(f"{NOT_CODE.pattern}|{BYTE_ORDER_MARK}", re.S)
+_BLANK = re.compile(BLANK, re.S)
+_EMPTY_BEFORE = re.compile(rf"(?:{BLANK};)+", re.S)
 _CHANGING = re.compile(r"\b(?:insert|update|delete|replace)\b", re.IGNORECASE)
 _DEFERRED = re.compile(r"\binitially\s+deferred\b", re.I)
 
@@ -62,39 +74,76 @@ REFUSED_KEYWORDS = {
     "VACUUM": "the file belongs to its node, and copies of it are made by take_snapshot() and geraft backup",
 }
 STORED_PRAGMAS = frozenset({"application_id", "user_version"})
-"""They are a part of the database, and may be set."""
+"""Part of the database; statements may set them."""
 SCHEMA_PRAGMAS = frozenset(
     {
         *("foreign_key_check", "foreign_key_list", "index_info", "index_list", "index_xinfo"),
         *("table_info", "table_list", "table_xinfo"),
     }
 )
-"""They tell of the schema, the same on every node. What stands in parentheses is no value for them."""
+"""Describe the schema, the same on every node. Their argument in parentheses is not a value to set."""
 
 
 def keyword_of(sql: str) -> str:
-    """The word that the statement begins with, in capitals; "" if it begins with none."""
+    """First word of the statement in capitals; "" if it does not begin with one."""
     found = _KEYWORD.match(sql)
     return found[1].upper() if found else ""
 
 
+def without_leading_comments(sql: str) -> str:
+    """The statement without the white space and comments in front of its first word."""
+    found = _BLANK.match(sql)
+    return sql[found.end() :] if found else sql
+
+
+def is_blank(sql: str) -> bool:
+    """Whether the text holds nothing but white space and comments."""
+    return not without_leading_comments(sql)
+
+
+def without_byte_order_marks(sql: str) -> str:
+    """Replace each byte-order mark outside of texts, quoted names and comments by a space.
+
+    Editors write one at the beginning of a file, so files that were joined have them in the middle. SQLite takes them
+    for white space; regular expressions do not.
+    """
+    if BYTE_ORDER_MARK not in sql:
+        return sql
+    return _NOT_CODE_OR_MARK.sub(lambda found: " " if found[0] == BYTE_ORDER_MARK else found[0], sql)
+
+
+def check_sqlite_reads_the_same(sql: str) -> None:
+    """Raise Refused for text that SQLite parses in another way than check_replicable. Used from feature level 2 on."""
+    if without_leading_comments(sql).startswith(";"):
+        raise Refused("a statement can't begin with a semicolon")
+    if without_byte_order_marks(sql) != sql:
+        raise Refused("a byte-order mark can only stand in texts, names and comments")
+
+
+def pragma_of(sql: str) -> tuple[str, bool]:
+    """Name of the PRAGMA in lower case, "" for another statement, and whether the statement gives it a value."""
+    found = _PRAGMA.match(sql)
+    return (found[1].lower(), found[2] in ("=", "(")) if found else ("", False)
+
+
 _passed: dict[str, str] = {}
-"""Keywords of statements that were let through: the same ones come again and again, with other parameters."""
-PASSED_MAX = 1000
+"""Keywords of statements that passed check_replicable, as programs repeat statements with other parameters."""
+CACHE_MAX = 1000
+"""Statements in each cache, and the length in characters from which a statement is not cached."""
 
 
-def check_statement(sql: str) -> str:
-    """The statement's keyword. Raises Refused for one that can't be replicated, as far as its text shows it.
+def check_replicable(sql: str) -> str:
+    """Return the statement's keyword. Raises Refused for statements whose text shows that they can't be replicated.
 
-    guard.py sees the rest.
+    WriteAuthorizer finds the others.
     """
     known = _passed.get(sql)
     if known is not None:
         return known
     keyword = keyword_of(sql)
     _check(sql, keyword)
-    if len(sql) < PASSED_MAX:
-        if len(_passed) >= PASSED_MAX:
+    if len(sql) < CACHE_MAX:
+        if len(_passed) >= CACHE_MAX:
             _passed.clear()
         _passed[sql] = keyword
     return keyword
@@ -104,32 +153,35 @@ def _check(sql: str, keyword: str) -> None:
     if keyword in REFUSED_KEYWORDS:
         raise Refused(f"{keyword} can't be replicated: {REFUSED_KEYWORDS[keyword]}")
     if keyword == "PRAGMA":
-        found = _PRAGMA.match(sql)
-        name = found[1].lower() if found else ""
+        name, _ = pragma_of(sql)
         if name == "foreign_keys":
             raise Refused("PRAGMA foreign_keys is always on, on every node")
         if name not in STORED_PRAGMAS | SCHEMA_PRAGMAS:
             raise Refused(f"PRAGMA {name} can't be replicated: it would change one connection of one node, if anything")
     lowered = sql.lower()
-    if OWN_PREFIX in lowered:
+    if INTERNAL_PREFIX in lowered:
         raise Refused(
-            f"names that begin with {OWN_PREFIX} belong to the node; pass a text that holds it as a parameter"
+            f"names that begin with {INTERNAL_PREFIX} belong to the node; pass a text that holds it as a parameter"
         )
-    if "deferred" in lowered and _DEFERRED.search(_NOT_CODE.sub(" ", sql)):
+    if "initially" in lowered and "deferred" in lowered and _DEFERRED.search(_without_texts(sql)):
         raise Refused(
             "INITIALLY DEFERRED can't be replicated: many calls are committed at once, and a key that is missing at the"
             " end would take all of them along"
         )
 
 
-def is_read(sql: str) -> bool:
-    """Whether the statement certainly changes nothing, so that it needs no entry of the log."""
+def _without_texts(sql: str) -> str:
+    return NOT_CODE.sub(lambda _: " ", sql)  # a function lets other threads run between its calls; a string does not
+
+
+def is_read_only(sql: str) -> bool:
+    """Whether the statement certainly changes nothing, so that it needs no log entry."""
     keyword = keyword_of(sql)
     if keyword == "PRAGMA":
-        found = _PRAGMA.match(sql)
-        return found is not None and (found[1].lower() in SCHEMA_PRAGMAS or found[2] not in ("=", "("))
+        name, is_given_value = pragma_of(sql)
+        return name in SCHEMA_PRAGMAS or (bool(name) and not is_given_value)
     if keyword == "WITH":
-        return not _CHANGING.search(_NOT_CODE.sub(" ", sql))
+        return not _CHANGING.search(_without_texts(sql))
     return keyword in ("SELECT", "VALUES", "EXPLAIN")
 
 
@@ -137,7 +189,7 @@ def is_read(sql: str) -> bool:
 
 
 def _value(value: Any) -> Any:
-    """As sqlite3 would bind it. Raises ArgumentRefused, and OverflowError as sqlite3 does."""
+    """Convert a parameter as sqlite3 does. Raises ParameterRefused, and OverflowError as sqlite3 does."""
     kind = type(value)
     if value is None or kind in (str, float, bytes):
         return value
@@ -170,10 +222,13 @@ def _parameters(given: Any) -> list[Any] | dict[str, Any]:
     return [_value(value) for value in given]
 
 
-def checked_statement(sql: str, parameters: Any = (), *, many: bool = False) -> Statement:
-    """The statement, fit to be sent. Raises Refused, ArgumentRefused, OverflowError."""
+def make_statement(sql: str, parameters: Any = (), *, many: bool = False) -> Statement:
+    """Make a Statement with converted parameters. Raises Refused, ArgumentRefused, OverflowError."""
     if not isinstance(sql, str):
         raise ArgumentRefused(f"a statement is text, not {sql!r}")
+    sql = without_byte_order_marks(sql)
+    if not sql[:1].isalpha() and (empty := _EMPTY_BEFORE.match(sql)) is not None:
+        sql = sql[empty.end() :].lstrip()
     return Statement(sql, [_parameters(row) for row in parameters] if many else _parameters(parameters), many)
 
 
@@ -183,37 +238,40 @@ def checked_statement(sql: str, parameters: Any = (), *, many: bool = False) -> 
 def _pack(value: Any) -> bytes:
     try:
         packed: bytes = msgpack.packb(value)
-    except (ValueError, UnicodeError) as error:  # text with half of a character, or too much of all
+    except (ValueError, UnicodeError) as error:  # a lone surrogate, or too many bytes
         raise ArgumentRefused(f"this can't be sent: {error}") from None
     return packed
 
 
-OWN_SQLITE = sqlite3.sqlite_version_info[0] * 1_000_000 + sqlite3.sqlite_version_info[1] * 1000
-"""The SQLite of this process, as a number; without the last part of its version, which only mends."""
+LOCAL_SQLITE_VERSION = sqlite3.sqlite_version_info[0] * 1_000_000 + sqlite3.sqlite_version_info[1] * 1000
+"""Major and minor version of this process's SQLite as one number. Patch releases only fix bugs."""
 
 
 def pack_statements(statements: Iterable[Statement], sqlite: int = 0) -> bytes:
-    """The statements as bytes. sqlite: OWN_SQLITE if a node runs here; 0: that of no node."""
+    """Encode the statements. sqlite: LOCAL_SQLITE_VERSION if a node runs in this process, else 0."""
     return _pack([VERSION, sqlite, *(list(one) if one.many else list(one[:2]) for one in statements)])
 
 
 def read_statements(packed: bytes) -> list[Statement]:
-    """The statements of a command, as a feed gives it. Raises Malformed, a ValueError, for what is none."""
-    return read_call(packed)[1]
+    """Decode the statements of a command, as a feed returns it. Raises ValueError for other commands."""
+    return unpack_statements(packed)[1]
 
 
-def read_call(packed: bytes) -> tuple[int, list[Statement]]:
-    """What pack_statements was given, the number first. Raises Malformed, the same on every node."""
+def unpack_statements(packed: bytes) -> tuple[int, list[Statement]]:
+    """Decode what pack_statements encoded: the SQLite version and the statements.
+
+    Raises MalformedStatements with a text that is the same on every node.
+    """
     try:
         version, *statements = msgpack.unpackb(packed, strict_map_key=True)
         if version != VERSION:
-            raise Malformed(f"statements of version {version}, and this node knows {VERSION}")
+            raise MalformedStatements(f"statements of version {version}, and this node knows {VERSION}")
         sqlite = statements.pop(0) if statements and type(statements[0]) is int else 0
         read = [Statement(*one) for one in statements]
     except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise Malformed(f"no statements: {error}") from None
+        raise MalformedStatements(f"no statements: {error}") from None
     if not all(type(one.sql) is str and isinstance(one.parameters, list | dict) for one in read):
-        raise Malformed("no statements")
+        raise MalformedStatements("no statements")
     return sqlite, read
 
 
@@ -232,15 +290,30 @@ def pack_results(results: Iterable[Result]) -> bytes:
     return _pack([_RESULTS, *((one.columns, one.rows, one.rowcount, one.lastrowid) for one in results)])
 
 
+def pack_packed_result(columns: bytes, rows: list[bytes], count: int, rowcount: bytes, lastrowid: bytes) -> bytes:
+    """Encode one result as pack_results does, from parts that are encoded already.
+
+    rows: encoded rows without a header, count of them in total.
+    """
+    if count < 16:
+        length = bytes([0x90 | count])
+    else:
+        length = b"\xdc" + count.to_bytes(2, "big") if count < 2**16 else b"\xdd" + count.to_bytes(4, "big")
+    return b"".join([bytes([0x92, _RESULTS, 0x94]), columns, length, *rows, rowcount, lastrowid])
+
+
 def pack_error(error: Exception, place: int = 0) -> bytes:
-    """The error as bytes. place: which statement of the call has failed, from 1 on; 0 if there is but one."""
+    """Encode the error. place: number of the failed statement in the call, from 1; 0 for a single statement."""
     kind = next(kind.__name__ for kind in type(error).__mro__ if _ERRORS.get(kind.__name__) is kind)
     code, name = getattr(error, "sqlite_errorcode", None), getattr(error, "sqlite_errorname", None)
     return _pack([_ERROR, kind, str(error).encode(errors="replace").decode(), code, name, place])
 
 
-def read_results(packed: bytes) -> list[Result]:
-    """The results of a command's statements, as a feed gives them in item.result. Raises the error that it ended in."""
+def read_results(packed: bytes, name_of: Callable[[int], str] | None = None) -> list[Result]:
+    """Decode the results of a command, as a feed returns them in item.result. Raises the error of a failed command.
+
+    name_of: returns the description of a statement, from its number in the call, for the note of the error.
+    """
     what, *rest = msgpack.unpackb(packed, use_list=False)
     if what == _RESULTS:
         return [Result(*one) for one in rest]
@@ -248,6 +321,7 @@ def read_results(packed: bytes) -> list[Result]:
     error = _ERRORS.get(kind, sqlite3.DatabaseError)(sentence)
     if code is not None:
         error.sqlite_errorcode, error.sqlite_errorname = code, name  # type: ignore[attr-defined]
-    if place:
-        error.add_note(f"statement {place} of the call has failed, and nothing of the call is done")
+    if place or name_of is not None:
+        name = name_of(place or 1) if name_of is not None else f"statement {place} of the call"
+        error.add_note(f"{name} failed, and nothing of the call was executed")
     raise error

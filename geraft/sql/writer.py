@@ -1,287 +1,566 @@
-"""Writer: does the statements of the log on one connection, many entries in one transaction."""
+"""StatementWriter: executes the statements of the log on one connection, many log entries in one transaction."""
 
 from __future__ import annotations
 
 import contextlib
 import sqlite3
 from itertools import count
+from typing import NamedTuple
 from zlib import crc32
 
 from geraft.app import LogTime
 from geraft.common.logs import Logger
 from geraft.errors import ArgumentRefused, Refused
-from geraft.replicated.unknown_commands import LeftOut
-from geraft.sql.authorizers import Guard
-from geraft.sql.functions import LogFunctions
-from geraft.sql.queries import result_of
+from geraft.replicated.costly_commands import Exhausted, LeaderFirst
+from geraft.replicated.unknown_commands import UnknownCommandGuard
+from geraft.sql import limits
+from geraft.sql.authorizers import WriteAuthorizer
+from geraft.sql.functions import DeterministicFunctions
+from geraft.sql.internal_table import hide_internal_table, rewrite_schema_names, show_internal_table
+from geraft.sql.light_calls import (
+    ATTEMPT_SECONDS,
+    CHECKS,
+    CONFIRMED_PART,
+    LEADER_MARGIN,
+    LIGHT_BUDGETS,
+    LIGHT_KEYWORDS,
+    REFUSED_ANSWER,
+    Budget,
+    Deadline,
+    OverBudget,
+    TooCostly,
+    deadline,
+)
+from geraft.sql.limits import GrowthLimit, creates_column_index
+from geraft.sql.queries import fetch_result, packed_size
 from geraft.sql.result import Result
+from geraft.sql.schema_rules import ID_MAX, LARGEST_ID_ERROR, SCRATCH_TABLE, SchemaRules
 from geraft.sql.statements import (
-    OWN_PREFIX,
-    OWN_SQLITE,
-    Malformed,
+    INTERNAL_PREFIX,
+    LOCAL_SQLITE_VERSION,
+    MalformedStatements,
     Statement,
-    check_statement,
+    check_replicable,
     pack_error,
     pack_results,
-    read_call,
+    unpack_statements,
 )
 
 log = Logger(__name__)
 
-ID_MAX = 2**63 - 1
+RESET_LAST_ID = f"INSERT OR REPLACE INTO temp.{SCRATCH_TABLE} VALUES (0)"
+"""Sets last_insert_rowid() to 0, as on a new connection, so that it does not depend on earlier entries."""
 
-NO_LAST_ID = f"INSERT OR REPLACE INTO temp.{OWN_PREFIX}_nothing VALUES (0)"
-"""Makes last_insert_rowid() 0, as it is for a connection that has just been opened, whatever this one did before."""
+RESET_CHANGES = f"DELETE FROM temp.{SCRATCH_TABLE} WHERE id < 0"
+"""Sets changes() to 0, so that it does not depend on statements of the node itself."""
 
+READ_SCHEMA = "SELECT 1 FROM main.sqlite_master LIMIT 0"
+"""Makes SQLite read the schema into its memory, if it is not there."""
 
-STEPS = 1_000_000
-LOOKS_MAX = 1000
-"""A statement that takes so many times STEPS of SQLite's machine, about a minute, is refused on every node.
+STEPS_PER_CHECK = 1_000_000
+"""Steps of SQLite's virtual machine between two calls of the progress handler."""
+STEPS_PER_CHECK_MIN = 1000
+"""A call with many statements is checked more often, as SQLite does not count an incomplete interval."""
+CHECKS_MAX = 1000
+"""A call that takes CHECKS_MAX * STEPS_PER_CHECK steps, about a minute, is refused on every node.
 
-It might never end, and then no restart would help: it stands in the log.
+An endless statement in the log would otherwise stop all nodes for good, also after a restart. On feature level 1 the
+limit holds for each statement of a call.
 """
 
-OF_THIS_NODE = frozenset(
+NODE_ERRORS = frozenset(
     {
         *(sqlite3.SQLITE_PERM, sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_NOMEM),
         *(sqlite3.SQLITE_READONLY, sqlite3.SQLITE_INTERRUPT, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CORRUPT),
         *(sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PROTOCOL, sqlite3.SQLITE_NOTADB),
     }
 )
-"""What SQLite says when the machine is the trouble, and not the statement: it is asked again.
+"""SQLite errors caused by this machine and not by the statement. The node retries the entry.
 
-SQLITE_FULL is not among them. It means a full disk, or a table that has no id left, which is so on every node. As
-nothing is written to a disk before the commit, a statement can only mean the second.
+SQLITE_FULL is not among them. It means a full disk, or a table without free ids, which all nodes have alike. Before the
+commit nothing is written to the disk, so a statement can only mean the second.
 """
 
 
-class _TooLong(Exception):
-    """A statement has taken about as many steps as it may."""
+class Entry(NamedTuple):
+    """A log entry with statements. level: the feature level by whose rules it is executed."""
+
+    request: bytes
+    entry_index: int
+    time: LogTime
+    level: int
 
 
-class Writer:
-    """The open transaction, which holds the entries since the last commit. For one thread at a time.
+class _NearLimit(Exception):
+    """A coarse count of steps or growth came close to the limit, so the call must run again with an exact count."""
 
-    Each entry is a savepoint in it. One that fails is taken back alone. If SQLite gives up the whole transaction, for a
-    full disk or by ROLLBACK as a conflict clause, the entries before are done again.
+
+class StatementWriter:
+    """The open transaction with all entries since the last commit. For one thread at a time.
+
+    Each entry is a savepoint, so a failed entry is rolled back alone. If SQLite rolls back the whole transaction, for a
+    full disk or by the conflict clause ROLLBACK, the earlier entries are executed again.
     """
 
     def __init__(self, connection: sqlite3.Connection, path: str) -> None:
-        """connection: to the database at path, which belongs to the writer from now on."""
+        """Take over the connection, which is open on the database at path."""
         self.connection = connection
+        self._cursor = connection.cursor()
+        """For the node's own statements in each call: creating a cursor takes longer than they do."""
         self._path = path
-        self._guard = Guard()
-        self._functions = LogFunctions()
-        self._since: list[tuple[bytes, int, LogTime]] = []  # what the transaction holds, should it be lost
-        self._version = 0  # as SQLite counts what other connections write
-        self._looks = 0  # at the statement that runs
+        self._authorizer = WriteAuthorizer(connection)
+        self._functions = DeterministicFunctions()
+        self.level = 1
+        """Feature level that applies to the next entries."""
+        self.longest_call_bytes = 0
+        self._value_bytes_max = 0
+        """Size limit of values in force on the connection; 0 for that of SQLite."""
+        self._light_budget: Budget | None = None  # the one that the last light call needed, if it was not the first
+        self._budget: Budget | None = None  # of the running call, if it has to be light
+        self._deadline: Deadline | None = None  # of the running attempt
+        self._configured_level = 1  # feature level that the connection is configured for; 0 if unknown
+        self._growth = GrowthLimit(connection)
+        self._uncommitted: list[Entry] = []  # to execute again if the transaction is lost
+        self._data_version = 0  # changes when another connection writes
+        self._checks = 0  # by the progress handler in the running call; on feature level 1 in the running statement
+        self._checks_max = CHECKS_MAX
+        self._steps_per_check = STEPS_PER_CHECK
+        self._steps_set_for: tuple[int, Budget | None, bool] = 1, None, False
         self._counts_exactly = False
         self._exact_runs = count()
-        self.left_out = LeftOut(log)
-        self._other_version = 0  # of SQLite, that another node was the first to have
-        self.answered: int | None = None
-        """A checksum of what was answered since somebody asked for it; None if nobody has yet."""
-        connection.execute(f"CREATE TABLE temp.{OWN_PREFIX}_nothing (id INTEGER PRIMARY KEY)")
-        self._functions.put_into(connection)
-        connection.set_authorizer(self._guard)
-        connection.set_progress_handler(self._look, STEPS)
+        self._schema_rules = SchemaRules(connection)
+        self.unknown_commands = UnknownCommandGuard(log)
+        self._other_sqlite_version = 0  # the first one of another node that differs from ours
+        self.results_checksum: int | None = None
+        """Checksum of all results since the last state hash; None before the first one."""
+        connection.execute(f"CREATE TABLE temp.{SCRATCH_TABLE} (id INTEGER PRIMARY KEY)")
+        self._functions.install(connection)
+        connection.set_authorizer(self._authorizer)
+        connection.set_progress_handler(self._check_steps, STEPS_PER_CHECK)
         try:
-            self.lock()
+            self._begin_transaction()
         except BaseException:
             self._functions.close()
             raise
 
-    def write(self, request: bytes, entry_index: int, time: LogTime) -> bytes:
-        """Do what the entry says; gives the results or the error, as bytes.
+    @property
+    def longest_call_bytes(self) -> int:
+        """Size of the longest call since feature level 2, the same on every node."""
+        return self._longest_call_bytes
 
-        Raises what has nothing to do with the statements: then nothing of the entry is done, and it may come again.
+    @longest_call_bytes.setter
+    def longest_call_bytes(self, size_bytes: int) -> None:
+        self._longest_call_bytes = size_bytes
+        self._full_value_bytes = limits.value_limit_bytes(size_bytes)
+
+    def execute(self, request: bytes, entry_index: int, time: LogTime) -> bytes:
+        """Execute the statements of one log entry and return their packed results, or the packed error.
+
+        Raises errors that the statements did not cause, such as a full disk. Then the entry has had no effect and may
+        be executed again.
         """
-        self.begin()
-        answer, changed = self._apply(request, entry_index, time)
+        self.ensure_transaction()
+        entry = Entry(request, entry_index, time, self.level)
+        return self._record(entry, *self._apply(entry))
+
+    def execute_light(self, request: bytes, entry_index: int, time: LogTime, leader: LeaderFirst) -> bytes:
+        """Execute the statements as execute() does, if they cost little. Raises TooCostly.
+
+        From feature level 2 on.
+        """
+        self.ensure_transaction()
+        entry = Entry(request, entry_index, time, self.level)
+        as_leader = leader if leader.leads else None
+        budgets = iter(LIGHT_BUDGETS)
+        budget = self._light_budget or next(budgets)
+        while True:
+            try:
+                applied = self._apply(entry, budget, as_leader)
+            except OverBudget as over:
+                if over.takes_many_steps and budget is not self._light_budget:
+                    break  # the budgets for longer values have fewer steps
+                self._light_budget = None
+            else:
+                if budget is not LIGHT_BUDGETS[0]:
+                    self._light_budget = budget
+                return self._record(entry, *applied)
+            self.ensure_transaction()  # SQLite rolls it back if it interrupts a statement that writes
+            if (following := next(budgets, None)) is None:
+                break
+            budget = following
+        raise TooCostly(as_leader is not None)
+
+    def attempt(self, request: bytes, entry_index: int, time: LogTime, leader: LeaderFirst) -> bytes:
+        """Execute the statements as execute() does, and have the log accept them before they count.
+
+        Raises Exhausted if they take more than ATTEMPT_SECONDS or too much memory.
+        """
+        self.ensure_transaction()
+        entry = Entry(request, entry_index, time, self.level)
+        with deadline(self.connection, ATTEMPT_SECONDS) as self._deadline:
+            try:
+                applied = self._apply(entry, None, leader)
+            except MemoryError as error:
+                raise Exhausted("it needs more memory than this node has") from error
+            except sqlite3.OperationalError as error:
+                if error.sqlite_errorcode != sqlite3.SQLITE_INTERRUPT or not self._deadline.has_passed:
+                    raise
+                raise Exhausted(f"it takes more than {ATTEMPT_SECONDS:.0f} s") from error
+            finally:
+                self._deadline = None
+        return self._record(entry, *applied)
+
+    def _record(self, entry: Entry, answer: bytes, changed: bool) -> bytes:
+        """Keep an executed entry until the next commit, and return its answer."""
         if changed:
-            self._since.append((request, entry_index, time))
-            if self.answered is not None:
-                self.answered = crc32(answer, self.answered)
+            self._uncommitted.append(entry)
+            if self.results_checksum is not None:
+                self.results_checksum = crc32(answer, self.results_checksum)
         return answer
 
     def commit(self) -> None:
-        """Keep what the transaction holds, and begin the next one. If it raises, begin() does all of it again."""
+        """Commit the transaction and begin the next one. After an error ensure_transaction() executes all again."""
         self.connection.execute("COMMIT")
-        self._since.clear()
-        with contextlib.suppress(sqlite3.OperationalError):  # the next write tries again, and says so
-            self.lock()
+        self._uncommitted.clear()
+        with contextlib.suppress(sqlite3.OperationalError):  # the next write tries again and raises
+            self._begin_transaction()
 
-    def forget(self) -> None:
-        """Give up what is not committed."""
-        self.answered = None
-        self._give_up()
-        self._since.clear()
+    def discard(self) -> None:
+        """Roll back all entries since the last commit and lift all limits."""
+        self.results_checksum = None
+        self._roll_back()
+        self._uncommitted.clear()
+        self._schema_rules.disable()
+        self._growth.lift()
+        self.lift_value_limit()
 
     def close(self) -> None:
-        self.forget()
+        self.discard()
         self.connection.close()
         self._functions.close()
 
-    def begin(self) -> None:
-        """Be in a transaction that holds all since the last commit."""
+    def ensure_transaction(self) -> None:
+        """Begin a transaction if none is open, and execute the entries since the last commit again."""
         if self.connection.in_transaction:
             return
-        self.lock()
+        self._configured_level = 0  # the rollback has undone the configuration since the last commit
+        self._begin_transaction()
         try:
-            for request, index, time in self._since:
-                self._apply(request, index, time)
+            for entry in self._uncommitted:
+                self._apply_exactly(entry)  # coarse counting could raise _NearLimit and start all of this again
         except BaseException:
-            self._give_up()
+            self._roll_back()
             raise
 
-    def lock(self) -> None:
-        """Begin the next transaction, from now on and not with the first write: who else writes finds it locked.
+    def _begin_transaction(self) -> None:
+        """Begin a transaction that locks the database at once, so that no other program can write to it.
 
-        What another program writes is on this node alone, and statements would do other things here than elsewhere.
+        Such a write would exist on this node only, and replicated statements would then have other results here.
         """
         connection = self.connection
         connection.execute("BEGIN IMMEDIATE")
         (version,) = connection.execute("PRAGMA data_version").fetchone()
-        if version != self._version:
-            if self._version:
+        if version != self._data_version:
+            if self._data_version:
                 log.error(
-                    "%s was written to by another program, so it is not what the other nodes have. Stop this node,"
-                    " remove the file, and start it again: then it is made anew",
+                    "%s was written to by another program, so it differs from the databases of the other nodes. Stop"
+                    " this node, remove the file and start the node: it creates the file again",
                     self._path,
                 )
-            self._version = version
+            self._data_version = version
 
-    def _give_up(self) -> None:
+    def lift_value_limit(self) -> None:
+        """Let the node's own statements read and store values of any size that SQLite allows."""
+        if self._value_bytes_max:
+            self._value_bytes_max = 0
+            limits.lift_limits(self.connection)
+
+    def lift_growth_limit(self) -> bool:
+        """Let the node's own records grow without a limit. Return whether a limit was in force."""
+        return self._growth.lift()
+
+    def _roll_back(self) -> None:
+        self._configured_level = 0
         with contextlib.suppress(sqlite3.Error):
             self.connection.rollback()
 
-    def _apply(self, request: bytes, index: int, time: LogTime) -> tuple[bytes, bool]:
-        """The answer, and whether something was done. Raises what has nothing to do with the statements."""
+    def _apply(
+        self, entry: Entry, budget: Budget | None = None, leader: LeaderFirst | None = None
+    ) -> tuple[bytes, bool]:
+        """Return the packed answer and whether the entry had an effect. Raises errors of this node.
+
+        budget: raise OverBudget for an entry that exceeds it. leader: given if this node leads; its verdict counts.
+        """
+        request, index, time, level = entry
         try:
-            sqlite, statements = read_call(request)
-        except Malformed as error:
-            self.left_out.tell(
+            sqlite, statements = unpack_statements(request)
+        except MalformedStatements as error:
+            self.unknown_commands.report(
                 f"it is no SQL: {error}",
-                "If the directory is of another app, stop this node, and open it with that one",
-                knows_any=self.knows_any,
+                "If the directory belongs to another app, stop this node and open the directory with that app",
+                knows_any=self.has_user_tables,
             )
             return pack_error(Refused(str(error))), False
-        if sqlite != OWN_SQLITE and sqlite and not self._other_version:
-            self._note_version(sqlite)
-        connection = self.connection
+        if sqlite != LOCAL_SQLITE_VERSION and sqlite and not self._other_sqlite_version:
+            self._report_other_version(sqlite)
+        if level != self._configured_level:
+            self._configure(level)
         self._functions.begin(index, time)
-        connection.execute("SAVEPOINT entry")
+        self._budget = budget
+        if level < 2:
+            return self._run_all(entry, statements)
+        if self._schema_rules.is_outdated:
+            self.lift_value_limit()  # the schema may have long texts
+            self._schema_rules.begin()
+            self.connection.execute(READ_SCHEMA)
+        else:
+            self._schema_rules.begin()
+        growth, pages_max = self._growth, 0
+        if len(statements) == 1 and creates_column_index(statements[0].sql):
+            growth.lift()
+        else:
+            if not self._counts_exactly:
+                growth.begin()
+            if self._counts_exactly or growth.needs_exact_limit:
+                pages_max = growth.begin_exactly()
+        self._checks = 0
+        self._limit_steps(len(statements), budget, leader is not None)
+        if len(request) > self._longest_call_bytes:
+            self.longest_call_bytes = len(request)
+        value_bytes = self._full_value_bytes if budget is None else budget.value_bytes
+        if self._value_bytes_max != value_bytes:
+            self._value_bytes_max = value_bytes
+            limits.apply_limits(self.connection, value_bytes)
+        return self._run_all(entry, statements, pages_max, leader)
+
+    def _run_all(
+        self, entry: Entry, statements: list[Statement], pages_max: int = 0, leader: LeaderFirst | None = None
+    ) -> tuple[bytes, bool]:
+        """Execute all statements or none. pages_max: from GrowthLimit.begin_exactly, or 0 for the coarse limit."""
+        execute = self._cursor.execute
+        execute("SAVEPOINT entry")
         results: list[Result] = []
         try:
-            connection.execute(NO_LAST_ID)
+            execute(RESET_LAST_ID)
+            bytes_left = self._full_value_bytes if entry.level > 1 else None
             for statement in statements:
-                results.append(self._run(statement))
+                result = self._run(statement, bytes_left)
+                if bytes_left is not None and result.rows:
+                    bytes_left -= packed_size(result.rows)
+                results.append(result)
+            if pages_max and not self._growth.is_within(pages_max):
+                raise _database_full()
             answer = pack_results(results)
-            connection.execute("RELEASE entry")
-        except _TooLong:
-            self._take_back()
-            return self._apply_exactly(request, index, time)
+            if leader is not None and not self._is_accepted(leader, entry.entry_index):
+                self._undo_entry()
+                return REFUSED_ANSWER, False
+            execute("RELEASE entry")
+        except _NearLimit:
+            self._undo_entry()
+            return self._apply_exactly(entry, self._budget, leader)
         except BaseException as error:
-            self._take_back()
+            self._undo_entry()
             failed = _answer_to(error, len(results) + 1 if len(statements) > 1 else 0)
             if failed is None:
                 raise
+            if leader is not None and not self._is_accepted(leader, entry.entry_index):
+                return REFUSED_ANSWER, False
             return failed, False
         return answer, True
 
-    @property
-    def knows_any(self) -> bool:
-        """Whether anything stands in the database beside what is ours."""
-        named = "SELECT 1 FROM sqlite_schema WHERE tbl_name != ? AND name NOT LIKE 'sqlite_%' LIMIT 1"
-        return self.connection.execute(named, (OWN_PREFIX,)).fetchone() is not None
+    def _is_accepted(self, leader: LeaderFirst, index: int) -> bool:
+        """As leader: have the log accept an entry that other nodes may find costly, and return the verdict."""
+        if self._budget is not None and self._checks * CONFIRMED_PART * LEADER_MARGIN < self._checks_max:
+            return True
+        if self._deadline is not None:
+            self._deadline.lift()
+        return leader.accept(index)
 
-    def _note_version(self, sqlite: int) -> None:
-        self._other_version = sqlite
-        other, own = (f"{number // 1_000_000}.{number // 1000 % 1000}" for number in (sqlite, OWN_SQLITE))
+    def _configure(self, level: int) -> None:
+        """Configure the connection for a feature level."""
+        connection = self.connection
+        if level > 1:
+            hide_internal_table(connection)
+            # Stay installed on level 1, where they return the same results.
+            self._functions.install_text_functions(connection)
+            self._schema_rules.invalidate()
+        else:
+            show_internal_table(connection)
+            self._schema_rules.disable()
+            self.lift_value_limit()
+            self._growth.lift()
+            self._limit_steps(1, None, False)
+        self._authorizer.level = level
+        connection.set_authorizer(self._authorizer)  # discards prepared statements, which were authorized before
+        self._configured_level = level
+
+    def _limit_steps(self, statements: int, budget: Budget | None, is_leader: bool) -> None:
+        """Choose the interval of the progress handler, and the number of checks, for a call with so many statements."""
+        wanted = statements, budget, is_leader
+        if wanted == self._steps_set_for:
+            return
+        self._steps_set_for = wanted
+        if budget is None:
+            steps_max = STEPS_PER_CHECK * CHECKS_MAX
+            steps = min(STEPS_PER_CHECK, max(STEPS_PER_CHECK_MIN, steps_max // max(statements, 1)))
+        else:
+            steps_max = budget.steps * (LEADER_MARGIN if is_leader else 1)
+            steps = max(budget.steps // (CHECKS * max(statements, 1)), 1)
+        self._checks_max = steps_max // steps
+        if steps != self._steps_per_check:
+            self._steps_per_check = steps
+            self.connection.set_progress_handler(self._check_steps, steps)
+
+    @property
+    def has_user_tables(self) -> bool:
+        """Whether the database holds anything besides the node's internal table."""
+        named = "SELECT 1 FROM sqlite_schema WHERE tbl_name != ? AND name NOT LIKE 'sqlite_%' LIMIT 1"
+        return self.connection.execute(named, (INTERNAL_PREFIX,)).fetchone() is not None
+
+    def _report_other_version(self, sqlite: int) -> None:
+        self._other_sqlite_version = sqlite
+        other, own = (f"{number // 1_000_000}.{number // 1000 % 1000}" for number in (sqlite, LOCAL_SQLITE_VERSION))
         log.warning(
-            "%s: another node has SQLite %s, and this one has %s. Give all nodes the same, or one of them may come to"
-            " store something else",
+            "%s: another node has SQLite %s, and this node has %s. Install the same version on all nodes: statements"
+            " may have other results in another version",
             self._path,
             other,
             own,
         )
 
-    def _run(self, statement: Statement) -> Result:
+    def _run(self, statement: Statement, result_bytes_max: int | None) -> Result:
         sql, parameters, many = statement
-        keyword = check_statement(sql)
-        guard, functions, connection = self._guard, self._functions, self.connection
-        guard.begin(sql)
-        self._looks = 0
+        keyword = check_replicable(sql)
+        authorizer, functions, connection = self._authorizer, self._functions, self.connection
+        if self._budget is not None and keyword not in LIGHT_KEYWORDS:
+            raise TooCostly(is_certain=True)
+        if authorizer.level > 1:
+            self._schema_rules.check(sql, keyword)
+        authorizer.begin(sql)
+        if authorizer.level > 1:
+            sql = rewrite_schema_names(sql)
+        else:
+            self._checks = 0
         if self._counts_exactly:
-            sql += f"\n-- {next(self._exact_runs)}"  # another text, so it is prepared anew, and counts from 0
+            # A new text is prepared again, which resets SQLite's step counter. The comment stands in front, as SQLite
+            # may store a comment after a definition.
+            sql = f"-- {next(self._exact_runs)}\n{sql}"
         try:
-            result = result_of((connection.executemany if many else connection.execute)(sql, parameters))
+            cursor = (connection.executemany if many else connection.execute)(sql, parameters)
+            result = fetch_result(cursor, result_bytes_max)
         except sqlite3.Error as error:
-            if self._looks >= self._looks_max:
+            if self._checks >= self._checks_allowed:
+                if self._budget is not None:
+                    raise OverBudget(takes_many_steps=True) from error
                 if not self._counts_exactly:
-                    raise _TooLong from error
+                    raise _NearLimit from error
                 raise Refused(
-                    f"it takes more than {LOOKS_MAX * STEPS:,} steps: do it in parts, if it ends at all"
+                    f"it takes more than {CHECKS_MAX * STEPS_PER_CHECK:,} steps: do it in parts, if it ends at all"
                 ) from error
-            refusal = guard.refusal or functions.refusal
+            refusal = authorizer.refusal or functions.refusal or self._exceeded_limit(error)
             if refusal:
                 raise Refused(refusal) from error
             raise
         finally:
-            guard.begin(None)
+            authorizer.begin(None)
         if keyword == "ANALYZE":
-            self._forget_own_statistics()
+            self._delete_internal_statistics()
+        if authorizer.level > 1 and (authorizer.creates_tables or self._schema_rules.needs_result_check(keyword)):
+            checks = self._checks
+            self._schema_rules.check_result(keyword, creates_tables=authorizer.creates_tables)
+            authorizer.creates_tables = False
+            self._checks = checks  # steps of the node's own statements do not count
         if result.lastrowid == ID_MAX:
-            raise Refused("a row has the largest id there is, after which SQLite draws ids at random on each node")
+            raise Refused(LARGEST_ID_ERROR)
         return result
 
+    def _exceeded_limit(self, error: sqlite3.Error) -> str:
+        """Describe the limit of geraft that caused the error; "" for other errors. Raises _NearLimit."""
+        if self._authorizer.level < 2:
+            return ""
+        code = getattr(error, "sqlite_errorcode", None)
+        if code == sqlite3.SQLITE_CONSTRAINT_TRIGGER and str(error) == LARGEST_ID_ERROR:
+            return LARGEST_ID_ERROR
+        if code == sqlite3.SQLITE_TOOBIG:
+            if self._budget is not None:
+                raise OverBudget(takes_many_steps=False) from error
+            return limits.TOO_BIG
+        if code == sqlite3.SQLITE_FULL:
+            if not self._counts_exactly:
+                raise _NearLimit from error
+            raise _database_full() from error
+        return ""
+
     @property
-    def _looks_max(self) -> int:
-        return LOOKS_MAX if self._counts_exactly else LOOKS_MAX - 1
+    def _checks_allowed(self) -> int:
+        return self._checks_max if self._counts_exactly or self._budget is not None else self._checks_max - 1
 
-    def _look(self) -> bool:
-        """Whether the statement has taken too many steps. Called by SQLite each time that it has taken STEPS."""
-        self._looks += 1
-        return self._guard.is_asked and self._looks >= self._looks_max
+    def _check_steps(self) -> bool:
+        """Progress handler of SQLite. Returns whether to interrupt a statement that has taken too many steps."""
+        self._checks += 1
+        return self._authorizer.is_active and self._checks >= self._checks_allowed
 
-    def _apply_exactly(self, request: bytes, index: int, time: LogTime) -> tuple[bytes, bool]:
-        """Do the entry again, and count its steps so that every node comes to the same number.
+    def _apply_exactly(
+        self, entry: Entry, budget: Budget | None = None, leader: LeaderFirst | None = None
+    ) -> tuple[bytes, bool]:
+        """Execute the entry again and count its steps and pages exactly, so that all nodes get the same numbers.
 
-        SQLite goes on counting where a statement that is used again has ended the last time, and so looks up to once
-        earlier. Whoever has that much less left is no judge yet.
+        SQLite continues the step count of the last execution when it reuses a prepared statement, so the coarse count
+        can be wrong by one check. Its limit is one check lower, and only this exact run refuses an entry.
         """
+        self.ensure_transaction()
         self._counts_exactly = True
         try:
-            self.begin()
-            return self._apply(request, index, time)
+            return self._apply(entry, budget, leader)
         finally:
             self._counts_exactly = False
 
-    def _forget_own_statistics(self) -> None:
-        """ANALYZE counts the records too, which differ from node to node."""
+    def _delete_internal_statistics(self) -> None:
+        """Delete what ANALYZE found in the internal table, whose rows differ between nodes."""
         tables = "SELECT name FROM sqlite_schema WHERE name LIKE 'sqlite_stat_'"
         for (name,) in self.connection.execute(tables).fetchall():
-            self.connection.execute(f"DELETE FROM {name} WHERE tbl = '{OWN_PREFIX}'")
+            self.connection.execute(f"DELETE FROM {name} WHERE tbl = '{INTERNAL_PREFIX}'")
+        if self._authorizer.level > 1:
+            self.connection.execute(RESET_CHANGES)
 
-    def _take_back(self) -> None:
-        """Undo the entry; if even that fails, or SQLite has undone more, the next begin() does the others again."""
+    def _undo_entry(self) -> None:
+        """Roll back to the savepoint of the entry.
+
+        If that fails, or SQLite has rolled back the whole transaction, ensure_transaction() executes the earlier
+        entries again.
+        """
         connection = self.connection
+        if self._deadline is not None:
+            self._deadline.lift()  # an interrupted rollback would leave a part of the entry
+        self._schema_rules.entry_undone()
         try:
             if connection.in_transaction:
                 connection.execute("ROLLBACK TO entry")
                 connection.execute("RELEASE entry")
         except sqlite3.Error:
-            self._give_up()
+            self._roll_back()
+
+
+def _database_full() -> sqlite3.OperationalError:
+    """Make the error for a call that adds too much.
+
+    It is the same whether SQLite found no page or took free pages of the file, whose number differs between nodes.
+    """
+    error = sqlite3.OperationalError(
+        f"database or disk is full: {limits.TOO_MUCH_ADDED}; or else a table has no id left"
+    )
+    error.sqlite_errorcode, error.sqlite_errorname = sqlite3.SQLITE_FULL, "SQLITE_FULL"
+    return error
 
 
 def _answer_to(error: BaseException, place: int) -> bytes | None:
-    """What the caller gets, on every node alike; None for an error that has nothing to do with the statements."""
-    if isinstance(error, ArgumentRefused | ValueError | TypeError):  # of sqlite3, for parameters that are none
+    """Pack an error that all nodes get alike; None for an error of this node. place: of the failed statement."""
+    if isinstance(error, ArgumentRefused | ValueError | TypeError):  # raised by sqlite3 for invalid parameters
         return pack_error(sqlite3.ProgrammingError(str(error)), place)
     if not isinstance(error, sqlite3.Error | OverflowError | Refused):
         return None
     code = getattr(error, "sqlite_errorcode", None)
-    # A search index whose tables somebody has written to is damaged on every node.
-    if code is not None and code & 0xFF in OF_THIS_NODE and code != sqlite3.SQLITE_CORRUPT_VTAB:
+    # A corrupt search index is no error of this node: statements have written to its tables, on every node.
+    if code is not None and code & 0xFF in NODE_ERRORS and code != sqlite3.SQLITE_CORRUPT_VTAB:
         return None
     return pack_error(error, place)

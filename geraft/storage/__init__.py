@@ -1,14 +1,20 @@
-"""Where a node keeps its log, its vote and its identity.
+"""Stores for a node's log, vote and identity.
 
-base.py     RaftStorage: what a store must do
-transitions.py   what a write does to a log, wherever it is kept
-disk.py     DiskStorage: what all stores on disk share; store_lock.py: their lock, and advice for their failures
-write_numbers.py  how a lost write is told from a torn one
-memory.py   MemoryStorage
-sqlite.py   SqliteStorage, the default: one file that any SQL tool can read; sqlite_views.py: what such a tool shows;
-            sqlite_schema.py: its tables, and what becomes of those of earlier formats
-file.py     FileStorage: plain files that only grow; segment.py: one of them; state_encoding.py: what stands in them
-rocksdb.py  RocksdbStorage, which needs the extra `rocksdb` once it is used
+base.py            RaftStorage, the interface of all stores
+memory.py          MemoryStorage
+sqlite.py          SqliteStorage, the default: one file that any SQL tool can read
+sqlite_schema.py   its tables and views, and migrations from earlier formats
+sqlite_file.py     creation and checks of its files, and the locks that protect its WAL
+file.py            FileStorage: append-only files
+segment.py         the format of one of these files
+rocksdb.py         RocksdbStorage, which needs the extra `rocksdb`
+
+disk.py            the common part of all stores on disk, also after a failed write
+store_lock.py      lock files and claims: one process per store
+transitions.py     the effect of each operation on the state of a store
+state_encoding.py  that state as protobuf
+write_numbers.py   numbers in a write-ahead log, which reveal lost writes
+formats.py         format versions: which ones this release opens, and when earlier releases must refuse a store
 """
 
 TYPE_CHECKING = False
@@ -32,9 +38,9 @@ __all__ = [
 ]
 
 if not TYPE_CHECKING:
-    from geraft.common.lazy import lazily
+    from geraft.common.lazy import lazy_exports
 
-    __getattr__, __dir__ = lazily(
+    __getattr__, __dir__ = lazy_exports(
         globals(),
         {
             "geraft.storage.base": ["LOG_NAMES", "Identity", "RaftStorage", "StoredState", "TermStart"],

@@ -1,27 +1,30 @@
-"""What a log store must do."""
+"""RaftStorage, the interface of log stores, and the state that a store reports when it is opened."""
 
 from __future__ import annotations
 
+import hashlib
 import os
+import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from inspect import signature
 from typing import Any, ClassVar, NamedTuple
 
-from geraft.core.entries import ZERO, Ballot, EntryBatch, EntryId
+from geraft.core.entries import NO_ENTRY, Ballot, EntryBatch, EntryId
 from geraft.core.membership import Configuration
 from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageError
 
 LOG_NAMES = {"sqlite": "log.db", "file": "log", "rocksdb": "log.rocksdb"}
-"""What each kind of log is called in a node's data directory."""
+"""Name of each kind of log in a node's data directory."""
 
 
 class Identity(NamedTuple):
-    """Whose state a store holds.
+    """The cluster and node whose state a store holds.
 
-    store_id: drawn at random when the store was initialised. Members know each other's, so a node whose state was
-    lost can't come back under its old id (Raft dissertation 3.8).
+    store_id: drawn at random when the store is initialised. Members know each other's store ids, so a node that has
+    lost its state can't return under its old id (Raft dissertation 3.8).
     """
 
     cluster_id: str
@@ -29,8 +32,27 @@ class Identity(NamedTuple):
     store_id: str
 
 
+def new_store_id(cluster_name: str | None) -> str:
+    """Draw a store id. It ends with a hash of the cluster name, for checks after the log has lost the founders.
+
+    cluster_name: None if it is not known.
+    """
+    drawn = uuid.uuid4().hex
+    return drawn if cluster_name is None else f"{drawn}-{_hash_of_name(cluster_name)}"
+
+
+def is_store_of(store_id: str, cluster_name: str) -> bool | None:
+    """Whether the store was initialised under this cluster name; None if its id does not tell."""
+    _, _, hashed = store_id.partition("-")
+    return hashed == _hash_of_name(cluster_name) if hashed else None
+
+
+def _hash_of_name(cluster_name: str) -> str:
+    return hashlib.sha256(cluster_name.encode()).hexdigest()[:8]
+
+
 class TermStart(NamedTuple):
-    """Entries from first_index on are of `term`, up to the next TermStart."""
+    """The entries from first_index to the next TermStart have this term."""
 
     first_index: int
     term: int
@@ -38,12 +60,12 @@ class TermStart(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredState:
-    """All that a node must know of its store before it can start; small however long the log is.
+    """All that a node needs from its store to start. Small, however long the log is.
 
-    base: the entry directly before the oldest one held, ZERO for a log that begins at 1. first_index: base.index + 1.
-    terms: ascending; the first one begins at first_index, and there is none if no entry is held. configurations: each
-    with the index of its entry, ascending; the first is the one in force at base, even if its entry was dropped.
-    snapshots: the catalogue, ascending by index.
+    base: the entry directly before the oldest one held; NO_ENTRY if the log begins at 1. first_index: base.index + 1.
+    terms: ascending, beginning at first_index; empty if no entry is held. configurations: each with the index of its
+    entry, ascending; the first is the one in force at base, even if its entry was compacted. snapshots: the catalogue,
+    ascending by index.
     """
 
     identity: Identity | None
@@ -52,30 +74,42 @@ class StoredState:
     last_entry: EntryId
     terms: tuple[TermStart, ...]
     configurations: tuple[tuple[int, Configuration], ...]
-    base: EntryId = ZERO
+    base: EntryId = NO_ENTRY
     snapshots: tuple[Snapshot, ...] = ()
 
     @property
     def took_no_part(self) -> bool:
-        """Whether the node of this store has done nothing but found it, so that nobody rests on what it holds.
+        """Whether the node has done nothing but bootstrap, so that no other node depends on this state.
 
-        Whoever votes or answers a leader first makes a ballot durable.
+        A node that votes or answers a leader first stores a ballot.
         """
         only_founded = self.last_entry.index == len(self.configurations) <= 1
         return only_founded and self.ballot == Ballot(0) and not self.snapshots
 
 
+def _taking_batches(recover: Callable[..., None]) -> Callable[..., None]:
+    """Adapt a method written for commit 32fb3bf, whose `recover` takes a single batch."""
+
+    def adapted(self: RaftStorage, identity: Identity, ballot: Ballot, batches: Sequence[EntryBatch]) -> None:
+        if len(batches) != 1:
+            raise StorageError(f"{type(self).__name__}.recover has to take several batches at once")
+        recover(self, identity, ballot, batches[0])
+
+    return adapted
+
+
 class RaftStorage(ABC):
-    """A durable log, vote and identity. Plain blocking methods, never called on the hub.
+    """A durable log, vote and identity. Its methods block, and are never called on a hub.
 
-    durable: whether what it holds outlives the process. path: where it lies on the disk, "" if nowhere.
+    durable: whether the contents outlive the process. path: location on the disk, "" if there is none.
 
-    All methods but read are called by one thread at a time; read may be called by several others, at any time between
-    open and close. Every method raises StorageFailed if the device does not do what it is asked to.
+    One thread at a time calls the methods, except for `read`: several threads may call it at any time between open and
+    close. Every method raises StorageFailed if the device does not do what it is asked to.
 
-    native: whether all methods keep to what gevent does not patch: files and C libraries, but no locks of threading, no
-    logging, no sockets. In a patched process such a store has native threads, and others run as greenlets of the hub in
-    which the node was started. Each class says so for itself: a subclass may do what its parent does not.
+    native: whether all methods avoid what gevent patches: files and C libraries are fine, locks of `threading`, logging
+    and sockets are not. In a monkey-patched process a native store runs on native threads, any other one in greenlets
+    of the hub in which the node was started. Each class states it for itself, because a subclass may do what its parent
+    does not.
     """
 
     durable: bool = True
@@ -85,12 +119,15 @@ class RaftStorage(ABC):
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         cls.native = vars(cls).get("native", False)
+        recover = vars(cls).get("recover")
+        if recover is not None and "batch" in signature(recover).parameters:
+            cls.recover = _taking_batches(recover)  # type: ignore[method-assign]
 
     @property
     def snapshots_path(self) -> str:
-        """The directory of snapshots that are kept beside the log, "" if it has no path.
+        """The directory of snapshots that are kept beside the log; "" if the store has no path.
 
-        In a node's data directory that is `snapshots`; a log of another name has a directory named after it.
+        In a node's data directory that is `snapshots`. A log with another name has a directory named after it.
         """
         directory, name = os.path.split(self.path)
         if name in LOG_NAMES.values():
@@ -98,97 +135,98 @@ class RaftStorage(ABC):
         return self.path and f"{self.path}-snapshots"
 
     def keep_for_itself(self, directory: str) -> None:
-        """Hear of the directory of the node's snapshots, "" if it has none. Called before open.
+        """Reserve the directory of the node's snapshots for this node; "" if it has none. Called before open.
 
-        While the store is open no node with another store may use it. One without a lock of its own does nothing.
+        While the store is open, no node with another store may use the directory. A store without a lock of its own
+        does nothing.
         """
         return None
 
     @abstractmethod
     def open(self) -> StoredState:
-        """Take hold of the store, check it and tell what it holds. An empty store is made where there is none.
+        """Lock the store, check it and return what it holds. Creates an empty store if there is none.
 
-        Raises StorageLocked, StorageCorrupt, StorageForeign, StorageFormatTooNew, each naming the file and what to do.
-        Nothing is changed by an open that raises.
+        Raises StorageLocked, StorageCorrupt, StorageForeign or StorageFormatTooNew, each with the file and what to do.
+        An open that raises changes nothing.
         """
 
     @abstractmethod
     def initialise(self, identity: Identity, batches: Sequence[EntryBatch]) -> None:
         """Write the identity and the first entries of a log, in one atomic durable step.
 
-        The store must hold neither yet, else BootstrapRefused.
+        Raises BootstrapRefused if the store has an identity or entries.
         """
 
     @abstractmethod
     def write(self, ballot: Ballot | None, batches: Sequence[EntryBatch]) -> None:
         """Store ballot and batches in one atomic step that is durable on return.
 
-        Each batch in turn first drops whatever is stored at or after its first index, then takes its place.
-        ballot: None to leave it as it is. Its voted_for is any text, also entries.NO_VOTE: by it a node knows for ever
-        that this store has lost something. Raises LogGap, and changes nothing, if a batch starts after last_index + 1
-        or not after base.
+        Each batch in turn replaces all entries stored at or after its first index. ballot: None leaves it as it is. Its
+        voted_for may be any text, also entries.NO_VOTE, which marks a store that has lost acknowledged state. Raises
+        LogGap, and changes nothing, if a batch starts after last_index + 1 or at or before base.
         """
 
     @abstractmethod
     def read(self, first_index: int, last_index: int, bytes_max: int) -> list[EntryBatch]:
-        """The entries [first_index, last_index] in order, cut after about bytes_max but never before the first batch.
+        """Return the entries [first_index, last_index] in order, up to about bytes_max but at least one batch.
 
-        Empty if first_index is not held. Raises StorageCorrupt for bytes that are not what was written.
+        Returns nothing if first_index is not held. Raises StorageCorrupt if the stored bytes are damaged.
         """
 
     @abstractmethod
     def record_snapshot(self, snapshot: Snapshot) -> None:
-        """Put the snapshot into the catalogue, durable on return; one of the same index is replaced.
+        """Add the snapshot to the catalogue, durable on return. Replaces one with the same index.
 
-        The app's bytes must be durable before. The log stays as it is.
+        The app's snapshot must be durable before. The log does not change.
         """
 
     @abstractmethod
     def forget_snapshot(self, index: int) -> None:
-        """Take the snapshot of that index out of the catalogue, durable on return; none there is no error.
+        """Remove the snapshot of that index from the catalogue, durable on return. No error if there is none.
 
-        Comes before its bytes are deleted, so that a crash between the two leaves an orphan and no gap.
+        Called before the snapshot's bytes are deleted: a crash between the two leaves an unused file, and not a missing
+        one.
         """
 
     @abstractmethod
     def compact(self, index: int, bytes_max: int) -> EntryId:
-        """Drop whole batches that end at or before index, oldest first, in one atomic durable step; gives the new base.
+        """Drop whole batches that end at or before index, oldest first, in one atomic durable step. Return the base.
 
-        About bytes_max of them at most, but at least one if any ends there: call it again until base no longer moves.
-        Raises CompactionRefused, and changes nothing, if no snapshot of the catalogue reaches to index.
+        Drops about bytes_max at most, but at least one batch if any may go: call it until base no longer moves. Raises
+        CompactionRefused, and changes nothing, if no snapshot of the catalogue covers index.
         """
 
     @abstractmethod
     def reset(self, snapshot: Snapshot) -> None:
-        """Let the whole log give way to the snapshot, in one atomic step that is durable on return.
+        """Replace the whole log by the snapshot, in one atomic step that is durable on return.
 
-        No entry is left, base and last_entry are the snapshot's, the only configuration is its own, and it stands in
-        the catalogue. Ballot and identity stay. For a log that conflicts with what was committed (Raft dissertation
-        5.1).
+        Afterwards the log has no entries, base and last_entry are the snapshot's, its configuration is the only one,
+        and the catalogue contains it. Ballot and identity stay. For a log that conflicts with committed entries (Raft
+        dissertation 5.1).
         """
 
     def recover(self, identity: Identity, ballot: Ballot, batches: Sequence[EntryBatch]) -> None:
-        """Give the store another identity, and write ballot and batches as write does, in one atomic durable step.
+        """Write a new identity, the ballot and the batches, as `write` does, in one atomic durable step.
 
-        For recovery after the loss of a quorum, and for a store that took no part yet. Every store of geraft's can; one
-        of yours that can't raises StorageError.
+        For recovery after the loss of a quorum, and for a store that took no part yet. All stores of geraft support it;
+        a store of your own that does not raises StorageError.
         """
-        raise StorageError(f"{type(self).__name__} can't be given another identity: start over an empty one")
+        raise StorageError(f"{type(self).__name__} can't take another identity: use an empty store")
 
     @property
     def warning(self) -> str:
-        """What an operator should know of the store and do something about, as a sentence; "" if there is nothing.
+        """A problem of the store that an operator should solve, as a sentence; "" if there is none.
 
-        Any thread, at any time; must not block. A node's status shows it.
+        Any thread, at any time; must not block. The node's status shows it.
         """
         return ""
 
     socket_path: str = ""
-    """The file by which other processes of this machine reach the node; "" for a store of which they know nothing."""
+    """The Unix socket by which other processes of this machine reach the node; "" if the store offers none."""
 
-    def announce(self, address: str) -> None:  # noqa: B027  # a store need not tell
-        """Let who finds the store locked know where its node answers. Called once the node listens."""
+    def announce(self, address: str) -> None:  # noqa: B027  # optional
+        """Publish the node's address for processes that find the store locked. Called once the node listens."""
 
     @abstractmethod
     def close(self) -> None:
-        """Let go of the store. Closing twice is no error."""
+        """Release the store. No error if it is closed already."""

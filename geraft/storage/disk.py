@@ -1,89 +1,114 @@
-"""What all stores on disk share: who may use one, what stands in their way, and what they say of it."""
+"""DiskStorage, the common part of all stores on disk: locks, forks, replaced files, failed writes, error messages."""
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import time
 import weakref
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NoReturn
+from typing import Final, NoReturn
 
 from geraft.common.logs import Logger
-from geraft.core.entries import ZERO, Ballot, EntryBatch
+from geraft.core.entries import NO_ENTRY, Ballot, EntryBatch
 from geraft.errors import BootstrapRefused, NodeForked, StorageCorrupt, StorageError, StorageFailed, StorageLocked
+from geraft.files import NO_DESCRIPTOR
 from geraft.storage.base import Identity, RaftStorage, StoredState
-from geraft.storage.store_lock import RESTORE_ADVICE, Lock, claim, lock_directory, lock_now, take_lock
+from geraft.storage.store_lock import FileLock, claim, lock_directory, lock_ignoring_claims, lock_store
 
 log = Logger(__name__)
 
-LOOK_SECONDS = 1.0
-"""At most so often a store looks whether its files are still where they were."""
+RESTORE_ADVICE: Final = (
+    "Restore the file, or remove the node from the cluster and add it again under a new id with an empty store."
+    " Do not start it under its old id without this file: it may vote twice in one term"
+)
+
+NO_DESCRIPTOR_ADVICE: Final = "Raise the limit of open files (ulimit -n), or close what uses them up"
+
+NO_SPACE_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+NO_PERMISSION_ERRNOS: Final = frozenset({errno.EROFS, errno.EACCES, errno.EPERM})
+
+
+def advice_for(error: OSError) -> str:
+    """Return what to do about an error of the device or the system."""
+    if error.errno in NO_SPACE_ERRNOS:
+        return "Free space on the disk"
+    if error.errno in NO_DESCRIPTOR:
+        return NO_DESCRIPTOR_ADVICE
+    if error.errno in NO_PERMISSION_ERRNOS:
+        return "Make the directory and the files in it readable and writable"
+    return "Check the disk, its free space and the limits of the process"
+
+
+FILE_CHECK_SECONDS = 1.0
+"""Shortest time between two checks whether the store's files are still in place."""
 
 
 class DiskStorage(RaftStorage):
-    """A store that one process holds, and none of its forked children. After a write that failed it takes no more.
+    """A store on disk, held by one process and none of its forked children.
 
-    Each kind of store says how it is opened, written, read and let go of, and what its errors mean.
+    After a failed write it accepts no more writes. Subclasses define how the store is opened, written, read and closed,
+    and what its errors mean.
     """
 
     def __init__(self, path: str, lock_path: str) -> None:
         self.path = path
         self.lock_path = lock_path
         self.socket_path = f"{lock_path.removesuffix('.lock')}.sock"
-        self._lock: Lock | None = None
+        self._lock: FileLock | None = None
         self._pid = 0
         self._state: StoredState | None = None
         self._failure: BaseException | None = None
-        self._cuts = 0  # odd while one is under way, so that readers can tell a cut log from a damaged one
-        self._files: dict[str, tuple[int, int]] = {}  # which ones stood under our names when we looked first
-        self._look_at = 0.0
-        self._displaced = False
+        self._truncations = 0  # odd during a truncation, so that readers can tell a shortened log from a damaged one
+        self._files: dict[str, tuple[int, int]] = {}  # (device, inode) of our files when they were first checked
+        self._next_file_check = 0.0
+        self._files_replaced = False
         self._address = ""
-        self._snapshots_directory = ""  # the directory of those of the same node
-        self._snapshots_lock: Lock | None = None
+        self._snapshots_directory = ""  # directory with the snapshots of the same node
+        self._snapshots_lock: FileLock | None = None
 
-    # What each kind of store does in its own way ----------------------------------------------------------------------
+    # Defined by each kind of store ------------------------------------------------------------------------------------
 
     @abstractmethod
     def _check_place(self) -> None:
-        """Raises StorageError unless there is a store at path, or room for one. Changes nothing.
+        """Raise StorageError unless there is a store at path, or room for one. Changes nothing.
 
-        Called before the lock is taken, which leaves a file beside what may not be ours.
+        Called before the lock is taken, because that creates a file, possibly beside other people's data.
         """
 
     @abstractmethod
     def _load(self) -> StoredState:
-        """Make the store if there is none, check it, and take hold of its files. With the lock held."""
+        """Create the store if there is none, check it, and open its files. Called with the lock held."""
 
     @abstractmethod
     def _write(
         self, state: StoredState, identity: Identity | None, ballot: Ballot | None, batches: Sequence[EntryBatch]
     ) -> None:
-        """Write all that is given in one durable step. state: what the store holds."""
+        """Write all arguments in one durable step. state: the present state of the store."""
 
     @abstractmethod
     def _select(self, first_index: int, last_index: int, bytes_max: int) -> tuple[list[EntryBatch], bool]:
-        """The batches asked for, and whether nothing is missing but what bytes_max cut off."""
+        """Return the selected batches, and whether they are complete except for what bytes_max cut off."""
 
     @abstractmethod
-    def _note_end(self, state: StoredState) -> None:
-        """Write what helps to open the store again. What fails here loses nothing."""
+    def _write_closing_hint(self, state: StoredState) -> None:
+        """Write a hint for the next open. An error here loses nothing."""
 
     @abstractmethod
-    def _let_go(self) -> None:
+    def _close_files(self) -> None:
         """Close the files."""
 
     @abstractmethod
-    def _names(self) -> Iterable[str]:
-        """The files that must stay where they are, or no later start would find what is written now."""
+    def _required_files(self) -> Iterable[str]:
+        """The files that must stay in place, so that the next start finds what is written now."""
 
     @abstractmethod
-    def _explained(self, doing: str, error: BaseException) -> BaseException:
-        """The StorageError that tells of an error of the device or of damage; any other error as it is."""
+    def _as_storage_error(self, doing: str, error: BaseException) -> BaseException:
+        """Convert an error of the device, or damage, to a StorageError. Return any other error as it is."""
 
-    # What RaftStorage asks for ----------------------------------------------------------------------------------------
+    # RaftStorage ------------------------------------------------------------------------------------------------------
 
     def open(self) -> StoredState:
         if self._state is not None and self._pid == os.getpid():
@@ -92,7 +117,7 @@ class DiskStorage(RaftStorage):
             )
         with self._errors("opening it"):
             self._check_place()
-            lock = take_lock(self.lock_path, self.path)
+            lock = lock_store(self.lock_path, self.path)
             try:
                 if self._snapshots_directory:
                     self._snapshots_lock = lock_directory(self._snapshots_directory)
@@ -101,9 +126,9 @@ class DiskStorage(RaftStorage):
                 self._release(lock)
                 raise
         self._lock, self._pid, self._failure = lock, os.getpid(), None
-        self._state, self._cuts = state, 0
-        self._files, self._look_at, self._displaced = {}, 0.0, False
-        self._look_for_files()  # so that we know them
+        self._state, self._truncations = state, 0
+        self._files, self._next_file_check, self._files_replaced = {}, 0.0, False
+        self._check_files_in_place()  # records the present files
         _open_stores.add(self)
         return state
 
@@ -111,14 +136,14 @@ class DiskStorage(RaftStorage):
         self._snapshots_directory = directory
 
     def claim(self) -> None:
-        """Take the lock now, for the store object that this process opens next; until drop_claim(lock_path).
+        """Lock the store now, for the next store object that this process opens, until drop_claim(lock_path).
 
-        Raises as open does, and NodeForked where the store was open when this process was forked.
+        Raises as `open` does, and NodeForked if the store was open when this process was forked.
         """
         if self.path in _opened_by_parents:
             raise NodeForked(
-                f"{self.path} was open in another process when this one was forked from it, and can't be opened here:"
-                " run the node in a process of its own, or in one that was started anew"
+                f"{self.path} was open when this process was forked, and can't be opened here:"
+                " run the node in a process of its own, or in one that was not forked"
             )
         with self._errors("opening it"):
             self._check_place()
@@ -130,34 +155,34 @@ class DiskStorage(RaftStorage):
             self._lock.announce(address)
 
     def initialise(self, identity: Identity, batches: Sequence[EntryBatch]) -> None:
-        state = self._usable()
-        if state.identity is not None or state.last_entry != ZERO:
+        state = self._writable_state()
+        if state.identity is not None or state.last_entry != NO_ENTRY:
             raise BootstrapRefused(
                 f"{self.path} already holds the state of {state.identity or 'a log without identity'}"
             )
         self._write(state, identity, None, batches)
 
     def recover(self, identity: Identity, ballot: Ballot, batches: Sequence[EntryBatch]) -> None:
-        self._write(self._usable(), identity, ballot, batches)
+        self._write(self._writable_state(), identity, ballot, batches)
 
     def write(self, ballot: Ballot | None, batches: Sequence[EntryBatch]) -> None:
-        state = self._usable()
+        state = self._writable_state()
         if ballot is not None or batches:
             self._write(state, None, ballot, batches)
-            if (now := time.monotonic()) > self._look_at:
-                self._look_at = now + LOOK_SECONDS
-                self._look_for_files()
+            if (now := time.monotonic()) > self._next_file_check:
+                self._next_file_check = now + FILE_CHECK_SECONDS
+                self._check_files_in_place()
 
     def read(self, first_index: int, last_index: int, bytes_max: int) -> list[EntryBatch]:
-        cuts = self._cuts  # before the state, or a cut between the two would pass for damage
-        state = self._held()
+        cuts = self._truncations  # before the state, or a truncation between the two would pass for damage
+        state = self._open_state()
         last_index = min(last_index, state.last_entry.index)
         if not state.first_index <= first_index <= last_index:
             return []
         with self._errors(f"reading entries {first_index} to {last_index}"):
             selected, complete = self._select(first_index, last_index, bytes_max)
-        if not complete and not cuts % 2 and cuts == self._cuts:
-            # No cut took them, so the file lost them.
+        if not complete and not cuts % 2 and cuts == self._truncations:
+            # No truncation removed the entries, so the file lost them.
             missing = selected[-1].last_index + 1 if selected else first_index
             raise self._corrupt(f"entry {missing} is gone, though the log reaches to {last_index}")
         return selected
@@ -168,42 +193,44 @@ class DiskStorage(RaftStorage):
             self._state = self._lock = None
             return
         if self._failure is None:
-            self._note_end(state)
-        if self._displaced:
-            self.let_go_after_fork()  # what stands under our names now may be another's, and would be deleted
+            self._write_closing_hint(state)
+        if self._files_replaced:
+            # The files in place now may belong to another store, and closing would delete them.
+            self.let_go_after_fork()
         else:
-            self._let_go()
+            self._close_files()
         self._state = self._lock = None
         self._release(lock)
         _open_stores.discard(self)
 
     def let_go_after_fork(self) -> None:
-        """In a forked child: give up the parent's lock, or it would outlive the parent, and touch none of its files."""
+        """In a forked child: release the parent's lock, which would outlive the parent, without touching its files."""
         self._release(self._lock)
 
-    def _release(self, lock: Lock | None) -> None:
+    def _release(self, lock: FileLock | None) -> None:
         for each in (lock, self._snapshots_lock):
             if each is not None:
                 each.release()
 
-    def _look_for_files(self) -> None:
-        """Raises StorageFailed if one was deleted or replaced: what is written still goes to the old one, for nobody.
+    def _check_files_in_place(self) -> None:
+        """Raise StorageFailed if a file was deleted or replaced: writes would go to a file that no later start finds.
 
-        The lock is taken again, unless another process has it by now: then we must not write any more.
+        A missing lock file is created and locked again. If another process holds it by now, this store must not write
+        any more.
         """
-        if all(map(self._is_in_place, self._names())):
-            if self._is_in_place(self.lock_path):
+        if all(map(self._is_unchanged, self._required_files())):
+            if self._is_unchanged(self.lock_path):
                 return
             try:
-                lock = lock_now(self.lock_path, self.path)
+                lock = lock_ignoring_claims(self.lock_path, self.path)
             except StorageError as error:
                 self._failure = error
             else:
-                log.warning("%s was deleted or replaced while the store was open: it is made again", self.lock_path)
+                log.warning("%s was deleted or replaced while the store was open: created again", self.lock_path)
                 lock.announce(self._address)
                 old, self._lock = self._lock, lock
                 del self._files[self.lock_path]
-                self._is_in_place(self.lock_path)  # from now on the new one is ours
+                self._is_unchanged(self.lock_path)  # records the new lock file
                 if old is not None:
                     old.release()
                 return
@@ -212,25 +239,25 @@ class DiskStorage(RaftStorage):
                 f"a file of {self.path} was deleted or replaced while the store was open. {RESTORE_ADVICE}",
                 path=self.path,
             )
-        self._displaced = True
+        self._files_replaced = True
         raise self._failure
 
-    def _is_in_place(self, name: str) -> bool:
+    def _is_unchanged(self, name: str) -> bool:
         try:
             status = os.stat(name)
         except FileNotFoundError:
             found = (0, 0)
         except OSError:
-            return True  # nobody knows
+            return True  # unknown, which is no proof that it is gone
         else:
             found = (status.st_dev, status.st_ino)
             self._files.setdefault(name, found)
         return self._files.get(name, found) == found
 
-    # What stands in the way, and how it is told -----------------------------------------------------------------------
+    # Errors -----------------------------------------------------------------------------------------------------------
 
-    def _held(self) -> StoredState:
-        """What the store holds. Raises StorageFailed unless this process has it open."""
+    def _open_state(self) -> StoredState:
+        """Return the state of the store. Raises StorageFailed unless this process has it open."""
         if self._pid and self._pid != os.getpid():
             raise StorageFailed(
                 f"{self.path} was opened by process {self._pid} and is used in {os.getpid()} after a fork:"
@@ -241,21 +268,22 @@ class DiskStorage(RaftStorage):
             raise StorageFailed(f"{self.path} is not open", path=self.path)
         return self._state
 
-    def _usable(self) -> StoredState:
-        """What the store holds. Raises StorageFailed unless it takes writes."""
-        state = self._held()
+    def _writable_state(self) -> StoredState:
+        """Return the state of the store. Raises StorageFailed unless it accepts writes."""
+        state = self._open_state()
         if self._failure is not None:
             raise StorageFailed(
-                f"{self.path} takes no writes any more: {self._failure}", path=self.path
+                f"{self.path} accepts no more writes: {self._failure}", path=self.path
             ) from self._failure
         return state
 
-    def _give_up(self, error: BaseException) -> NoReturn:
-        """Take no more writes, because of this one.
+    def _stop_writing(self, error: BaseException) -> NoReturn:
+        """Accept no more writes after a failed one, and raise its error.
 
-        Whether the disk holds it is open until the store is opened again; in memory nothing has changed.
+        After a failed write or sync it is unknown what the disk holds until the store is opened again. The state in
+        memory is unchanged.
         """
-        self._failure = self._explained("writing", error)
+        self._failure = self._as_storage_error("writing", error)
         if self._failure is error:
             raise error
         raise self._failure from error
@@ -265,7 +293,7 @@ class DiskStorage(RaftStorage):
         try:
             yield
         except Exception as error:
-            explained = error if isinstance(error, StorageError) else self._explained(doing, error)
+            explained = error if isinstance(error, StorageError) else self._as_storage_error(doing, error)
             if explained is error:
                 raise
             raise explained from error
@@ -281,19 +309,19 @@ class DiskStorage(RaftStorage):
 
 _open_stores: weakref.WeakSet[DiskStorage] = weakref.WeakSet()
 
-left_to_the_parent: list[object] = []
-"""What a forked child must not close, as that would touch the files of its parent: connections, databases."""
+never_closed_in_child: list[object] = []
+"""Connections and databases that a forked child must never close, because that would change the files of its parent."""
 
 
 _opened_by_parents: set[str] = set()
-"""Paths of stores that were open when this process was forked. SQLite and RocksDB take them for open here, too."""
+"""Paths of stores that were open when this process was forked. SQLite and RocksDB consider them open here as well."""
 
 
-def _let_go_after_fork() -> None:
+def _release_after_fork() -> None:
     for store in list(_open_stores):
         store.let_go_after_fork()
         _opened_by_parents.add(store.path)
     _open_stores.clear()
 
 
-os.register_at_fork(after_in_child=_let_go_after_fork)
+os.register_at_fork(after_in_child=_release_after_fork)

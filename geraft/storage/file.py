@@ -1,12 +1,14 @@
-"""FileStorage: a log, a vote and an identity in a directory of plain files that only ever grow.
+"""FileStorage: a log, a vote and an identity in append-only files.
 
-    00000001.log ...   segments; the one with the highest number takes the steps
-    lock               who holds the store
+    00000001.log ...   segments; steps are appended to the one with the highest number
+    lock               names the process that holds the store
 
-A store is a list of steps, and what it holds is what the steps in turn have made of an empty one. A call is one step:
-one write behind the last one and one sync. Nothing that was synced is changed, so what a crash can tear is the last
-step, and a cut, of the tail or of the beginning, is a step as well. Each segment begins with all that went before it,
-so opening reads one segment, however long the log is, and those without entries that count are deleted.
+A store is a sequence of steps. Applying all of them, in order, to an empty store gives its state. Each call of the
+store appends one step and syncs once. Truncation and compaction are steps as well: synced bytes never change, so a
+crash can tear only the last step.
+
+Each segment begins with the state before it. So opening reads one segment, however long the log is, and segments
+without live entries are deleted.
 """
 
 from __future__ import annotations
@@ -21,7 +23,8 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from geraft.common.logs import Logger
-from geraft.core.entries import INDEX_MAX, Ballot, EntryBatch, EntryId, EntryKind
+from geraft.common.platform import sync_file
+from geraft.core.entries import INDEX_MAX, Ballot, EntryBatch, EntryId, EntryKind, Pieces
 from geraft.core.snapshots import Snapshot
 from geraft.errors import (
     ConfigError,
@@ -31,11 +34,12 @@ from geraft.errors import (
 )
 from geraft.files import NO_DESCRIPTOR, when_descriptors_are_free, write_all
 from geraft.pb import file_store_pb2 as pb
-from geraft.replicated.encoding import BadRecord, decode_batch, encode_batch
+from geraft.replicated.encoding import BadRecord, crc32_of, decode_batch, encode_in_pieces
 from geraft.storage.base import Identity, StoredState
-from geraft.storage.disk import DiskStorage
+from geraft.storage.disk import RESTORE_ADVICE, DiskStorage, advice_for
 from geraft.storage.segment import (
     FILE_NAME,
+    FORMAT_VERSION,
     HEAD_BYTES,
     HEADER_BYTES,
     LOCK_NAME,
@@ -47,7 +51,7 @@ from geraft.storage.segment import (
     open_segment,
 )
 from geraft.storage.state_encoding import (
-    Outline,
+    StoredBatchInfo,
     after_step,
     decode_state,
     encode_ballot,
@@ -56,35 +60,31 @@ from geraft.storage.state_encoding import (
     encode_snapshot,
     encode_state,
 )
-from geraft.storage.store_lock import (
-    RESTORE_ADVICE,
-    advice_for,
-)
 from geraft.storage.transitions import (
-    EMPTY,
+    EMPTY_STATE,
     after_compact,
-    after_forget,
-    after_record,
     after_reset,
+    after_snapshot_forgotten,
+    after_snapshot_recorded,
     after_write,
     check_compaction,
     check_no_gap,
-    settle,
+    resolve_overlaps,
 )
 
 log = Logger(__name__)
 
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
-"""A segment that has become so long is followed by another. Longer ones take longer to open, and go later."""
+"""Size from which on steps go to a new segment. Larger segments take longer to open and are deleted later."""
 SEGMENT_BYTES_MIN: Final = 1024
 LOADED_SEGMENTS_MAX: Final = 32
-"""So many segments before the last one are kept open, with the list of where their entries are."""
+"""Number of older segments that are kept open, each with its index of steps."""
 
 
-class Frames:
-    """The places of those steps of a segment that hold entries: their first indexes, ascending, and their offsets.
+class StepIndex:
+    """The steps of a segment that hold entries: their first entry indexes, ascending, and their offsets in the file.
 
-    It only grows, a cut makes another: readers go on with the one they have.
+    Only grows; a truncation creates a new object, and readers continue with the old one.
     """
 
     __slots__ = ("first_indexes", "offsets")
@@ -94,19 +94,19 @@ class Frames:
         self.offsets = array("Q") if offsets is None else offsets
 
     def add(self, first_index: int, offset: int) -> None:
-        self.offsets.append(offset)  # first: readers go by the other
+        self.offsets.append(offset)  # first, because readers go by the length of the other array
         self.first_indexes.append(first_index)
 
-    def before(self, index: int) -> Frames:
-        """Those that begin before index, as an object of their own."""
+    def before(self, index: int) -> StepIndex:
+        """Return the steps that begin before entry `index`, as a new object."""
         count = bisect_right(self.first_indexes, index - 1)
-        return Frames(self.first_indexes[:count], self.offsets[:count])
+        return StepIndex(self.first_indexes[:count], self.offsets[:count])
 
-    def after(self, step: pb.Step, head: Head, *, cuts: bool) -> Frames:
-        """The places after the step: with it, and without what it takes away. cuts: whether it takes any entry away."""
+    def after(self, step: pb.Step, head: Head, *, cuts: bool) -> StepIndex:
+        """Return the index after the step. cuts: whether the step removes entries."""
         frames = self
         if step.HasField("reset"):
-            frames = Frames()
+            frames = StepIndex()
         if step.batches:
             first_index = step.batches[0].first_index
             if cuts:
@@ -116,11 +116,11 @@ class Frames:
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
-    """The entries [first_index, last_index] of the log are to be read from this segment.
+class SegmentRange:
+    """The entries [first_index, last_index] of the log, which are read from this segment.
 
-    end, checksum: where its steps end, and of the last one's head; of the segment that takes the steps they are 0, and
-    the part goes on to the end of the log.
+    end, checksum: the end of the segment's steps, and the checksum of the last step's head. Both are 0 for the newest
+    segment, whose range extends to the end of the log.
     """
 
     sequence: int
@@ -130,32 +130,32 @@ class Part:
     checksum: int = 0
 
 
-class View(NamedTuple):
-    """What the store holds at one moment. A reader takes one and is not disturbed by later steps.
+class LogView(NamedTuple):
+    """What the store holds at one moment. A reader uses one view, whatever is written meanwhile.
 
-    parts: ascending; the last one is the segment that takes the steps, with frames saying where.
+    parts: ascending; the last one is the newest segment, and `frames` is its index.
     """
 
     state: StoredState
-    parts: tuple[Part, ...]
+    parts: tuple[SegmentRange, ...]
     segment: Segment
-    frames: Frames
+    frames: StepIndex
 
     @property
     def sequences(self) -> set[int]:
         return {part.sequence for part in self.parts}
 
 
-class Overtaken(Exception):
-    """A step that was made meanwhile took away what was being read."""
+class SegmentReplaced(Exception):
+    """A step that was written meanwhile removed the entries that were being read."""
 
 
 class FileStorage(DiskStorage):
-    """A durable store in a directory of its own, made where there is none. Each write is one append and one fdatasync.
+    """A durable store in a directory of its own, created if there is none. Each write is one append and one fdatasync.
 
-    segment_bytes: a file that has become so long is followed by another one.
+    segment_bytes: size from which on a new file is begun.
 
-    One process at a time, told by an flock on PATH/lock: use a local file system. To copy a store close it first.
+    One process at a time, ensured by an flock on PATH/lock: use a local file system. To copy a store, close it first.
     """
 
     native = True
@@ -169,14 +169,15 @@ class FileStorage(DiskStorage):
         path = os.path.realpath(given)
         super().__init__(path, os.path.join(path, LOCK_NAME))
         self._segment_bytes: Final = segment_bytes
-        self._view: View | None = None
-        self._offset = 0  # where the next step goes
-        self._begins_at = 0  # behind the state at the head of a segment, which may be as large as all that follows
-        self._previous = 0  # checksum of the head of the last one
-        self._closed_by_step = False  # whether the last one tells that the store was closed
-        self._loaded: dict[int, tuple[Segment, Frames]] = {}  # of the segments before the last; shared by readers
+        self._view: LogView | None = None
+        self._offset = 0  # of the next step
+        # Offset behind the state at the head of the segment, which may be as large as all that follows.
+        self._begins_at = 0
+        self._previous = 0  # checksum of the last step's head
+        self._closed_by_step = False  # whether the last step says that the store was closed
+        self._loaded: dict[int, tuple[Segment, StepIndex]] = {}  # older segments, shared by readers
 
-    # What RaftStorage asks for ---------------------------------------------------------------------------------------
+    # RaftStorage -----------------------------------------------------------------------------------------------------
 
     def _check_place(self) -> None:
         for sequence in self._sequences()[-1:]:
@@ -185,52 +186,55 @@ class FileStorage(DiskStorage):
     def _load(self) -> StoredState:
         sequences = self._sequences()
         if not sequences:
-            create_segment(self.path, 1, os.urandom(16), pb.Step(state=encode_state(EMPTY)))
+            create_segment(self.path, 1, os.urandom(16), pb.Step(state=encode_state(EMPTY_STATE)))
             sequences = [1]
         view = self._load_last(sequences[-1])
         self._remove(set(sequences) - view.sequences)
         for name in os.listdir(self.path):
             if name.endswith(".log.new"):
                 os.unlink(os.path.join(self.path, name))
-        self._view, self._loaded = view, {}
+        self._loaded = {}
+        if view.segment.version != FORMAT_VERSION:
+            view = self._migrate(view)
+        self._view = view
         return view.state
 
     def record_snapshot(self, snapshot: Snapshot) -> None:
-        after = after_record(self._usable(), snapshot)
+        after = after_snapshot_recorded(self._writable_state(), snapshot)
         self._append(pb.Step(recorded=encode_snapshot(snapshot)), [], after)
 
     def forget_snapshot(self, index: int) -> None:
-        state = self._usable()
-        after = after_forget(state, index)
+        state = self._writable_state()
+        after = after_snapshot_forgotten(state, index)
         if after.snapshots != state.snapshots:
             self._append(pb.Step(forgotten=index), [], after)
 
     def compact(self, index: int, bytes_max: int) -> EntryId:
-        self._usable()
-        view = self._viewed()
+        self._writable_state()
+        view = self._current_view()
         check_compaction(view.state, index, path=self.path)
         with self._errors("looking for entries to drop"):
-            last_dropped = self._last_to_drop(view, min(index, view.state.last_entry.index), bytes_max)
+            last_dropped = self._last_entry_to_drop(view, min(index, view.state.last_entry.index), bytes_max)
         if last_dropped > view.state.base.index:
             term = next(start.term for start in reversed(view.state.terms) if start.first_index <= last_dropped)
             base = EntryId(term, last_dropped)
             self._append(pb.Step(base=encode_entry_id(base)), [], after_compact(view.state, base))
-        return self._usable().base
+        return self._writable_state().base
 
     def reset(self, snapshot: Snapshot) -> None:
-        after = after_reset(self._usable(), snapshot)
+        after = after_reset(self._writable_state(), snapshot)
         self._append(pb.Step(reset=encode_snapshot(snapshot)), [], after)
 
-    def _note_end(self, state: StoredState) -> None:
+    def _write_closing_hint(self, state: StoredState) -> None:
         if not self._closed_by_step:
-            # A step behind the last one shows that a crash did not tear that.
+            # A step behind the last write shows that no crash tore that write.
             with contextlib.suppress(StorageFailed):
                 self._append(pb.Step(closed=True), [], state)
 
-    def _names(self) -> Iterable[str]:
+    def _required_files(self) -> Iterable[str]:
         return () if self._view is None else (self._view.segment.path,)
 
-    def _let_go(self) -> None:
+    def _close_files(self) -> None:
         self._view = None
         self._loaded = {}
 
@@ -240,8 +244,8 @@ class FileStorage(DiskStorage):
         self, state: StoredState, identity: Identity | None, ballot: Ballot | None, batches: Sequence[EntryBatch]
     ) -> None:
         check_no_gap(state, batches, path=self.path)
-        settled = settle(batches)
-        encoded = list(map(encode_batch, settled))
+        resolved = resolve_overlaps(batches)
+        encoded = list(map(encode_in_pieces, resolved))
         step = pb.Step(
             identity=None if identity is None else encode_identity(identity),
             ballot=None if ballot is None else encode_ballot(ballot),
@@ -252,23 +256,23 @@ class FileStorage(DiskStorage):
                     term=batch.term,
                     kind=int(batch.kind),
                     size_bytes=len(content),
-                    checksum=crc32(content),
+                    checksum=crc32_of(content),
                 )
-                for batch, content in zip(settled, encoded, strict=True)
+                for batch, content in zip(resolved, encoded, strict=True)
             ],
         )
-        self._append(step, encoded, after_write(state, identity, ballot, settled))
+        self._append(step, encoded, after_write(state, identity, ballot, resolved))
 
-    def _append(self, step: pb.Step, batches: list[bytes], after: StoredState) -> None:
-        """Write the step and its batches behind the last one, durably; then the store holds `after`."""
-        self._usable()
-        view = self._viewed()
+    def _append(self, step: pb.Step, batches: list[bytes | Pieces], after: StoredState) -> None:
+        """Append the step and its batches, durably. `after` is then the state of the store."""
+        self._writable_state()
+        view = self._current_view()
         try:
             if self._offset - self._begins_at >= self._segment_bytes:
                 try:
                     view = self._begin_segment(view)
                 except OSError as error:
-                    # Without a descriptor nothing was begun. This segment grows on, and the next step tries again.
+                    # Without a file descriptor nothing was begun. This segment grows on, and the next step tries again.
                     if error.errno not in NO_DESCRIPTOR:
                         raise
             segment = view.segment
@@ -276,21 +280,21 @@ class FileStorage(DiskStorage):
             segment.write(pieces, self._offset, self._segment_bytes)
             segment.sync()
         except BaseException as error:
-            self._give_up(error)
+            self._stop_writing(error)
         self._offset, self._previous, self._closed_by_step = head.end, head.checksum, step.closed
-        self._view, self._state = _advanced(view, step, head, after), after
+        self._view, self._state = _view_after_step(view, step, head, after), after
         if len(self._view.parts) < len(view.parts):
             self._remove(view.sequences - self._view.sequences)
 
-    def _begin_segment(self, view: View) -> View:
-        """Go on in a new segment, which begins with all that is true now. Raises OSError."""
+    def _begin_segment(self, view: LogView) -> LogView:
+        """Begin a new segment, which starts with the present state. Raises OSError."""
         old, state = view.segment, view.state
         parts = view.parts[:-1]
         ending = replace(view.parts[-1], last_index=state.last_entry.index, end=self._offset, checksum=self._previous)
         ending = replace(ending, first_index=max(ending.first_index, state.first_index))
         if ending.first_index <= ending.last_index:
             parts = (*parts, ending)
-            self._keep_loaded(ending.sequence, old, view.frames)
+            self._keep_open(ending.sequence, old, view.frames)
         step = pb.Step(state=encode_state(state))
         step.state.segments.extend(
             pb.Segment(
@@ -303,19 +307,21 @@ class FileStorage(DiskStorage):
             for part in parts
         )
         segment, head = create_segment(self.path, old.sequence + 1, old.log_id, step)
-        # Only now, or a crash would leave a segment that seems to have lost the next one.
+        # Only now: after a crash in between, the old segment would seem to have lost its successor.
         _, pieces = old.pack(pb.Step(followed_by=segment.sequence), [], self._offset, self._previous)
         old.write(pieces, self._offset, 0)
         old.sync()
         old.give_back_room()
         self._offset, self._previous = head.end, head.checksum
         self._begins_at = head.end
-        self._view = View(state, (*parts, Part(segment.sequence, state.last_entry.index + 1)), segment, Frames())
+        self._view = LogView(
+            state, (*parts, SegmentRange(segment.sequence, state.last_entry.index + 1)), segment, StepIndex()
+        )
         self._remove(view.sequences - self._view.sequences)
         return self._view
 
     def _remove(self, sequences: set[int]) -> None:
-        """Delete segments that hold nothing that counts. One that stays is deleted when the store is opened."""
+        """Delete segments without live entries. If that fails, the next open deletes them."""
         for sequence in sequences:
             self._loaded.pop(sequence, None)
             try:
@@ -323,8 +329,8 @@ class FileStorage(DiskStorage):
             except OSError as error:
                 log.warning("%s: can't delete %s: %s", self.path, file_name(sequence), error)
 
-    def _last_to_drop(self, view: View, index: int, bytes_max: int) -> int:
-        """The last entry that compact drops: the end of a batch at or before index."""
+    def _last_entry_to_drop(self, view: LogView, index: int, bytes_max: int) -> int:
+        """Return the last entry that `compact` drops: the end of a batch at or before index."""
         dropped, bytes_dropped = view.state.base.index, 0
         for window, offset, size_bytes, last_index in self._steps(view, view.state.first_index, index):
             if last_index <= index and bytes_dropped + size_bytes <= bytes_max:
@@ -341,7 +347,7 @@ class FileStorage(DiskStorage):
             return dropped
         return dropped
 
-    def _viewed(self) -> View:
+    def _current_view(self) -> LogView:
         if self._view is None:
             raise StorageFailed(f"{self.path} is not open", path=self.path)
         return self._view
@@ -350,17 +356,17 @@ class FileStorage(DiskStorage):
 
     def _select(self, first_index: int, last_index: int, bytes_max: int) -> tuple[list[EntryBatch], bool]:
         while True:
-            view = self._viewed()
+            view = self._current_view()
             stop = min(last_index, view.state.last_entry.index)
             if not view.state.first_index <= first_index <= stop:
                 return [], True
             try:
                 return _cut_after(bytes_max, self._batches(view, first_index, stop)), True
-            except Overtaken:
-                continue  # a cut took a segment away: the log is another one now
+            except SegmentReplaced:
+                continue  # a truncation or compaction removed a segment: read the present log
 
-    def _batches(self, view: View, first_index: int, last_index: int) -> Iterator[EntryBatch]:
-        """The entries [first_index, last_index], which the view holds."""
+    def _batches(self, view: LogView, first_index: int, last_index: int) -> Iterator[EntryBatch]:
+        """Yield the entries [first_index, last_index], which the view holds."""
         next_index = first_index
         for window, offset, _, step_end in self._steps(view, first_index, last_index):
             head, step = self._step_at(window, offset)
@@ -376,8 +382,8 @@ class FileStorage(DiskStorage):
         if next_index <= last_index:
             raise self._corrupt(f"entry {next_index} is gone, though the log reaches to {last_index}")
 
-    def _steps(self, view: View, first_index: int, last_index: int) -> Iterator[tuple[Window, int, int, int]]:
-        """The steps that hold the entries [first_index, last_index]: where, how many bytes, and up to which entry."""
+    def _steps(self, view: LogView, first_index: int, last_index: int) -> Iterator[tuple[Window, int, int, int]]:
+        """Yield the steps that hold the entries [first_index, last_index]: window, offset, size, and last entry."""
         start = bisect_right(view.parts, first_index, key=lambda part: part.first_index) - 1
         for part in view.parts[max(start, 0) :]:
             if part.first_index > last_index:
@@ -404,15 +410,15 @@ class FileStorage(DiskStorage):
                 yield window, frames.offsets[number], size_bytes, step_last
 
     def _step_at(self, window: Window, offset: int) -> tuple[Head, pb.Step]:
-        """Raises StorageCorrupt unless it is what was written."""
+        """Read the step at offset. Raises StorageCorrupt if it is damaged."""
         head = window.head_at(offset)
         step = None if head is None else window.step_of(head)
         if head is None or step is None:
-            raise window.segment.damaged(offset, "the head of the step there is not what was written")
+            raise window.segment.damaged(offset, "the head of the step there is damaged")
         return head, step
 
     def _batch(self, window: Window, offset: int, stored: pb.StoredBatch) -> EntryBatch:
-        """Raises StorageCorrupt unless it is what was written."""
+        """Read a batch. Raises StorageCorrupt if it is damaged."""
         content = window.read(offset, stored.size_bytes)
         entries = f"the entries {stored.first_index} to {stored.last_index}"
         if len(content) < stored.size_bytes or crc32(content) != stored.checksum:
@@ -423,37 +429,37 @@ class FileStorage(DiskStorage):
             raise window.segment.damaged(offset, f"{entries} can't be read: {error}") from None
         told = (stored.first_index, stored.last_index, stored.term, stored.kind)
         if (batch.first_index, batch.last_index, batch.term, int(batch.kind)) != told:
-            raise window.segment.damaged(offset, f"{entries} are others than the step tells of")
+            raise window.segment.damaged(offset, f"{entries} differ from those that the step names")
         return batch
 
-    def _load_sealed(self, part: Part) -> tuple[Segment, Frames]:
-        """Open a segment that another one follows, and see where its entries are.
+    def _load_sealed(self, part: SegmentRange) -> tuple[Segment, StepIndex]:
+        """Open an older segment and index its steps.
 
-        Raises StorageCorrupt, and Overtaken if it was deleted meanwhile.
+        Raises StorageCorrupt, and SegmentReplaced if the segment was deleted meanwhile.
         """
         try:
             segment = when_descriptors_are_free(lambda: open_segment(self.path, part.sequence))
         except FileNotFoundError:
             current = self._view
             if current is None or part.sequence not in current.sequences:
-                raise Overtaken from None
-            raise self._gone(part) from None
-        window, frames = Window(segment), Frames()
+                raise SegmentReplaced from None
+            raise self._missing_segment(part) from None
+        window, frames = Window(segment), StepIndex()
         offset, previous = HEADER_BYTES, segment.seed
         while offset < part.end:
             head, step = self._step_at(window, offset)
             if head.previous != previous:
-                raise segment.damaged(offset, "the step there does not belong behind the one before")
+                raise segment.damaged(offset, "the step there does not follow the previous one")
             cuts = bool(step.batches and frames.first_indexes)
             cuts = cuts and frames.first_indexes[-1] >= step.batches[0].first_index
             frames = frames.after(step, head, cuts=cuts)
             offset, previous = head.end, head.checksum
         if (offset, previous) != (part.end, part.checksum):
-            raise segment.damaged(offset, "its last step is not the one that the next segment tells of")
-        self._keep_loaded(part.sequence, segment, frames)
+            raise segment.damaged(offset, "its last step is not the one that the next segment names")
+        self._keep_open(part.sequence, segment, frames)
         return segment, frames
 
-    def _keep_loaded(self, sequence: int, segment: Segment, frames: Frames) -> None:
+    def _keep_open(self, sequence: int, segment: Segment, frames: StepIndex) -> None:
         for oldest in list(self._loaded)[: max(0, len(self._loaded) + 1 - LOADED_SEGMENTS_MAX)]:
             self._loaded.pop(oldest, None)
         self._loaded[sequence] = (segment, frames)
@@ -461,7 +467,7 @@ class FileStorage(DiskStorage):
     # Opening ---------------------------------------------------------------------------------------------------------
 
     def _sequences(self) -> list[int]:
-        """The numbers of the segments that the directory holds, ascending. Raises StorageForeign."""
+        """Return the numbers of the segments in the directory, ascending. Raises StorageForeign."""
         if not os.path.exists(self.path):
             return []
         if not os.path.isdir(self.path):
@@ -471,26 +477,29 @@ class FileStorage(DiskStorage):
         strangers = [name for name in names if name != LOCK_NAME and not name.endswith(".log.new")]
         if strangers and not sequences:
             raise StorageForeign(
-                f"{self.path} holds {strangers[0]!r} and no log of geraft's: name another directory, one of its own",
+                f"{self.path} holds {strangers[0]!r} and no geraft log: give the log a directory of its own",
                 path=self.path,
             )
         return sequences
 
-    def _load_last(self, sequence: int) -> View:
-        """Read the last segment, check it and what stands before it, and mend what a crash tore. Raises OSError."""
+    def _load_last(self, sequence: int) -> LogView:
+        """Read and check the newest segment, check that the older ones exist, and remove a torn step.
+
+        Raises OSError.
+        """
         segment = open_segment(self.path, sequence, writable=True)
         if not os.access(self.path, os.W_OK | os.X_OK):
             raise PermissionError(f"the directory {self.path} can't be written to")
         window = Window(segment)
         last, first_step = self._step_at(window, HEADER_BYTES)
         if not first_step.HasField("state") or last.previous != segment.seed:
-            raise segment.damaged(HEADER_BYTES, "its first step does not tell of what went before")
+            raise segment.damaged(HEADER_BYTES, "its first step does not contain the state before it")
         state = self._decoded_state(segment, first_step.state)
         sealed = (
-            Part(told.sequence, told.first_index, told.last_index, told.end, told.checksum)
+            SegmentRange(told.sequence, told.first_index, told.last_index, told.end, told.checksum)
             for told in first_step.state.segments
         )
-        view = View(state, (*sealed, Part(sequence, state.last_entry.index + 1)), segment, Frames())
+        view = LogView(state, (*sealed, SegmentRange(sequence, state.last_entry.index + 1)), segment, StepIndex())
         while True:
             offset = last.end
             head = window.head_at(offset)
@@ -498,43 +507,45 @@ class FileStorage(DiskStorage):
             if head is None or step is None or window.damaged_batch(head, step) is not None:
                 break
             if head.previous != last.checksum:
-                raise segment.damaged(offset, "the step there does not belong behind the one before")
+                raise segment.damaged(offset, "the step there does not follow the previous one")
             if step.followed_by:
                 gone = os.path.join(self.path, file_name(step.followed_by))
                 raise StorageCorrupt(f"{gone} is gone, and with it the end of the log. {RESTORE_ADVICE}", path=gone)
-            view = _advanced(view, step, head, self._after(segment, view.state, window, head, step))
+            view = _view_after_step(view, step, head, self._after(segment, view.state, window, head, step))
             last, first_step = head, step
-        torn_bytes = self._torn_bytes(window, offset, head)
+        torn_bytes = self._count_torn_bytes(window, offset, head)
         for part in view.parts[:-1]:
             self._check_sealed(part, segment)
-        # All checks are done. What a crash, or a sync that failed, left in the system's memory alone goes to the disk
-        # now: it is about to be acted upon. Clean pages are not written, so the last step is written over itself.
+        # All checks are done, and the contents are about to be relied on, so they must be on the disk. After a crash or
+        # a failed sync the last step may exist only in the page cache, marked as clean. Writing it again makes the sync
+        # write it.
         if torn_bytes:
             log.warning(
-                "%s: dropped %d bytes from byte %d on, which a crash had torn; nothing that was acknowledged is lost",
+                "%s: dropped %d bytes from byte %d on, the torn end of a crash; no acknowledged write is lost",
                 segment.path,
                 torn_bytes,
                 offset,
             )
             segment.cut_off(offset)
         write_all(segment.descriptor, [window.read(last.offset, last.end - last.offset)], last.offset)
-        os.fsync(segment.descriptor)
+        sync_file(segment.descriptor)
         self._offset, self._previous, self._closed_by_step = last.end, last.checksum, first_step.closed
         self._begins_at = 0
         return view
 
-    def _torn_bytes(self, window: Window, offset: int, head: Head | None) -> int:
-        """How many bytes a crash left of a write, from offset on. Raises StorageCorrupt if it was no crash.
+    def _count_torn_bytes(self, window: Window, offset: int, head: Head | None) -> int:
+        """Return the number of bytes that a crash left of a write from offset on.
 
-        Each step is synced before the next one is written, so one behind it shows that it was whole once.
+        Raises StorageCorrupt if it was no crash. Each step is synced before the next one is written, so if a step
+        follows, the one at offset was complete once.
         """
         used_bytes = window.used_after(offset)
         if used_bytes:
             end = offset + HEAD_BYTES if head is None else head.last_byte + 1
             if window.step_follows(offset):
-                raise window.segment.damaged(offset, "a step is not what was written, though others follow it")
+                raise window.segment.damaged(offset, "a step is damaged, and other steps follow it")
             if not window.may_be_torn(offset, end):
-                raise window.segment.damaged(offset, "the last step is not what was written, and no crash tore it")
+                raise window.segment.damaged(offset, "the last step is damaged, and not by a crash")
         return used_bytes
 
     def _after(self, segment: Segment, state: StoredState, window: Window, head: Head, step: pb.Step) -> StoredState:
@@ -544,7 +555,7 @@ class FileStorage(DiskStorage):
                 configuration = None
                 if stored.kind == EntryKind.CONFIGURATION:
                     configuration = self._batch(window, position, stored).configuration
-                outlines.append(Outline(stored.term, stored.first_index, stored.last_index, configuration))
+                outlines.append(StoredBatchInfo(stored.term, stored.first_index, stored.last_index, configuration))
                 position += stored.size_bytes
             if outlines and not state.first_index <= outlines[0].first_index <= state.last_entry.index + 1:
                 raise BadRecord("its entries do not join the log")
@@ -558,25 +569,36 @@ class FileStorage(DiskStorage):
         except BadRecord as error:
             raise segment.damaged(HEADER_BYTES, str(error)) from None
 
-    def _check_sealed(self, part: Part, last: Segment) -> None:
-        """Raises StorageError unless the segment of that part is there, of the same log, and long enough."""
+    def _check_sealed(self, part: SegmentRange, last: Segment) -> None:
+        """Raise StorageError unless the segment exists, belongs to the same log, and is long enough."""
         path = os.path.join(self.path, file_name(part.sequence))
         try:
             segment = open_segment(self.path, part.sequence)
         except FileNotFoundError:
-            raise self._gone(part) from None
+            raise self._missing_segment(part) from None
         if segment.log_id != last.log_id:
             raise StorageForeign(f"{path} belongs to another log than {last.path}. {RESTORE_ADVICE}", path=path)
         size_bytes = os.fstat(segment.descriptor).st_size
         if size_bytes < part.end:
-            raise segment.damaged(size_bytes, f"the file ends there and should go on to {part.end}")
+            raise segment.damaged(size_bytes, f"the file ends there and should extend to {part.end}")
+
+    def _migrate(self, view: LogView) -> LogView:
+        """Begin a segment of the present format; older segments stay as they are. Raises OSError.
+
+        Earlier releases open the newest segment first. They refuse the store once that segment has its final name, and
+        until then the store is unchanged.
+        """
+        version = view.segment.version
+        view = self._begin_segment(view)
+        log.warning("%s had format %d and has %d now: earlier releases refuse it", self.path, version, FORMAT_VERSION)
+        return view
 
     # Errors ----------------------------------------------------------------------------------------------------------
 
-    def _explained(self, doing: str, error: BaseException) -> BaseException:
+    def _as_storage_error(self, doing: str, error: BaseException) -> BaseException:
         return self._failed(doing, error, advice_for(error)) if isinstance(error, OSError) else error
 
-    def _gone(self, part: Part) -> StorageCorrupt:
+    def _missing_segment(self, part: SegmentRange) -> StorageCorrupt:
         path = os.path.join(self.path, file_name(part.sequence))
         return StorageCorrupt(
             f"{path} is gone, and with it entries {part.first_index} to {part.last_index}. {RESTORE_ADVICE}", path=path
@@ -584,7 +606,7 @@ class FileStorage(DiskStorage):
 
 
 def _cut_after(bytes_max: int, batches: Iterator[EntryBatch]) -> list[EntryBatch]:
-    """The batches up to about bytes_max, but the first one at least."""
+    """Return the batches up to about bytes_max, but at least the first one."""
     selected: list[EntryBatch] = []
     for batch in batches:
         bytes_max -= batch.size_bytes
@@ -594,8 +616,8 @@ def _cut_after(bytes_max: int, batches: Iterator[EntryBatch]) -> list[EntryBatch
     return selected
 
 
-def _advanced(view: View, step: pb.Step, head: Head, after: StoredState) -> View:
-    """What the store holds after the step."""
+def _view_after_step(view: LogView, step: pb.Step, head: Head, after: StoredState) -> LogView:
+    """Return what the store holds after the step."""
     parts, current = view.parts, view.parts[-1]
     cuts = bool(step.batches) and step.batches[0].first_index <= view.state.last_entry.index
     if step.HasField("reset"):
@@ -609,4 +631,4 @@ def _advanced(view: View, step: pb.Step, head: Head, after: StoredState) -> View
         )
     if after.base != view.state.base and len(parts) > 1:
         parts = (*(part for part in parts[:-1] if part.last_index > after.base.index), parts[-1])
-    return View(after, parts, view.segment, view.frames.after(step, head, cuts=cuts))
+    return LogView(after, parts, view.segment, view.frames.after(step, head, cuts=cuts))

@@ -1,4 +1,4 @@
-"""A log in memory: for tests, and for nodes that may forget."""
+"""MemoryStorage: a log in memory, for tests and for nodes that may lose their state."""
 
 from __future__ import annotations
 
@@ -6,52 +6,52 @@ import os
 from bisect import bisect_right
 from collections.abc import Sequence
 
-from geraft.core.entries import ZERO, Ballot, EntryBatch, EntryId
+from geraft.core.entries import NO_ENTRY, Ballot, EntryBatch, EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import BootstrapRefused, StorageFailed, StorageLocked
 from geraft.storage.base import Identity, RaftStorage, StoredState
 from geraft.storage.transitions import (
-    EMPTY,
+    EMPTY_STATE,
     after_compact,
-    after_forget,
-    after_record,
     after_reset,
+    after_snapshot_forgotten,
+    after_snapshot_recorded,
     after_write,
     check_compaction,
     check_no_gap,
-    settle,
+    resolve_overlaps,
 )
 
 Image = tuple[StoredState, tuple[EntryBatch, ...]]
 
 
 class MemoryStorage(RaftStorage):
-    """Keeps its promises as long as the object lives: close() and open() again, and everything is still there.
+    """Keeps its contents as long as the object lives, also across close() and open().
 
-    A new object has no identity, so a node that restarts with one is told by the others that it lost its state.
+    A new object has no identity. The other members detect that a node which restarts with one has lost its state.
     """
 
     durable = False
     native = True
 
     def __init__(self) -> None:
-        self._state = EMPTY
-        # Readers hold on to the list that they found: it only grows, and a cut puts another in its place.
+        self._state = EMPTY_STATE
+        # Readers use the list that they found: appends extend it, and a truncation replaces it by another list.
         self._batches: list[EntryBatch] = []
         self._opened = False
 
     def image(self) -> Image:
-        """All that it holds, as a copy of a disk would."""
+        """Return a copy of the contents, like an image of a disk."""
         return self._state, tuple(self._batches)
 
     def put_back(self, image: Image) -> None:
-        """Hold what it held when the image was taken. Only while it is closed."""
+        """Restore the contents of an image. Only while the store is closed."""
         assert not self._opened, "close it first"
         self._state, self._batches = image[0], list(image[1])
 
     @property
     def state(self) -> StoredState:
-        """What open() would tell now, open or not."""
+        """The state that open() would return; also available while closed."""
         return self._state
 
     def open(self) -> StoredState:
@@ -62,7 +62,7 @@ class MemoryStorage(RaftStorage):
 
     def initialise(self, identity: Identity, batches: Sequence[EntryBatch]) -> None:
         self._check_open()
-        if self._state.identity is not None or self._state.last_entry != ZERO:
+        if self._state.identity is not None or self._state.last_entry != NO_ENTRY:
             raise BootstrapRefused(f"this MemoryStorage already holds the state of {self._state.identity}")
         self._write(identity, None, batches)
 
@@ -95,11 +95,11 @@ class MemoryStorage(RaftStorage):
 
     def record_snapshot(self, snapshot: Snapshot) -> None:
         self._check_open()
-        self._state = after_record(self._state, snapshot)
+        self._state = after_snapshot_recorded(self._state, snapshot)
 
     def forget_snapshot(self, index: int) -> None:
         self._check_open()
-        self._state = after_forget(self._state, index)
+        self._state = after_snapshot_forgotten(self._state, index)
 
     def compact(self, index: int, bytes_max: int) -> EntryId:
         self._check_open()
@@ -130,17 +130,17 @@ class MemoryStorage(RaftStorage):
 
     def _write(self, identity: Identity | None, ballot: Ballot | None, batches: Sequence[EntryBatch]) -> None:
         check_no_gap(self._state, batches)
-        settled = settle(batches)
-        if settled and settled[0].first_index <= self._state.last_entry.index:
+        resolved = resolve_overlaps(batches)
+        if resolved and resolved[0].first_index <= self._state.last_entry.index:
             kept = list(self._batches)
-            while kept and kept[-1].first_index >= settled[0].first_index:
+            while kept and kept[-1].first_index >= resolved[0].first_index:
                 kept.pop()
-            if kept and kept[-1].last_index >= settled[0].first_index:
-                kept[-1] = kept[-1].slice(kept[-1].first_index, settled[0].first_index - 1)
-            self._batches = [*kept, *settled]
+            if kept and kept[-1].last_index >= resolved[0].first_index:
+                kept[-1] = kept[-1].slice(kept[-1].first_index, resolved[0].first_index - 1)
+            self._batches = [*kept, *resolved]
         else:
-            self._batches.extend(settled)
-        self._state = after_write(self._state, identity, ballot, settled)
+            self._batches.extend(resolved)
+        self._state = after_write(self._state, identity, ballot, resolved)
 
 
 def _first_index(batch: EntryBatch) -> int:

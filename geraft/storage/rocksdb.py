@@ -1,13 +1,14 @@
 """RocksdbStorage: a log, a vote and an identity in a RocksDB. Needs the extra `rocksdb`.
 
-    e INDEX     one batch of entries, under its first index (8 bytes, the highest first, so that keys stand in order)
+    e INDEX     one batch of entries by its first index (8 bytes, big-endian, so that keys are in order)
     m ballot    current term and vote
-    m state     whose state this is, what was cut off, where terms change, configurations, catalogue (State)
-    m write     the number of the last write
+    m state     identity, base, terms, configurations and catalogue (State)
+    m write     number of the last write
+    s INDEX     session table of the snapshot with that index
 
-A call is one WriteBatch, synced. RocksDB's own checksums cover its files; each value carries one more, which begins
-with that of its key, so that nothing passes for another thing. The number that each write leaves tells a damaged WAL
-from a torn one (numbering.py). PATH.lock says who holds it.
+Each call is one synced WriteBatch. RocksDB's own checksums cover its files. Each value has another checksum, seeded
+with that of its key, so that no value passes for that of another key. The number in each write tells a damaged WAL from
+a torn one (write_numbers.py). PATH.lock names the process that holds the store.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from zlib import crc32
 from google.protobuf.message import DecodeError
 
 from geraft.common.logs import Logger
-from geraft.core.entries import INDEX_MAX, ZERO, Ballot, EntryBatch, EntryId
+from geraft.common.platform import FSYNC_REACHES_DISK
+from geraft.core.entries import INDEX_MAX, NO_ENTRY, Ballot, EntryBatch, EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import (
     ConfigError,
@@ -35,50 +37,47 @@ from geraft.names import check_text
 from geraft.pb import file_store_pb2 as pb
 from geraft.replicated.encoding import BadRecord, decode_batch, encode_batch
 from geraft.storage.base import Identity, StoredState
-from geraft.storage.disk import DiskStorage, left_to_the_parent
+from geraft.storage.disk import NO_DESCRIPTOR_ADVICE, RESTORE_ADVICE, DiskStorage, advice_for, never_closed_in_child
+from geraft.storage.formats import check_format, contain_level_entry, follows_level_entry
 from geraft.storage.state_encoding import decode_ballot, decode_state, encode_ballot, encode_state
-from geraft.storage.store_lock import (
-    NO_DESCRIPTOR_ADVICE,
-    RESTORE_ADVICE,
-    advice_for,
-    check_format,
-)
 from geraft.storage.transitions import (
-    EMPTY,
+    EMPTY_STATE,
     after_compact,
-    after_forget,
-    after_record,
     after_reset,
+    after_snapshot_forgotten,
+    after_snapshot_recorded,
     after_write,
     check_compaction,
     check_no_gap,
-    settle,
+    resolve_overlaps,
 )
-from geraft.storage.write_numbers import WriteNumber, chunks_of, newest_in
+from geraft.storage.write_numbers import WriteNumber, newest_in, read_chunks
 
 if TYPE_CHECKING:
     from rocksdict import Rdict, WriteBatch
 
 log = Logger(__name__)
 
-FORMAT_VERSION: Final = 3
+FORMAT_VERSION: Final = 4
+INITIAL_FORMAT: Final = 3
+"""Format of a new store, until the cluster's feature level exceeds 1. Release 0.1.0 can open it."""
 OLDEST_FORMAT: Final = 1
 BALLOT_KEY: Final = b"mballot"
 STATE_KEY: Final = b"mstate"
 WRITE_KEY: Final = b"mwrite"
-MARK: Final = "geraft-format"
-"""A file beside RocksDB's own: that this is a geraft store, and of which format."""
-MARK_TEXT: Final = "geraft log store in RocksDB, format "
+FORMAT_FILE: Final = "geraft-format"
+"""A file beside RocksDB's own that marks a geraft store and names its format."""
+FORMAT_FILE_TEXT: Final = "geraft log store in RocksDB, format "
 WRITE_BUFFER_BYTES: Final = 16 * 1024 * 1024
 WAL_BLOCK_BYTES: Final = 32 * 1024
 WAL_HEAD_BYTES: Final = 7
-"""A record of the WAL that goes on in the next block has another head there."""
+"""Size of the header that RocksDB repeats in each block of a long WAL record."""
 
 
 class RocksdbStorage(DiskStorage):
-    """A durable store in a RocksDB of its own, made where there is none. Needs `pip install geraft[rocksdb]`.
+    """A durable store in a RocksDB of its own, created if there is none. Needs `pip install rocksdict~=0.3.29`.
 
-    One process at a time, told by an flock on PATH.lock: use a local file system. To copy a store close it first.
+    One process at a time, ensured by an flock on PATH.lock: use a local file system. To copy a store, close it first.
     """
 
     native = True
@@ -87,24 +86,31 @@ class RocksdbStorage(DiskStorage):
         given = os.fspath(path)
         if not isinstance(given, str) or not given:
             raise ConfigError(f"path must name a directory, not {given!r}")
-        self._synced: Final = _synced()  # says now if rocksdict is missing
+        if not FSYNC_REACHES_DISK:
+            raise ConfigError(
+                "RocksdbStorage needs Linux: on macOS its library may acknowledge writes that a power failure removes."
+                " Use SqliteStorage or FileStorage"
+            )
+        self._synced: Final = _synced()  # raises now if rocksdict is missing
         path = check_text(os.path.realpath(given), "a path for RocksDB")
         super().__init__(path, path + ".lock")
         self._database: Rdict | None = None
         self._last_write = WriteNumber.first()
+        self._format = INITIAL_FORMAT
 
-    # What RaftStorage asks for ---------------------------------------------------------------------------------------
+    # RaftStorage -----------------------------------------------------------------------------------------------------
 
     def _check_place(self) -> None:
-        _check_mark(self.path)
+        _read_format(self.path)
 
     def _load(self) -> StoredState:
-        version = _check_mark(self.path)
+        version = _read_format(self.path)
         if not version:
             _create(self.path)
-        elif version < FORMAT_VERSION:
+        elif version < INITIAL_FORMAT:
             self._migrate(version)
-        self._sync_what_a_crash_left()
+        self._format = max(version, INITIAL_FORMAT)
+        self._sync_wal()
         self._check_wal()
         database = _open_database(self.path)
         try:
@@ -116,9 +122,9 @@ class RocksdbStorage(DiskStorage):
         return state
 
     def _migrate(self, version: int) -> None:
-        """Go over to today's format. The mark tells of it last, and whoever comes before that begins again.
+        """Migrate to INITIAL_FORMAT. The format file is written last, so an interrupted migration is repeated.
 
-        Format 1 did not number its writes, format 2 kept the sessions of snapshots within the state.
+        Format 1 did not number its writes. Format 2 kept the session tables of snapshots within the state.
         """
         database = _open_database(self.path)
         try:
@@ -129,34 +135,42 @@ class RocksdbStorage(DiskStorage):
             if sealed is None:
                 raise self._corrupt("its state is gone")
             try:
-                state = decode_state(pb.State.FromString(self._unsealed(STATE_KEY, sealed)))
+                state = decode_state(pb.State.FromString(self._without_checksum(STATE_KEY, sealed)))
             except (BadRecord, DecodeError) as error:
                 raise self._corrupt(f"its state can't be read: {error}") from None
             for snapshot in state.snapshots:
                 key = _sessions_key(snapshot.index)
                 if database.get(key) is None:
-                    changes.put(key, _sealed(key, snapshot.sessions))
-            changes.put(STATE_KEY, _sealed(STATE_KEY, encode_state(_outline_of(state)).SerializeToString()))
+                    changes.put(key, _with_checksum(key, snapshot.sessions))
+            changes.put(STATE_KEY, _with_checksum(STATE_KEY, encode_state(_stored_state(state)).SerializeToString()))
             database.write(changes, self._synced)
         finally:
             database.close()
-        with new_file(os.path.join(self.path, MARK), os.path.join(self.path, MARK + ".new")) as descriptor:
-            write_all(descriptor, [f"{MARK_TEXT}{FORMAT_VERSION}\n".encode()], 0)
+        self._write_format_file(INITIAL_FORMAT)
+        log.warning("%s had format %d and has %d now: earlier releases refuse it", self.path, version, INITIAL_FORMAT)
+
+    def _write_format_file(self, version: int) -> None:
+        """Write the format file, durably."""
+        with new_file(
+            os.path.join(self.path, FORMAT_FILE), os.path.join(self.path, FORMAT_FILE + ".new")
+        ) as descriptor:
+            write_all(descriptor, [f"{FORMAT_FILE_TEXT}{version}\n".encode()], 0)
         os.close(descriptor)
-        log.warning("%s had format %d and has %d now: earlier releases refuse it", self.path, version, FORMAT_VERSION)
+        self._format = version
 
     def record_snapshot(self, snapshot: Snapshot) -> None:
-        state = self._usable()
-        self._commit(_new_batch(), state, after_record(state, snapshot))
+        state = self._writable_state()
+        raises_format = self._format < FORMAT_VERSION and follows_level_entry(snapshot)
+        self._commit(_new_batch(), state, after_snapshot_recorded(state, snapshot), raises_format=raises_format)
 
     def forget_snapshot(self, index: int) -> None:
-        state = self._usable()
-        after = after_forget(state, index)
+        state = self._writable_state()
+        after = after_snapshot_forgotten(state, index)
         if after.snapshots != state.snapshots:
             self._commit(_new_batch(), state, after)
 
     def compact(self, index: int, bytes_max: int) -> EntryId:
-        state, database = self._usable(), self._connected()
+        state, database = self._writable_state(), self._connected()
         check_compaction(state, index, path=self.path)
         base, bytes_taken = state.base, 0
         with self._errors("looking for entries to drop"):
@@ -172,25 +186,26 @@ class RocksdbStorage(DiskStorage):
         return base
 
     def reset(self, snapshot: Snapshot) -> None:
-        state = self._usable()
+        state = self._writable_state()
         changes = _new_batch()
         changes.delete_range(_entry_key(0), _entry_key(INDEX_MAX))
-        self._commit(changes, state, after_reset(state, snapshot), cuts=True)
+        raises_format = self._format < FORMAT_VERSION and follows_level_entry(snapshot)
+        self._commit(changes, state, after_reset(state, snapshot), cuts=True, raises_format=raises_format)
 
-    def _note_end(self, state: StoredState) -> None:
-        """Its WAL has it all."""
+    def _write_closing_hint(self, state: StoredState) -> None:
+        """Not needed: RocksDB's WAL contains everything."""
 
-    def _names(self) -> Iterable[str]:
+    def _required_files(self) -> Iterable[str]:
         return (os.path.join(self.path, "LOCK"),)
 
-    def _let_go(self) -> None:
+    def _close_files(self) -> None:
         database, self._database = self._connected(), None
-        with contextlib.suppress(Exception):  # what fails here has been acknowledged before, and is in the WAL
+        with contextlib.suppress(Exception):  # all writes were acknowledged before and are in the WAL
             database.close()
 
     def let_go_after_fork(self) -> None:
         super().let_go_after_fork()
-        left_to_the_parent.append((self, self._database))
+        never_closed_in_child.append((self, self._database))
 
     # Writing ---------------------------------------------------------------------------------------------------------
 
@@ -198,21 +213,22 @@ class RocksdbStorage(DiskStorage):
         self, state: StoredState, identity: Identity | None, ballot: Ballot | None, batches: Sequence[EntryBatch]
     ) -> None:
         check_no_gap(state, batches, path=self.path)
-        settled = settle(batches)
-        after = after_write(state, identity, ballot, settled)
+        resolved = resolve_overlaps(batches)
+        after = after_write(state, identity, ballot, resolved)
         changes = _new_batch()
-        cuts = bool(settled) and settled[0].first_index <= state.last_entry.index
+        cuts = bool(resolved) and resolved[0].first_index <= state.last_entry.index
         if cuts:
-            self._truncate(changes, settled[0].first_index)
+            self._truncate(changes, resolved[0].first_index)
         if ballot is not None:
-            changes.put(BALLOT_KEY, _sealed(BALLOT_KEY, encode_ballot(ballot).SerializeToString()))
-        for batch in settled:
+            changes.put(BALLOT_KEY, _with_checksum(BALLOT_KEY, encode_ballot(ballot).SerializeToString()))
+        for batch in resolved:
             key = _entry_key(batch.first_index)
-            changes.put(key, _sealed(key, encode_batch(batch)))
-        self._commit(changes, state, after, cuts=cuts)
+            changes.put(key, _with_checksum(key, encode_batch(batch)))
+        raises_format = self._format < FORMAT_VERSION and contain_level_entry(resolved)
+        self._commit(changes, state, after, cuts=cuts, raises_format=raises_format)
 
     def _truncate(self, changes: WriteBatch, cut: int) -> None:
-        """Drop the entries from index `cut` on; of the batch in which the cut falls the head stays."""
+        """Drop the entries from index `cut` on. A batch that begins before `cut` keeps its first part."""
         database = self._connected()
         with self._errors("looking for entries to cut"):
             iterator = database.iter()
@@ -222,14 +238,26 @@ class RocksdbStorage(DiskStorage):
                 batch = self._batch_at(iterator.key(), iterator.value())
                 if batch.last_index >= cut:
                     key = _entry_key(batch.first_index)
-                    changes.put(key, _sealed(key, encode_batch(batch.slice(batch.first_index, cut - 1))))
+                    changes.put(key, _with_checksum(key, encode_batch(batch.slice(batch.first_index, cut - 1))))
 
-    def _commit(self, changes: WriteBatch, before: StoredState, after: StoredState, *, cuts: bool = False) -> None:
-        """Make the changes in one durable step, after which the store holds `after`. cuts: entries go."""
+    def _commit(
+        self,
+        changes: WriteBatch,
+        before: StoredState,
+        after: StoredState,
+        *,
+        cuts: bool = False,
+        raises_format: bool = False,
+    ) -> None:
+        """Commit the changes in one durable step. `after` is then the state of the store.
+
+        cuts: whether entries are removed. raises_format: whether earlier releases must refuse the store from now on;
+        the format file is then written first.
+        """
         database = self._connected()
         changes.put(WRITE_KEY, self._last_write.next.stamp)
-        if not _same_outline(before, after):
-            changes.put(STATE_KEY, _sealed(STATE_KEY, encode_state(_outline_of(after)).SerializeToString()))
+        if not _stored_state_unchanged(before, after):
+            changes.put(STATE_KEY, _with_checksum(STATE_KEY, encode_state(_stored_state(after)).SerializeToString()))
         if after.snapshots is not before.snapshots:
             for snapshot in before.snapshots:
                 if snapshot not in after.snapshots:
@@ -237,14 +265,16 @@ class RocksdbStorage(DiskStorage):
             for snapshot in after.snapshots:
                 if snapshot not in before.snapshots:
                     key = _sessions_key(snapshot.index)
-                    changes.put(key, _sealed(key, snapshot.sessions))
-        self._cuts += cuts
+                    changes.put(key, _with_checksum(key, snapshot.sessions))
+        self._truncations += cuts
         try:
+            if raises_format:
+                self._write_format_file(FORMAT_VERSION)
             database.write(changes, self._synced)
         except BaseException as error:
-            self._give_up(error)
+            self._stop_writing(error)
         self._state, self._last_write = after, self._last_write.next
-        self._cuts += cuts
+        self._truncations += cuts
 
     def _connected(self) -> Rdict:
         assert self._database is not None, "the store is open"
@@ -253,7 +283,7 @@ class RocksdbStorage(DiskStorage):
     # Reading ---------------------------------------------------------------------------------------------------------
 
     def _batches_from(self, database: Rdict, first_index: int) -> Iterator[EntryBatch]:
-        """The batches from the one that holds first_index on, as they are at this moment."""
+        """Yield the batches from the one that holds first_index on. They are a snapshot of the database."""
         iterator = database.iter()
         iterator.seek_for_prev(_entry_key(first_index))
         if not iterator.valid() or iterator.key()[:1] != b"e":
@@ -261,7 +291,7 @@ class RocksdbStorage(DiskStorage):
         while iterator.valid() and iterator.key()[:1] == b"e":
             yield self._batch_at(iterator.key(), iterator.value())
             iterator.next()
-        iterator.status()  # raises what kept the iterator from going on
+        iterator.status()  # raises the error that ended the iteration, if any
 
     def _select(self, first_index: int, last_index: int, bytes_max: int) -> tuple[list[EntryBatch], bool]:
         selected: list[EntryBatch] = []
@@ -280,17 +310,17 @@ class RocksdbStorage(DiskStorage):
         return selected, False
 
     def _batch_at(self, key: bytes, value: bytes) -> EntryBatch:
-        """Raises StorageCorrupt unless it is what was written."""
+        """Decode a batch. Raises StorageCorrupt if it is damaged."""
         index = int.from_bytes(key[1:], "big")
         try:
-            batch = decode_batch(self._unsealed(key, value))
+            batch = decode_batch(self._without_checksum(key, value))
         except BadRecord as error:
             raise self._corrupt(f"the entries from {index} on can't be read: {error}") from None
         if batch.first_index != index:
-            raise self._corrupt(f"the entries from {index} on are others than their key tells of")
+            raise self._corrupt(f"the entries from {index} on do not match their key")
         return batch
 
-    def _unsealed(self, key: bytes, value: bytes) -> bytes:
+    def _without_checksum(self, key: bytes, value: bytes) -> bytes:
         content = value[4:]
         if crc32(content, crc32(key)) != int.from_bytes(value[:4], "little"):
             raise self._corrupt(f"the checksum of the value of {key!r} is wrong")
@@ -298,22 +328,23 @@ class RocksdbStorage(DiskStorage):
 
     # Opening ---------------------------------------------------------------------------------------------------------
 
-    def _sync_what_a_crash_left(self) -> None:
-        """Wait for the disk to have what is about to be read: what a killed process wrote may be in memory only."""
+    def _sync_wal(self) -> None:
+        """Sync the WAL before it is relied on: writes of a killed process may exist only in the page cache."""
         for name in os.listdir(self.path):
             if name.endswith(".log"):
                 sync(os.path.join(self.path, name))
 
     def _check_wal(self) -> None:
-        """Raises StorageCorrupt if RocksDB would drop writes from the WAL that had been synced. Changes nothing.
+        """Raise StorageCorrupt if RocksDB would drop synced writes from the WAL. Changes nothing.
 
-        Opened for writing, RocksDB deletes the WAL as soon as it has read what it can.
+        Checked before the database is opened for writing, because RocksDB then deletes the WAL after reading what it
+        can.
         """
         with contextlib.closing(_open_database(self.path, read_only=True)) as database:
             self._inspect(database)
         for name in os.listdir(self.path):
             if name.endswith(".log"):
-                newest = newest_in(map(_without_heads, chunks_of(os.path.join(self.path, name))), self._last_write)
+                newest = newest_in(map(_without_heads, read_chunks(os.path.join(self.path, name))), self._last_write)
                 if newest > self._last_write.number + 1:
                     raise self._corrupt(
                         f"its WAL {name} can be read up to write {self._last_write.number} and holds write {newest}, so"
@@ -321,15 +352,15 @@ class RocksdbStorage(DiskStorage):
                     )
 
     def _inspect(self, database: Rdict) -> StoredState:
-        """What the store holds. Raises StorageCorrupt unless it all fits together."""
+        """Return the state of the store. Raises StorageCorrupt unless its parts are consistent."""
         ballot_value, state_value = database.get(BALLOT_KEY), database.get(STATE_KEY)
         last_write = WriteNumber.of(database.get(WRITE_KEY))
         if state_value is None or ballot_value is None or last_write is None:
             raise self._corrupt("its state, its vote or the number of its last write is gone")
         self._last_write = last_write
         try:
-            told = decode_state(pb.State.FromString(self._unsealed(STATE_KEY, state_value)))
-            ballot = pb.Ballot.FromString(self._unsealed(BALLOT_KEY, ballot_value))
+            told = decode_state(pb.State.FromString(self._without_checksum(STATE_KEY, state_value)))
+            ballot = pb.Ballot.FromString(self._without_checksum(BALLOT_KEY, ballot_value))
             snapshots = tuple(self._with_sessions(database, snapshot) for snapshot in told.snapshots)
         except (BadRecord, DecodeError) as error:
             raise self._corrupt(f"its state can't be read: {error}") from None
@@ -348,8 +379,8 @@ class RocksdbStorage(DiskStorage):
             or any(index > last_entry.index for index, _ in told.configurations)
         ):
             raise self._corrupt(
-                f"it holds entries {ends[0].first_index if ends else 'none'} to {last_entry.index}, and its state tells"
-                f" of another log (base {told.base.index}, terms from {starts[:1]} to {starts[-1:]})"
+                f"it holds entries {ends[0].first_index if ends else 'none'} to {last_entry.index}, but its"
+                f" state describes another log (base {told.base.index}, terms from {starts[:1]} to {starts[-1:]})"
             )
         return replace(told, ballot=decode_ballot(ballot), last_entry=last_entry, snapshots=snapshots)
 
@@ -358,14 +389,14 @@ class RocksdbStorage(DiskStorage):
         sealed = database.get(key)
         if sealed is None:
             raise self._corrupt(f"the sessions of its snapshot {snapshot.index} are gone")
-        return replace(snapshot, sessions=self._unsealed(key, sealed))
+        return replace(snapshot, sessions=self._without_checksum(key, sealed))
 
     # Errors ----------------------------------------------------------------------------------------------------------
 
-    def _explained(self, doing: str, error: BaseException) -> BaseException:
+    def _as_storage_error(self, doing: str, error: BaseException) -> BaseException:
         if isinstance(error, OSError):
             return self._failed(doing, error, advice_for(error))
-        if type(error) is not Exception:  # RocksDB's have no class of their own
+        if type(error) is not Exception:  # RocksDB's errors have no class of their own
             return error
         text = str(error)
         if text.startswith("Corruption"):
@@ -380,17 +411,17 @@ class RocksdbStorage(DiskStorage):
         return self._failed(doing, text, advice)
 
 
-def _outline_of(state: StoredState) -> StoredState:
-    """What is kept under STATE_KEY: not the ballot, and not how far the log reaches, which its last batch tells.
+def _stored_state(state: StoredState) -> StoredState:
+    """Return what is stored under STATE_KEY: all but the ballot, the last entry and the session tables of snapshots.
 
-    Nor the sessions of its snapshots: they may be large, and it is written at each step in which the log is cut.
+    The last batch shows the last entry. Session tables may be large, and this value is rewritten at each truncation.
     """
     snapshots = tuple(replace(snapshot, sessions=b"") for snapshot in state.snapshots)
-    return replace(state, ballot=Ballot(0), last_entry=ZERO, snapshots=snapshots)
+    return replace(state, ballot=Ballot(0), last_entry=NO_ENTRY, snapshots=snapshots)
 
 
-def _same_outline(before: StoredState, after: StoredState) -> bool:
-    """Most writes leave it as it is: the same objects, so nothing need be compared."""
+def _stored_state_unchanged(before: StoredState, after: StoredState) -> bool:
+    """Whether STATE_KEY need not be rewritten. Most writes keep the same objects, so the comparison is cheap."""
     return (
         after.terms is before.terms
         and after.configurations is before.configurations
@@ -409,12 +440,12 @@ def _entry_key(index: int) -> bytes:
 
 
 def _without_heads(chunk: bytes) -> bytes:
-    """The records in some blocks of a WAL as if they stood in one piece."""
+    """Return the records in some blocks of a WAL without the headers between them."""
     blocks = range(0, len(chunk), WAL_BLOCK_BYTES)
     return b"".join(chunk[start + WAL_HEAD_BYTES : start + WAL_BLOCK_BYTES] for start in blocks)
 
 
-def _sealed(key: bytes, content: bytes) -> bytes:
+def _with_checksum(key: bytes, content: bytes) -> bytes:
     return crc32(content, crc32(key)).to_bytes(4, "little") + content
 
 
@@ -425,7 +456,7 @@ def _rocksdict() -> Any:
     try:
         import rocksdict
     except ImportError as error:
-        raise ConfigError(f"RocksdbStorage needs rocksdict ({error}): pip install geraft[rocksdb]") from error
+        raise ConfigError(f"RocksdbStorage needs rocksdict ({error}): run `pip install rocksdict~=0.3.29`") from error
     return rocksdict
 
 
@@ -445,7 +476,7 @@ def _open_database(path: str, *, read_only: bool = False) -> Rdict:
     options = rocksdict.Options(raw_mode=True)
     options.create_if_missing(True)
     options.set_paranoid_checks(True)
-    # A crash tears the last record of the WAL; a damaged one before that is told, and not taken for the end.
+    # A crash tears the last record of the WAL. Damage before that is an error, and not taken for the end.
     options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.tolerate_corrupted_tail_records())
     options.set_compression_type(rocksdict.DBCompressionType.none())  # the log is short-lived, and stays readable
     options.set_write_buffer_size(WRITE_BUFFER_BYTES)
@@ -456,30 +487,30 @@ def _open_database(path: str, *, read_only: bool = False) -> Rdict:
 
 
 def _create(path: str) -> None:
-    """Make an empty store under a name of its own, then give it its name: a crash leaves a whole store or none."""
+    """Create an empty store under a temporary name, then rename it: a crash leaves a complete store or none."""
     temporary = path + ".geraft-new"
     shutil.rmtree(temporary, ignore_errors=True)
     make_directory(os.path.dirname(path))
     database = _open_database(temporary)
     changes = _new_batch()
-    changes.put(BALLOT_KEY, _sealed(BALLOT_KEY, encode_ballot(EMPTY.ballot).SerializeToString()))
-    changes.put(STATE_KEY, _sealed(STATE_KEY, encode_state(EMPTY).SerializeToString()))
+    changes.put(BALLOT_KEY, _with_checksum(BALLOT_KEY, encode_ballot(EMPTY_STATE.ballot).SerializeToString()))
+    changes.put(STATE_KEY, _with_checksum(STATE_KEY, encode_state(EMPTY_STATE).SerializeToString()))
     changes.put(WRITE_KEY, WriteNumber.first().stamp)
     database.write(changes, _synced())
     database.close()
-    with open(os.path.join(temporary, MARK), "w", encoding="ascii") as mark:
-        mark.write(f"{MARK_TEXT}{FORMAT_VERSION}\n")
+    with open(os.path.join(temporary, FORMAT_FILE), "w", encoding="ascii") as mark:
+        mark.write(f"{FORMAT_FILE_TEXT}{INITIAL_FORMAT}\n")
     for name in os.listdir(temporary):
         sync(os.path.join(temporary, name))
     sync(temporary)
     with contextlib.suppress(FileNotFoundError):
-        os.rmdir(path)  # one that is empty
+        os.rmdir(path)  # an empty directory
     os.replace(temporary, path)
     sync(os.path.dirname(path))
 
 
-def _check_mark(path: str) -> int:
-    """The format of the store at path, 0 if there is none. Raises StorageError if there is something else."""
+def _read_format(path: str) -> int:
+    """Return the format of the store at path, 0 if there is none. Raises StorageError if there is something else."""
     if not os.path.exists(path):
         return 0
     if not os.path.isdir(path):
@@ -487,14 +518,14 @@ def _check_mark(path: str) -> int:
     if not os.listdir(path):
         return 0
     try:
-        with open(os.path.join(path, MARK), encoding="ascii", errors="replace") as file:
+        with open(os.path.join(path, FORMAT_FILE), encoding="ascii", errors="replace") as file:
             mark = file.read(100)
     except FileNotFoundError:
         if os.path.exists(path + ".lock"):
-            raise StorageCorrupt(f"{path}/{MARK} is gone. {RESTORE_ADVICE}", path=path) from None
+            raise StorageCorrupt(f"{path}/{FORMAT_FILE} is gone. {RESTORE_ADVICE}", path=path) from None
         raise StorageForeign(f"{path} holds other files than a geraft store: name another path", path=path) from None
-    version = mark.removeprefix(MARK_TEXT).strip()
-    if not mark.startswith(MARK_TEXT) or not version.isdigit():
-        raise StorageCorrupt(f"{path}/{MARK} is damaged. {RESTORE_ADVICE}", path=path)
+    version = mark.removeprefix(FORMAT_FILE_TEXT).strip()
+    if not mark.startswith(FORMAT_FILE_TEXT) or not version.isdigit():
+        raise StorageCorrupt(f"{path}/{FORMAT_FILE} is damaged. {RESTORE_ADVICE}", path=path)
     check_format(path, int(version), FORMAT_VERSION, OLDEST_FORMAT)
     return int(version)

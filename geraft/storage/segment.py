@@ -1,15 +1,15 @@
-"""One file of a FileStorage: a header, then steps one behind the other; bytes once synced are never written again.
+"""One file of a FileStorage: a header, then one step after the other. Synced bytes are never written again.
 
-    header   magic, format version, sequence number of the segment, id of the log, checksum; filled up to 64 bytes
-    step     head (36 bytes), the encoded Step, the encoded batches, one byte END; filled up to 8 bytes
+    header   magic, format version, sequence number of the segment, id of the log, checksum; padded to 64 bytes
+    step     head (36 bytes), the encoded Step, the encoded batches, one byte END; padded to a multiple of 8 bytes
     ...
-    zeros    room for the next steps, which a sync need not allocate any more
+    zeros    space for the next steps, so that a sync need not allocate any
 
-A head names the offset at which it stands, and carries the checksum of the head before; its own checksum begins with
-that of the header. So a step counts only in its place: not one of another file, nor one left over from before.
+A head contains its own offset and the checksum of the previous head, and its checksum is seeded with that of the
+header. So a step is valid only in its place: neither a step of another file nor a leftover of an earlier write passes.
 
-Checksums are CRC-32 (IEEE 802.3): any change within 32 consecutive bits is found, and any two changed bits within
-512 MiB; of changes beyond that one in 4 billion is not.
+Checksums are CRC-32 (IEEE 802.3). They detect any change within 32 consecutive bits, and any two changed bits within
+512 MiB; one in 4 billion other changes goes undetected.
 """
 
 from __future__ import annotations
@@ -23,28 +23,33 @@ from zlib import crc32
 
 from google.protobuf.message import DecodeError
 
+from geraft.common.platform import sync_content, sync_file
+from geraft.core.entries import Pieces
 from geraft.errors import StorageCorrupt, StorageError, StorageFailed, StorageForeign
 from geraft.files import new_file, open_file, write_all
 from geraft.pb import file_store_pb2 as store_pb
-from geraft.storage.store_lock import RESTORE_ADVICE, check_format
+from geraft.storage.disk import RESTORE_ADVICE
+from geraft.storage.formats import check_format
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
+"""Format of new segments. Format 1 has the same layout, but releases that write it misread entries of later ones."""
+OLDEST_FORMAT: Final = 1
 MAGIC: Final = b"geraftlg"
 HEADER: Final = struct.Struct("<8sIIQ16s")
-"""Magic, format version, 0, sequence number, id of the log; the checksum of these follows."""
+"""Magic, format version, 0, sequence number, id of the log. The checksum of these follows."""
 HEADER_BYTES: Final = 64
 
 STEP_MAGIC: Final = b"step"
 HEAD: Final = struct.Struct("<4sIQQII")
-"""Magic, bytes of the Step, bytes of the batches, offset, checksum of the head before, checksum of the Step."""
+"""Magic, size of the Step, size of the batches, offset, checksum of the previous head, checksum of the Step."""
 HEAD_BYTES: Final = HEAD.size + 4
 END: Final = b"\xed"
 ALIGNMENT: Final = 8
 
 SECTOR_BYTES: Final = 512
-"""What a disk writes at once, or, if it fails meanwhile, writes the first part of."""
+"""Unit in which a disk writes. A power failure during a write may leave only the first part of a sector."""
 AHEAD_BYTES: Final = 256 * 1024
-"""So much room is made, as zeros, when a step does not fit into what there is; the step's own sync covers it."""
+"""Zeros that are appended when a step exceeds the allocated space. The sync of that step covers them."""
 CHUNK_BYTES: Final = 64 * 1024
 STEP_BYTES_MAX: Final = 2**32 - 1
 
@@ -56,7 +61,7 @@ def file_name(sequence: int) -> str:
 
 
 class Head(NamedTuple):
-    """The head of a step, and its place. checksum: of the head itself."""
+    """The head of a step, and its offset. checksum: of the head itself."""
 
     offset: int
     step_bytes: int
@@ -75,29 +80,33 @@ class Head(NamedTuple):
 
     @property
     def end(self) -> int:
-        """The place where the next step begins."""
+        """Offset of the next step."""
         return -(-(self.last_byte + 1) // ALIGNMENT) * ALIGNMENT
 
 
 class Segment:
-    """An open file. Closes itself once nobody refers to it, so that a reader keeps what it reads from."""
+    """An open segment file. Closed when the last reference goes, so that readers can finish."""
 
-    def __init__(self, path: str, sequence: int, log_id: bytes, descriptor: int) -> None:
+    def __init__(self, path: str, sequence: int, log_id: bytes, descriptor: int, version: int) -> None:
         self.path: Final = path
         self.sequence: Final = sequence
         self.log_id: Final = log_id
         self.descriptor: Final = descriptor
-        self.seed: Final = crc32(HEADER.pack(MAGIC, FORMAT_VERSION, 0, sequence, log_id))
-        self._written = 0  # up to where the file has steps
-        self._room = 0  # up to where it has been filled with zeros
+        self.version: Final = version
+        self.header: Final = HEADER.pack(MAGIC, version, 0, sequence, log_id)
+        self.seed: Final = crc32(self.header)
+        self._written = 0  # end of the steps
+        self._room = 0  # end of the zeros behind them
 
     def __del__(self) -> None:
         os.close(self.descriptor)
 
     # Writing ---------------------------------------------------------------------------------------------------------
 
-    def pack(self, step: store_pb.Step, batches: list[bytes], offset: int, previous: int) -> tuple[Head, list[bytes]]:
-        """A step as it stands in the file at offset, and its head. batches: their bytes, in order."""
+    def pack(
+        self, step: store_pb.Step, batches: list[bytes | Pieces], offset: int, previous: int
+    ) -> tuple[Head, list[bytes]]:
+        """Return the head of a step at offset, and the step's bytes in pieces. batches: encoded, in order."""
         encoded = step.SerializeToString()
         batches_bytes = sum(map(len, batches))
         if batches_bytes + len(encoded) > STEP_BYTES_MAX:
@@ -107,12 +116,18 @@ class Segment:
         checksum = crc32(packed, self.seed)
         head = Head(offset, len(encoded), batches_bytes, previous, step_checksum, checksum)
         first = packed + checksum.to_bytes(4, "little") + encoded
-        return head, [first, *batches, END.ljust(head.end - head.last_byte, b"\0")]
+        buffers: list[bytes] = [first]
+        for batch in batches:
+            if isinstance(batch, Pieces):
+                buffers += batch.buffers
+            else:
+                buffers.append(batch)
+        return head, [*buffers, END.ljust(head.end - head.last_byte, b"\0")]
 
     def write(self, pieces: list[bytes], offset: int, room_end: int) -> None:
-        """Write the pieces one behind the other from offset on. Raises OSError.
+        """Write the pieces in a row from offset on. Raises OSError.
 
-        room_end: up to where to make room for later steps, if there is none left.
+        room_end: limit up to which space for later steps is allocated when it runs out.
         """
         end = offset + sum(map(len, pieces))
         write_all(self.descriptor, pieces, offset)
@@ -121,12 +136,12 @@ class Segment:
             self._make_room(end, min(AHEAD_BYTES, room_end - end))
 
     def sync(self) -> None:
-        os.fdatasync(self.descriptor)
+        sync_content(self.descriptor)
 
     def _make_room(self, end: int, room_bytes: int) -> None:
-        """Fill what comes after `end` with zeros: a sync that need not allocate is twice as fast.
+        """Append zeros behind `end`: a sync that need not allocate space is twice as fast.
 
-        What fails here is left for the step itself to find.
+        Errors are ignored here; the next step meets them.
         """
         self._room = end
         if room_bytes > 0:
@@ -134,15 +149,15 @@ class Segment:
                 self._room += os.pwrite(self.descriptor, bytes(room_bytes), end)
 
     def give_back_room(self) -> None:
-        """Shorten the file to what was written: no step follows any more. What fails here costs room only."""
+        """Truncate the file to its steps, because no other step follows. An error only wastes space."""
         with contextlib.suppress(OSError):
             os.ftruncate(self.descriptor, self._written)
 
     def cut_off(self, end: int) -> None:
-        """Drop what stands from `end` on, durably."""
+        """Drop everything from `end` on, durably."""
         os.ftruncate(self.descriptor, end)
         self._room = end
-        os.fsync(self.descriptor)
+        sync_file(self.descriptor)
 
     # Reading ---------------------------------------------------------------------------------------------------------
 
@@ -151,7 +166,7 @@ class Segment:
 
 
 class Window:
-    """Reads a segment in large pieces; one reader's own."""
+    """Reads a segment in large chunks. For one reader."""
 
     def __init__(self, segment: Segment) -> None:
         self.segment = segment
@@ -159,7 +174,7 @@ class Window:
         self._chunk = b""
 
     def read(self, offset: int, size: int) -> bytes:
-        """The bytes [offset, offset + size), fewer at the end of the file. Raises OSError."""
+        """Return the bytes [offset, offset + size), fewer at the end of the file. Raises OSError."""
         start = offset - self._start
         if not 0 <= start <= start + size <= len(self._chunk):
             self._chunk = self._pread(max(size, CHUNK_BYTES), offset)
@@ -178,7 +193,7 @@ class Window:
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def head_at(self, offset: int) -> Head | None:
-        """The head of a step at offset; None if none was written there, or it is damaged."""
+        """Return the head of the step at offset; None if there is none, or it is damaged."""
         packed = self.read(offset, HEAD_BYTES)
         if len(packed) < HEAD_BYTES:
             return None
@@ -189,7 +204,7 @@ class Window:
         return Head(offset, step_bytes, batches_bytes, previous, step_checksum, checksum)
 
     def step_of(self, head: Head) -> store_pb.Step | None:
-        """The step behind the head; None if it is not what was written."""
+        """Return the step of that head; None if it is damaged."""
         encoded = self.read(head.offset + HEAD_BYTES, head.step_bytes)
         if len(encoded) < head.step_bytes or crc32(encoded) != head.step_checksum:
             return None
@@ -199,7 +214,7 @@ class Window:
             return None
 
     def damaged_batch(self, head: Head, step: store_pb.Step) -> int | None:
-        """The offset of the first batch of the step, or of its END, that is not what was written; None if all is."""
+        """Return the offset of the first damaged batch of the step, or of its damaged END; None if all are intact."""
         offset = head.batches_offset
         for batch in step.batches:
             checksum, left, position = 0, batch.size_bytes, offset
@@ -216,7 +231,7 @@ class Window:
         return None if self.read(head.last_byte, 1) == END else head.last_byte
 
     def used_after(self, offset: int) -> int:
-        """How many bytes there are from offset on, the zeros at the end of the file left out."""
+        """Return the number of bytes from offset on, without the zeros at the end of the file."""
         used, position = 0, offset
         while piece := self.read(position, 1024 * 1024):
             position += len(piece)
@@ -226,7 +241,7 @@ class Window:
         return used
 
     def step_follows(self, offset: int) -> bool:
-        """Whether the head of a step stands anywhere behind offset: the step at offset was synced before it."""
+        """Whether the head of another step follows anywhere. If so, the step at offset was synced before it."""
         position = offset
         while len(piece := self.read(position, 1024 * 1024)) >= HEAD_BYTES:
             at = piece.find(STEP_MAGIC)
@@ -246,10 +261,10 @@ class Window:
         )
 
     def may_be_torn(self, start: int, end: int) -> bool:
-        """Whether a write of the bytes [start, end) that a crash interrupted could have left what stands there.
+        """Whether a crash during a write of the bytes [start, end) could have left the present contents.
 
-        A sector that was not written wholly ends with what stood there before: zeros. A sector that was written may, so
-        the answer is no only if that is certain.
+        A sector that was not fully written still ends with zeros. A complete one may end with zeros as well, so False
+        is certain and True is not.
         """
         position = start
         while position < end:
@@ -264,34 +279,30 @@ class Window:
 
 
 def create_segment(directory: str, sequence: int, log_id: bytes, first_step: store_pb.Step) -> tuple[Segment, Head]:
-    """Make the file of a segment that begins with the step. It is there whole and durably, or not at all.
-
-    Raises OSError.
-    """
+    """Create the file of a segment that begins with the step: complete and durable, or not at all. Raises OSError."""
     path = os.path.join(directory, file_name(sequence))
     with new_file(path, path + ".new") as descriptor:
-        segment = Segment(path, sequence, log_id, descriptor)
-        header = HEADER.pack(MAGIC, FORMAT_VERSION, 0, sequence, log_id)
-        header = (header + segment.seed.to_bytes(4, "little")).ljust(HEADER_BYTES, b"\0")
+        segment = Segment(path, sequence, log_id, descriptor, FORMAT_VERSION)
+        header = (segment.header + segment.seed.to_bytes(4, "little")).ljust(HEADER_BYTES, b"\0")
         head, pieces = segment.pack(first_step, [], HEADER_BYTES, segment.seed)
         segment.write([header, *pieces], 0, 0)
     return segment, head
 
 
 def open_segment(directory: str, sequence: int, *, writable: bool = False) -> Segment:
-    """The segment of that number. Raises StorageError unless its header is right, and OSError."""
+    """Open the segment of that number. Raises StorageError for an invalid header, and OSError."""
     path = os.path.join(directory, file_name(sequence))
     descriptor = open_file(path, os.O_RDWR if writable else os.O_RDONLY)
     try:
-        log_id = _log_id(path, os.pread(descriptor, HEADER_BYTES, 0), sequence)
+        log_id, version = _checked_header(path, os.pread(descriptor, HEADER_BYTES, 0), sequence)
     except BaseException:
         os.close(descriptor)
         raise
-    return Segment(path, sequence, log_id, descriptor)
+    return Segment(path, sequence, log_id, descriptor, version)
 
 
-def _log_id(path: str, header: bytes, sequence: int) -> bytes:
-    """What the header says. Raises StorageError unless it is that of the segment in a format that we know."""
+def _checked_header(path: str, header: bytes, sequence: int) -> tuple[bytes, int]:
+    """Return log id and format version. Raises StorageError if the header is invalid or the format not supported."""
 
     def refused(kind: type[StorageError], what: str, advice: str = RESTORE_ADVICE) -> StorageError:
         return kind(f"{path} {what}. {advice}", path=path)
@@ -304,10 +315,10 @@ def _log_id(path: str, header: bytes, sequence: int) -> bytes:
         raise refused(StorageForeign, "is no segment of a geraft log", "Name another directory")
     if not right or magic != MAGIC:
         raise refused(StorageCorrupt, "is damaged: the checksum of its header is wrong")
-    check_format(path, version, FORMAT_VERSION, FORMAT_VERSION)
+    check_format(path, version, FORMAT_VERSION, OLDEST_FORMAT)
     if found_sequence != sequence:
         raise refused(StorageCorrupt, f"is segment {found_sequence} under a wrong name")
-    return bytes(log_id)
+    return bytes(log_id), int(version)
 
 
 LOCK_NAME: Final = "lock"

@@ -1,29 +1,28 @@
-"""The default store: a log, a vote and an identity in one SQLite file that any SQL tool can read.
+"""SqliteStorage, the default store: a log, a vote and an identity in one SQLite file that any SQL tool can read.
 
-Three files belong together: PATH, and while it is open PATH-wal and PATH-shm. PATH.lock says who holds them.
+Three files belong together: PATH, and while the store is open PATH-wal and PATH-shm. PATH.lock names the process that
+holds them.
 
-    meta            whose state this is
+    meta            identity and format of the store
     ballot          current term and vote
     log             one row per batch of entries
-    terms           where the term changes
-    configurations  the entries that changed the members, and the one in force at the base
-    base            the entry directly before the oldest one that the log still holds, and how many snapshots there are
+    terms           the first entry of each term
+    configurations  the entries that changed the members, and the configuration in force at the base
+    base            the entry directly before the oldest one in the log, and the number of snapshots
     snapshots       the catalogue of snapshots, whose bytes the app keeps
-    checkpoint      how far the log reached when its pages were last moved from the WAL into PATH
+    checkpoint      the last entry at the last checkpoint, which moves pages from the WAL into PATH
 
-For people there are the views `batches` and `entries` (sqlite_views.py); geraft does not read them.
+The views `batches` and `entries` (sqlite_schema.py) are for people; geraft does not read them.
 
-Every row carries a checksum, so damage to the disk is refused and never served. SQLite checks its WAL itself, but takes
-whatever follows a damaged frame for the torn end of a crash and drops it. The stamp that each write leaves, in the rows
-of `log` or in `checkpoint`, tells the two apart (numbering.py). A B-tree page that lost its last rows looks like a
-shorter log; the checkpoint row tells.
+Every row has a checksum, so damaged data is refused and never served. SQLite checks its WAL itself, but takes a damaged
+frame for the torn end that a crash leaves, and drops all that follows. The stamp that each write leaves in `log` or
+`checkpoint` tells the two apart (write_numbers.py). A B-tree page that has lost its last rows looks like a shorter log;
+the checkpoint row reveals it.
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
-import fcntl
 import os
 import sqlite3
 import struct
@@ -37,65 +36,75 @@ from zlib import crc32
 from google.protobuf.message import DecodeError
 
 from geraft.common.logs import Logger
-from geraft.core.entries import Ballot, EntryBatch, EntryId
+from geraft.common.platform import sync_file
+from geraft.core.entries import Ballot, EntryBatch, EntryId, Pieces
 from geraft.core.membership import Configuration
 from geraft.core.snapshots import Snapshot
 from geraft.errors import (
     ConfigError,
-    StorageCorrupt,
-    StorageFailed,
-    StorageForeign,
 )
-from geraft.files import lengthen, new_file, open_file, unpatched, when_descriptors_are_free, write_all
+from geraft.files import lengthen, open_file, sync_through_library, unpatched, when_descriptors_are_free, write_all
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated.encoding import BadRecord, decode_batch, decode_configuration, encode_batch, encode_configuration
-from geraft.storage.base import Identity, StoredState, TermStart
-from geraft.storage.disk import DiskStorage, left_to_the_parent
-from geraft.storage.sqlite_schema import (
-    APPLICATION_ID,
-    FORMAT_VERSION,
-    OLDEST_FORMAT,
-    checksum_of,
-    create_tables,
-    migrate,
+from geraft.replicated.encoding import (
+    BadRecord,
+    crc32_of,
+    decode_batch,
+    decode_configuration,
+    encode_configuration,
+    encode_in_pieces,
 )
-from geraft.storage.store_lock import (
-    RESTORE_ADVICE,
-    check_format,
+from geraft.storage.base import Identity, StoredState, TermStart
+from geraft.storage.disk import DiskStorage, never_closed_in_child
+from geraft.storage.formats import check_format, contain_level_entry, follows_level_entry
+from geraft.storage.sqlite_file import (
+    BUSY_TIMEOUT_SECONDS,
+    PAGE_BYTES,
+    WalGuard,
+    check_header,
+    check_no_orphaned_wal,
+    connect,
+    create_store,
+    has_wal_checksum,
+)
+from geraft.storage.sqlite_schema import (
+    FORMAT_VERSION,
+    INITIAL_FORMAT,
+    checksum_of,
+    migrate,
+    raise_format,
 )
 from geraft.storage.transitions import (
     after_compact,
-    after_forget,
-    after_record,
     after_reset,
+    after_snapshot_forgotten,
+    after_snapshot_recorded,
     after_write,
     check_compaction,
     check_no_gap,
-    settle,
+    resolve_overlaps,
 )
-from geraft.storage.write_numbers import CHUNK_BYTES, WriteNumber, chunks_of, newest_in
+from geraft.storage.write_numbers import CHUNK_BYTES, WriteNumber, newest_in, read_chunks
 
 log = Logger(__name__)
 
 Synchronous = Literal["FULL", "NORMAL", "OFF"]
+BatchRow = tuple[int, int, int, int, int, bytes, bytes | Pieces]
+"""A row of `log`."""
 
-PAGE_BYTES: Final = 4096
 WAL_BYTES_MAX: Final = 4 * 1024 * 1024
-"""After so much has gone to the WAL its pages are moved into the file. More makes a single move longer (it delays the
-write that sets it off), less makes pages that are written again and again move more often."""
+"""WAL growth after which its pages are moved into the file. With a larger value a single move takes longer, and delays
+the write that starts it. With a smaller one, pages that change often are moved more often."""
 AHEAD_BYTES: Final = 512 * 1024
-"""So much longer the WAL becomes at a time, with zeros: a sync that need not allocate is twice as fast."""
+"""Zeros appended to the WAL at a time: a sync that need not allocate space is twice as fast."""
 BACKLOG_BYTES_MAX: Final = 4 * WAL_BYTES_MAX
-"""More than this is moved beside the writes, not between two of them. A SQL tool that reads for long makes the WAL
-grow, and once it has ended there is all of it to be moved."""
+"""Backlog above which pages are moved in a thread of their own, and not between two writes. The WAL grows as long as a
+SQL tool reads, and afterwards all of it must be moved."""
 WAL_BYTES_KEPT: Final = 16 * 1024 * 1024
-"""A WAL that one huge entry has blown up is cut back to this."""
-BUSY_TIMEOUT_SECONDS: Final = 5.0
-"""How long SQLite itself waits for a SQL tool that holds the file, each time that it is asked."""
+"""Size to which SQLite truncates a WAL that one huge entry has enlarged."""
 TOOL_SECONDS_MAX: Final = 60.0
-"""How long a write waits for it. A node gives up before, after Config.storage_stall_seconds."""
+"""Time for which a write waits for a SQL tool. A node gives up earlier, after Config.storage_stall_seconds."""
 
-# What the device or the system did, as opposed to bytes that can't be right.
+# Errors of the device or the system, in contrast to damaged data.
 DEVICE_ERRORS: Final = {
     sqlite3.SQLITE_FULL: "Free space on the disk",
     sqlite3.SQLITE_IOERR: "Check the disk, its free space and the limits of the process",
@@ -109,15 +118,20 @@ DEVICE_ERRORS: Final = {
     sqlite3.SQLITE_TOOBIG: "A batch may take 1 GB at most",
     sqlite3.SQLITE_MISUSE: "The store was closed meanwhile",
 }
-DAMAGE_ERRORS: Final = {sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS}
+IOERR_CORRUPTFS: Final = sqlite3.SQLITE_IOERR | 33 << 8
+"""SQLite's code for a file system that reports its own damage. A Python built with SQLite before 3.34 has no name for
+it."""
+DAMAGE_ERRORS: Final = {sqlite3.SQLITE_IOERR_SHORT_READ, IOERR_CORRUPTFS}
 
 INSERT_BATCH: Final = (
     "INSERT INTO log (first_index, last_index, term, kind, checksum, stamp, entries) VALUES (?, ?, ?, ?, ?, ?, ?)"
 )
+INSERT_LARGE_BATCH: Final = INSERT_BATCH.removesuffix("?)") + "zeroblob(?))"
+"""Its entries are written afterwards, in pieces. SQLite would copy them twice as a parameter."""
 INSERT_CONFIGURATION: Final = "INSERT INTO configurations (entry_index, checksum, configuration) VALUES (?, ?, ?)"
-MOVING: Final = "moving the WAL into the file"
+CHECKPOINTING: Final = "moving the WAL into the file"
 UPDATE_STAMP: Final = "UPDATE checkpoint SET stamp = ?"
-"""For a write that leaves no row in the log."""
+"""For a write without a row in `log`."""
 UPDATE_BALLOT: Final = "UPDATE ballot SET term = ?, voted_for = ?, silent_seconds = ?, checksum = ?"
 UPDATE_BASE: Final = "UPDATE base SET term = ?, entry_index = ?, snapshots = ?, checksum = ?"
 INSERT_SNAPSHOT: Final = (
@@ -136,13 +150,13 @@ SELECT_RANGE: Final = (
 
 
 class SqliteStorage(DiskStorage):
-    """A durable store in one SQLite file, made where there is none; its directory too.
+    """A durable store in one SQLite file. The file and its directory are created if there are none.
 
-    synchronous: "FULL" waits for the disk in every write, which is what Raft asks for. "NORMAL" and "OFF" survive a
-    crash of the process but not one of the machine: a node may then forget a vote or an acknowledged entry, and must
-    not come back under its old id.
+    synchronous: "FULL" waits for the disk in every write, as Raft requires. With "NORMAL" and "OFF" the store survives
+    a crash of the process but not one of the machine: the node may then lose a vote or an acknowledged entry, and must
+    not return under its old id.
 
-    One process at a time, told by an flock on PATH.lock: use a local file system. To copy a store close it first, or
+    One process at a time, ensured by an flock on PATH.lock: use a local file system. To copy a store, close it first or
     use SQLite's backup.
     """
 
@@ -158,79 +172,82 @@ class SqliteStorage(DiskStorage):
         super().__init__(path, path + ".lock")
         self._synchronous: Final = synchronous
         self._writer: sqlite3.Connection | None = None
-        self._grip: Grip | None = None
+        self._wal_guard: WalGuard | None = None
         self._idle_readers: list[sqlite3.Connection] = []  # shared by threads: append and pop are atomic
         self._wal_bytes = 0
-        self._room_bytes = 0  # as far as the WAL need not grow
-        self._backlog_bytes = 0  # of the WAL, what could not be moved into the file for a reader
-        self._moving: Any = None  # a native lock, held while the backlog is moved
-        self._waits_since: float | None = None
+        self._room_bytes = 0  # end of the space allocated in the WAL
+        # bytes of the WAL that could not be moved into the file yet, because a reader needs them
+        self._backlog_bytes = 0
+        self._background_move: Any = None  # a native lock, held while the backlog is moved
+        self._blocked_since: float | None = None
         self._checkpoint_index = 0
         self._last_write = WriteNumber.first()
+        self._format = INITIAL_FORMAT
 
-    # What RaftStorage asks for ---------------------------------------------------------------------------------------
+    # RaftStorage -----------------------------------------------------------------------------------------------------
 
     def _check_place(self) -> None:
         if os.path.exists(self.path):
-            _check_header(self.path)
+            check_header(self.path)
         else:
-            _check_no_orphan(self.path)
+            check_no_orphaned_wal(self.path)
 
     def _load(self) -> StoredState:
         if not os.path.exists(self.path):
-            _create(self.path)
-        if (version := _check_header(self.path)) < FORMAT_VERSION:
+            create_store(self.path)
+        if (version := check_header(self.path)) < INITIAL_FORMAT:
             self._migrate(version)
         self._check()
         writer = self._connect("rw")
         try:
             writer.execute(f"PRAGMA synchronous = {self._synchronous}")
-            writer.execute("PRAGMA fullfsync = ON")  # where fsync alone does not reach the disk
-            writer.execute("PRAGMA wal_autocheckpoint = 0")  # it would swallow the errors of the disk
+            writer.execute("PRAGMA fullfsync = ON")  # for systems whose fsync does not reach the disk
+            writer.execute("PRAGMA wal_autocheckpoint = 0")  # an automatic checkpoint would hide errors of the disk
             writer.execute(f"PRAGMA journal_size_limit = {WAL_BYTES_KEPT}")
             writer.execute("PRAGMA secure_delete = OFF")
             writer.execute("BEGIN IMMEDIATE")
-            writer.execute("UPDATE meta SET id = id")  # tells now if nothing can be written
-            self._write_again_what_a_crash_left()
+            writer.execute("UPDATE meta SET id = id")  # raises now if the store can't be written
+            self._rewrite_wal()
             state = self._inspect(writer)
             writer.execute("ROLLBACK")
-            self._grip = Grip(self.path)
+            self._wal_guard = WalGuard(self.path)
         except BaseException:
             writer.close()
             raise
         self._writer, self._wal_bytes = writer, WAL_BYTES_MAX // 2
-        self._room_bytes = self._wal_bytes + AHEAD_BYTES // 8  # there may be no more than a few writes
-        self._backlog_bytes, self._moving = 0, None
+        self._room_bytes = self._wal_bytes + AHEAD_BYTES // 8  # assume that space is left for a few writes
+        self._backlog_bytes, self._background_move = 0, None
         return state
 
     def _migrate(self, version: int) -> None:
-        """Go over to today's format, at once or not at all; the old bytes stay where they are until it is durable."""
+        """Migrate to INITIAL_FORMAT, completely or not at all. The old bytes stay until the change is durable."""
         self._check_wal_header()
         with contextlib.closing(self._connect("rw")) as writer:
             writer.execute("PRAGMA synchronous = FULL")
             writer.execute("PRAGMA fullfsync = ON")
             if damaged := migrate(writer):
                 raise self._corrupt(damaged)
-        log.warning("%s had format %d and has %d now: earlier releases refuse it", self.path, version, FORMAT_VERSION)
+        log.warning("%s had format %d and has %d now: earlier releases refuse it", self.path, version, INITIAL_FORMAT)
 
     def record_snapshot(self, snapshot: Snapshot) -> None:
-        state = self._usable()
-        row, after = _snapshot_row(snapshot), after_record(state, snapshot)
+        state = self._writable_state()
+        row, after = _snapshot_row(snapshot), after_snapshot_recorded(state, snapshot)
         wal_bytes = 3 * PAGE_BYTES + len(snapshot.sessions)
         with self._transaction(after=after, cuts=False, wal_bytes=wal_bytes) as writer:
             writer.execute(INSERT_SNAPSHOT, row)
             writer.execute(UPDATE_BASE, _base_row(after))
+            self._raise_format(writer, self._format < FORMAT_VERSION and follows_level_entry(snapshot))
 
     def forget_snapshot(self, index: int) -> None:
-        state = self._usable()
-        after = after_forget(state, index)
+        state = self._writable_state()
+        after = after_snapshot_forgotten(state, index)
         if after.snapshots != state.snapshots:
             with self._transaction(after=after, cuts=False, wal_bytes=3 * PAGE_BYTES) as writer:
                 writer.execute("DELETE FROM snapshots WHERE snapshot_index = ?", (index,))
                 writer.execute(UPDATE_BASE, _base_row(after))
 
     def compact(self, index: int, bytes_max: int) -> EntryId:
-        state, writer = self._usable(), self._connected()
+        state, writer = self._writable_state(), self._connected()
         check_compaction(state, index, path=self.path)
         base, bytes_taken = state.base, 0
         with self._errors("looking for entries to drop"):
@@ -250,41 +267,42 @@ class SqliteStorage(DiskStorage):
         return base
 
     def reset(self, snapshot: Snapshot) -> None:
-        state = self._usable()
+        state = self._writable_state()
         after = after_reset(state, snapshot)
         row = _snapshot_row(snapshot)
         with self._transaction(after=after, cuts=True, wal_bytes=WAL_BYTES_MAX) as writer:
             writer.execute("DELETE FROM log")
             writer.execute(INSERT_SNAPSHOT, row)
+            self._raise_format(writer, self._format < FORMAT_VERSION and follows_level_entry(snapshot))
             self._rewrite_outline(writer, after)
             if self._checkpoint_index > snapshot.index:
-                self._note_checkpoint(writer, snapshot.index)
+                self._write_checkpoint(writer, snapshot.index)
 
-    def _note_end(self, state: StoredState) -> None:
+    def _write_closing_hint(self, state: StoredState) -> None:
         with contextlib.suppress(sqlite3.Error):
-            self._note_checkpoint_alone(self._connected(), state.last_entry.index)
+            self._write_checkpoint_alone(self._connected(), state.last_entry.index)
 
-    def _names(self) -> Iterable[str]:
+    def _required_files(self) -> Iterable[str]:
         return self.path, self.path + "-wal"
 
-    def _let_go(self) -> None:
-        writer, grip = self._connected(), self._grip
-        self._writer = self._grip = None
+    def _close_files(self) -> None:
+        writer, guard = self._connected(), self._wal_guard
+        self._writer = self._wal_guard = None
         self._close_idle_readers()
-        if (moving := self._moving) is not None:
-            moving.acquire()  # what it has moved need not be moved again
-        if grip is not None:
-            grip.loosen()
-        writer.close()  # moves the WAL into the file and removes it, unless a reader is still at work
-        if grip is not None:
-            grip.close()
+        if (background_move := self._background_move) is not None:
+            background_move.acquire()  # what it has moved need not be moved again
+        if guard is not None:
+            guard.release_locks()
+        writer.close()  # moves the WAL into the file and deletes it, unless a reader is active
+        if guard is not None:
+            guard.close()
 
     @property
     def warning(self) -> str:
-        since = self._waits_since
+        since = self._blocked_since
         if since is not None and (seconds := time.monotonic() - since) > 1.0:
             return f"a SQL tool has kept writes out of {self.path} for {seconds:.0f} s: end its transaction"
-        if self._backlog_bytes > BACKLOG_BYTES_MAX and self._moving is None:
+        if self._backlog_bytes > BACKLOG_BYTES_MAX and self._background_move is None:
             return (
                 f"{self.path}-wal has grown by {self._backlog_bytes // 1_000_000} MB because a SQL tool keeps a"
                 " transaction open: end it"
@@ -293,9 +311,9 @@ class SqliteStorage(DiskStorage):
 
     def let_go_after_fork(self) -> None:
         super().let_go_after_fork()
-        if self._grip is not None:
-            self._grip.close()
-        left_to_the_parent.append((self, self._writer, list(self._idle_readers)))
+        if self._wal_guard is not None:
+            self._wal_guard.close()
+        never_closed_in_child.append((self, self._writer, list(self._idle_readers)))
         self._idle_readers = []
 
     # Writing ---------------------------------------------------------------------------------------------------------
@@ -305,100 +323,132 @@ class SqliteStorage(DiskStorage):
     ) -> None:
         writer = self._connected()
         check_no_gap(state, batches, path=self.path)
-        settled = settle(batches)
+        resolved = resolve_overlaps(batches)
         stamp = self._last_write.next.stamp
-        rows = [_row_of(batch, stamp) for batch in settled]
-        after = after_write(state, identity, ballot, settled)
-        truncates = bool(settled) and settled[0].first_index <= state.last_entry.index
-        # Most writes are one row and nothing else. One statement is a transaction by itself, for a quarter less CPU.
-        alone = len(rows) == 1 and not truncates and identity is None and ballot is None and after.terms is state.terms
-        alone = alone and after.configurations is state.configurations
+        rows = [_row_of(batch, stamp) for batch in resolved]
+        after = after_write(state, identity, ballot, resolved)
+        truncates = bool(resolved) and resolved[0].first_index <= state.last_entry.index
         needs_room = self._wal_bytes >= self._room_bytes
-        alone = alone and not needs_room
-        self._cuts += truncates
+        raises_format = self._format < FORMAT_VERSION and contain_level_entry(resolved)
+        # Most writes are a single row. One statement is a transaction by itself, which saves a quarter of the CPU time.
+        single_statement = (
+            len(rows) == 1
+            and isinstance(rows[0][-1], bytes)
+            and not (truncates or needs_room or raises_format)
+            and identity is None
+            and ballot is None
+            and after.terms is state.terms
+            and after.configurations is state.configurations
+        )
+        self._truncations += truncates
         try:
-            execute = partial(self._patiently, writer)
-            if not alone:
+            execute = partial(self._execute_patiently, writer)
+            if not single_statement:
                 execute("BEGIN IMMEDIATE")
             if identity is not None:
                 execute(
                     "UPDATE meta SET cluster_id = ?, node_id = ?, store_id = ?, checksum = ?",
-                    (*identity, checksum_of(FORMAT_VERSION, *identity)),
+                    (*identity, checksum_of(self._format, *identity)),
                 )
+            self._raise_format(writer, raises_format)
             if ballot is not None:
                 execute(UPDATE_BALLOT, _ballot_row(ballot))
             if truncates:
-                self._truncate(writer, settled[0].first_index)
+                self._truncate(writer, resolved[0].first_index)
             for row in rows:
-                execute(INSERT_BATCH, row)
+                self._insert_batch(writer, row)
             if rows:
-                self._insert_outline(writer, state, after, settled[0].first_index)
+                self._insert_outline(writer, state, after, resolved[0].first_index)
             else:
                 execute(UPDATE_STAMP, (stamp,))
             if needs_room:
                 self._make_room()
-            if not alone:
+            if not single_statement:
                 execute("COMMIT")
+            self._sync_in_full()
         except BaseException as error:
             self._roll_back(writer, error)
         self._state, self._last_write = after, self._last_write.next
-        self._cuts += truncates
+        self._truncations += truncates
         self._wal_bytes += sum(len(row[-1]) for row in rows) + 2 * PAGE_BYTES
         if self._wal_bytes >= WAL_BYTES_MAX:
             self._checkpoint(writer, after.last_entry.index)
 
+    def _raise_format(self, writer: sqlite3.Connection, due: bool) -> None:
+        """If due, have releases refuse the store that could not apply the entries of this transaction."""
+        if due:
+            raise_format(writer)
+            # No rollback needed: after a failed transaction the store accepts no more writes.
+            self._format = FORMAT_VERSION
+
     def _make_room(self) -> None:
-        """Let the WAL be longer than it need be now. In a transaction, so that no SQL tool writes into it meanwhile."""
+        """Allocate space at the end of the WAL. Within a transaction, so that no SQL tool writes there meanwhile."""
         self._room_bytes = self._wal_bytes + AHEAD_BYTES
-        with contextlib.suppress(OSError):  # it grows by itself then
+        with contextlib.suppress(OSError):  # else the WAL grows by itself
             lengthen(self.path + "-wal", AHEAD_BYTES, WAL_BYTES_MAX)
 
+    def _sync_in_full(self) -> None:
+        """Make the last transaction durable on macOS, whose SQLite only keeps writes in order, even with fullfsync."""
+        if self._synchronous == "FULL":
+            sync_through_library(self.path)
+
     def _roll_back(self, writer: sqlite3.Connection, error: BaseException) -> NoReturn:
-        """Give up a transaction, and all writing."""
+        """Roll back the transaction and accept no more writes."""
         with contextlib.suppress(sqlite3.Error):
             writer.execute("ROLLBACK")
-        self._give_up(error)
+        self._stop_writing(error)
 
     @contextlib.contextmanager
     def _transaction(self, *, after: StoredState, cuts: bool, wal_bytes: int) -> Iterator[sqlite3.Connection]:
-        """Run the body's statements in one durable step, after which the store holds `after`.
+        """Run the statements of the with block in one durable transaction. `after` is then the state of the store.
 
-        cuts: entries go. wal_bytes: roughly what the step adds to the WAL.
+        cuts: whether entries are removed. wal_bytes: approximate growth of the WAL.
         """
-        self._usable()
+        self._writable_state()
         writer = self._connected()
-        self._cuts += cuts
+        self._truncations += cuts
         try:
-            self._patiently(writer, "BEGIN IMMEDIATE")
+            self._execute_patiently(writer, "BEGIN IMMEDIATE")
             writer.execute(UPDATE_STAMP, (self._last_write.next.stamp,))
             yield writer
             writer.execute("COMMIT")
+            self._sync_in_full()
         except BaseException as error:
             self._roll_back(writer, error)
         self._state, self._last_write = after, self._last_write.next
-        self._cuts += cuts
+        self._truncations += cuts
         self._wal_bytes += wal_bytes
         if self._wal_bytes >= WAL_BYTES_MAX:
             self._checkpoint(writer, after.last_entry.index)
 
     def _truncate(self, writer: sqlite3.Connection, cut: int) -> None:
-        """Drop the entries from index `cut` on; of the batch in which the cut falls the head stays."""
+        """Drop the entries from index `cut` on. A batch that begins before `cut` keeps its first part."""
         row = writer.execute(
             SELECT_BATCHES + "WHERE first_index < ? ORDER BY first_index DESC LIMIT 1", (cut,)
         ).fetchone()
         if row is not None and row[1] >= cut:
             head = self._batch_of(row)
             writer.execute("DELETE FROM log WHERE first_index >= ?", (head.first_index,))
-            writer.execute(INSERT_BATCH, _row_of(head.slice(head.first_index, cut - 1), self._last_write.next.stamp))
+            self._insert_batch(writer, _row_of(head.slice(head.first_index, cut - 1), self._last_write.next.stamp))
         else:
             writer.execute("DELETE FROM log WHERE first_index >= ?", (cut,))
         writer.execute("DELETE FROM terms WHERE first_index >= ?", (cut,))
         writer.execute("DELETE FROM configurations WHERE entry_index >= ?", (cut,))
         if self._checkpoint_index >= cut:
-            self._note_checkpoint(writer, cut - 1)
+            self._write_checkpoint(writer, cut - 1)
+
+    def _insert_batch(self, writer: sqlite3.Connection, row: BatchRow) -> None:
+        entries = row[-1]
+        if isinstance(entries, bytes):
+            self._execute_patiently(writer, INSERT_BATCH, row)
+            return
+        self._execute_patiently(writer, INSERT_LARGE_BATCH, (*row[:-1], len(entries)))
+        with writer.blobopen("log", "entries", row[0]) as blob:
+            for buffer in entries.buffers:
+                blob.write(buffer)
 
     def _insert_outline(self, writer: sqlite3.Connection, before: StoredState, after: StoredState, start: int) -> None:
-        """Write the terms and configurations that begin at or after index `start`; most writes have none."""
+        """Write the terms and configurations that begin at or after index `start`. Most writes have none."""
         if after.terms is not before.terms:
             for term_start in after.terms:
                 if term_start.first_index >= start:
@@ -409,80 +459,82 @@ class SqliteStorage(DiskStorage):
                     writer.execute(INSERT_CONFIGURATION, _configuration_row(index, configuration))
 
     def _rewrite_outline(self, writer: sqlite3.Connection, after: StoredState) -> None:
-        """Write base, terms and configurations anew: there are few of them, and none was changed but the oldest."""
+        """Rewrite base, terms and configurations. There are few of them."""
         writer.execute(UPDATE_BASE, _base_row(after))
         writer.execute("DELETE FROM terms")
         writer.executemany("INSERT INTO terms VALUES (?, ?, ?)", [(*each, checksum_of(*each)) for each in after.terms])
         writer.execute("DELETE FROM configurations")
         writer.executemany(INSERT_CONFIGURATION, [_configuration_row(*pair) for pair in after.configurations])
 
-    def _patiently(self, writer: sqlite3.Connection, statement: str, values: Sequence[object] = ()) -> sqlite3.Cursor:
-        """Execute a statement of a write, of which the first may have to wait until a SQL tool has written."""
+    def _execute_patiently(
+        self, writer: sqlite3.Connection, statement: str, values: Sequence[object] = ()
+    ) -> sqlite3.Cursor:
+        """Execute a statement of a write. The first one may have to wait for a SQL tool that writes."""
         while True:
             try:
                 cursor = writer.execute(statement, values)
             except sqlite3.OperationalError as error:
-                since = self._waits_since = self._waits_since or time.monotonic() - BUSY_TIMEOUT_SECONDS
+                since = self._blocked_since = self._blocked_since or time.monotonic() - BUSY_TIMEOUT_SECONDS
                 if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY or time.monotonic() - since > TOOL_SECONDS_MAX:
-                    self._waits_since = None
+                    self._blocked_since = None
                     raise
             else:
-                self._waits_since = None
+                self._blocked_since = None
                 return cursor
 
     def _checkpoint(self, writer: sqlite3.Connection, last_index: int) -> None:
-        """Move what the WAL holds into the file, so that the WAL starts over. Waits for no reader and no SQL tool.
+        """Move the pages of the WAL into the file, so that the WAL starts over. Does not wait for readers or SQL tools.
 
-        An error is told by the next write: the last one is durable.
+        The last write is durable, so an error is raised by the next one.
         """
-        if self._moving is not None:
+        if self._background_move is not None:
             return
         backlog_bytes, self._wal_bytes = self._backlog_bytes + self._wal_bytes, 0
         try:
-            self._note_checkpoint_alone(writer, last_index)
+            self._write_checkpoint_alone(writer, last_index)
             if backlog_bytes <= BACKLOG_BYTES_MAX:
-                self._move(writer)
+                self._checkpoint_wal(writer)
                 return
         except sqlite3.Error as error:
-            self._failure = self._explained(MOVING, error)
+            self._failure = self._as_storage_error(CHECKPOINTING, error)
             return
-        self._moving = unpatched("_thread", "allocate_lock")()
-        self._moving.acquire()
+        self._background_move = unpatched("_thread", "allocate_lock")()
+        self._background_move.acquire()
         try:
-            unpatched("_thread", "start_new_thread")(self._move_beside_the_writes, ())
-        except RuntimeError:  # no thread can be had: it is tried again when the WAL has grown further
-            self._moving = None
+            unpatched("_thread", "start_new_thread")(self._checkpoint_in_background, ())
+        except RuntimeError:  # no thread available: retried when the WAL has grown further
+            self._background_move = None
 
-    def _move(self, connection: sqlite3.Connection) -> None:
+    def _checkpoint_wal(self, connection: sqlite3.Connection) -> None:
         ((_, frames, moved),) = connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
         self._backlog_bytes = (frames - moved) * PAGE_BYTES
 
-    def _move_beside_the_writes(self) -> None:
-        """On a thread of its own."""
-        moving = self._moving
+    def _checkpoint_in_background(self) -> None:
+        """The thread that moves a large backlog."""
+        background_move = self._background_move
         try:
             with contextlib.closing(self._connect("rw")) as connection:
                 connection.execute(f"PRAGMA synchronous = {self._synchronous}")
                 connection.execute("PRAGMA fullfsync = ON")
-                self._move(connection)
+                self._checkpoint_wal(connection)
         except BaseException as error:
-            self._failure = self._failure or self._explained(MOVING, error)
+            self._failure = self._failure or self._as_storage_error(CHECKPOINTING, error)
         finally:
-            self._moving = None
-            moving.release()
+            self._background_move = None
+            background_move.release()
 
-    def _note_checkpoint(self, writer: sqlite3.Connection, last_index: int) -> None:
-        """Within a transaction, or as one by itself."""
-        self._patiently(
+    def _write_checkpoint(self, writer: sqlite3.Connection, last_index: int) -> None:
+        """Update the checkpoint row, within a transaction or as one of its own."""
+        self._execute_patiently(
             writer,
             "UPDATE checkpoint SET last_index = ?, checksum = ?, stamp = ?",
             (last_index, checksum_of(last_index), self._last_write.next.stamp),
         )
         self._checkpoint_index = last_index
 
-    def _note_checkpoint_alone(self, writer: sqlite3.Connection, last_index: int) -> None:
+    def _write_checkpoint_alone(self, writer: sqlite3.Connection, last_index: int) -> None:
         if last_index != self._checkpoint_index:
-            self._note_checkpoint(writer, last_index)
+            self._write_checkpoint(writer, last_index)
             self._last_write = self._last_write.next
 
     def _connected(self) -> sqlite3.Connection:
@@ -492,9 +544,9 @@ class SqliteStorage(DiskStorage):
     # Reading ---------------------------------------------------------------------------------------------------------
 
     def _select(self, first_index: int, last_index: int, bytes_max: int) -> tuple[list[EntryBatch], bool]:
-        """The batches asked for, and whether nothing is missing but what bytes_max cut off.
+        """Return the selected batches, and whether they are complete except for what bytes_max cut off.
 
-        What is read is one snapshot of the file.
+        All rows come from one snapshot of the file.
         """
         try:
             reader = self._idle_readers.pop()
@@ -529,14 +581,14 @@ class SqliteStorage(DiskStorage):
     def _new_reader(self) -> sqlite3.Connection:
         reader = self._connect("ro")
         try:
-            reader.execute("SELECT id FROM meta").fetchone()  # opens the WAL too
+            reader.execute("SELECT id FROM meta").fetchone()  # also opens the WAL
         except BaseException:
             reader.close()
             raise
         return reader
 
     def _batch_of(self, row: tuple[int, int, int, int, int, bytes]) -> EntryBatch:
-        """The batch that a row of `log` holds. Raises StorageCorrupt unless it is what was written."""
+        """Decode a row of `log`. Raises StorageCorrupt if it is damaged."""
         first_index, last_index, term, kind, checksum, entries = row
         if not isinstance(entries, bytes) or crc32(entries) != checksum:
             raise self._corrupt(f"the checksum of the entries from {first_index} on is wrong")
@@ -545,23 +597,24 @@ class SqliteStorage(DiskStorage):
         except BadRecord as error:
             raise self._corrupt(f"the entries from {first_index} on can't be read: {error}") from None
         if (batch.first_index, batch.last_index, batch.term, int(batch.kind)) != (first_index, last_index, term, kind):
-            raise self._corrupt(f"the entries from {first_index} on are not those that their row tells of")
+            raise self._corrupt(f"the entries from {first_index} on do not match the columns of their row")
         return batch
 
     def _close_idle_readers(self) -> None:
         while self._idle_readers:
-            with contextlib.suppress(IndexError):  # another thread was faster
+            with contextlib.suppress(IndexError):  # another thread has taken the last one
                 self._idle_readers.pop().close()
 
     # Opening ---------------------------------------------------------------------------------------------------------
 
     def _connect(self, mode: Literal["ro", "rw"]) -> sqlite3.Connection:
-        return _connect(f"file:{quote(os.fsencode(self.path))}?mode={mode}", uri=True)
+        return connect(f"file:{quote(os.fsencode(self.path))}?mode={mode}", uri=True)
 
     def _inspect(self, reader: sqlite3.Connection) -> StoredState:
-        """Check everything that can be checked without reading the whole log."""
+        """Check everything that can be checked without reading the whole log, and return the state."""
         (version,) = reader.execute("PRAGMA user_version").fetchone()
-        check_format(self.path, version, FORMAT_VERSION, FORMAT_VERSION)
+        check_format(self.path, version, FORMAT_VERSION, INITIAL_FORMAT)
+        self._format = version
         (meta,) = self._checked(reader, "meta", "format_version, cluster_id, node_id, store_id", rows=1)
         if meta[0] != version:
             raise self._corrupt(f"its two format versions differ ({meta[0]} and {version})")
@@ -596,7 +649,7 @@ class SqliteStorage(DiskStorage):
         ):
             raise self._corrupt(
                 f"it holds entries {first_index} to {last_entry.index}, the last of term {last_entry.term}; its other"
-                f" tables tell of another log (base {base.index}, checkpoint {checkpoint_index}, terms from"
+                f" tables describe another log (base {base.index}, checkpoint {checkpoint_index}, terms from"
                 f" {starts[:1]} to {starts[-1:]})"
             )
         stamps = reader.execute(
@@ -605,7 +658,7 @@ class SqliteStorage(DiskStorage):
         )
         writes = [WriteNumber.of(stamp) for (stamp,) in stamps]
         if None in writes or len({write.series for write in writes if write}) != 1:
-            raise self._corrupt("the numbers of its writes are not what was written")
+            raise self._corrupt("the numbers of its writes are damaged")
         self._last_write = max(write for write in writes if write)
         self._checkpoint_index = checkpoint_index
         return StoredState(
@@ -622,7 +675,7 @@ class SqliteStorage(DiskStorage):
     def _checked(
         self, reader: sqlite3.Connection, table: str, columns: str, rows: int | None = None
     ) -> list[tuple[Any, ...]]:
-        """The rows of a small table in the order of their key. Raises StorageCorrupt for a wrong checksum."""
+        """Return the rows of a small table in the order of their key. Raises StorageCorrupt for a wrong checksum."""
         found = reader.execute(f"SELECT {columns}, checksum FROM {table} ORDER BY rowid").fetchall()
         if rows is not None and len(found) != rows:
             raise self._corrupt(f"its table {table} has {len(found)} rows instead of {rows}")
@@ -663,11 +716,11 @@ class SqliteStorage(DiskStorage):
                 sessions=sessions,
             )
 
-    def _write_again_what_a_crash_left(self) -> None:
-        """Wait for the disk to have what is about to be acted upon. The caller holds SQLite's lock for writing.
+    def _rewrite_wal(self) -> None:
+        """Make the contents durable before they are relied on. Called with SQLite's write lock.
 
-        A process that was killed between a write and its sync leaves a transaction that only the system's memory holds.
-        If a sync failed, that memory counts as synced, and only what is written once more will reach the disk.
+        A process killed between a write and its sync leaves a transaction that exists only in the page cache. After a
+        failed sync the page cache counts as clean, and only bytes that are written again reach the disk.
         """
         if self._synchronous != "FULL":
             return
@@ -677,17 +730,18 @@ class SqliteStorage(DiskStorage):
             while chunk := os.pread(descriptor, CHUNK_BYTES, offset):
                 write_all(descriptor, [chunk], offset)
                 offset += len(chunk)
-            os.fsync(descriptor)
+            sync_file(descriptor)
         finally:
             os.close(descriptor)
 
     def _check(self) -> None:
-        """Raises StorageError unless the store is whole, and changes nothing."""
+        """Raise StorageError if the store is damaged. Changes nothing."""
         self._check_wal_header()
         with contextlib.ExitStack() as stack:
-            # Closed behind the connection, whose locks on the file would go with the descriptor.
+            # Closed after the connection: closing a descriptor drops SQLite's locks on the file.
             wal_index = stack.enter_context(contextlib.ExitStack())
-            reader = stack.enter_context(contextlib.closing(self._connect("ro")))  # closing this one writes nothing
+            # Closing a read-only connection writes nothing.
+            reader = stack.enter_context(contextlib.closing(self._connect("ro")))
             self._inspect(reader)
             try:
                 descriptor = open_file(self.path + "-shm", os.O_RDONLY)
@@ -698,23 +752,23 @@ class SqliteStorage(DiskStorage):
             self._check_wal(32 + frames * (24 + PAGE_BYTES) if frames else 0)
 
     def _check_wal_header(self) -> None:
-        """Raises StorageCorrupt if SQLite would ignore the whole WAL: it syncs the header before anything else."""
+        """Raise StorageCorrupt if SQLite would ignore the whole WAL. SQLite syncs the header before anything else."""
         with contextlib.suppress(FileNotFoundError), open(self.path + "-wal", "rb") as wal:
             header = wal.read(33)
-            if len(header) > 32 and not _is_wal_header(header[:32]):
+            if len(header) > 32 and not has_wal_checksum(header[:32]):
                 raise self._corrupt("the header of its WAL is damaged, so the newest entries are lost")
 
     def _check_wal(self, end: int) -> None:
-        """Raises StorageCorrupt if SQLite dropped writes from the WAL that had been synced. end: of what it took.
+        """Raise StorageCorrupt if SQLite dropped synced writes from the WAL. end: of the part that SQLite accepted.
 
-        What it took counts, and not what the tables tell now: newer pages may have been moved into the file, and are
-        covered by older ones that the WAL still has.
+        The last write is taken from that part, not from the tables: newer pages may have been moved into the file
+        already, and older ones in the WAL hide them.
         """
         wal = self.path + "-wal"
         with contextlib.suppress(FileNotFoundError):
-            last = newest_in(chunks_of(wal, 0, end), self._last_write)
-            last = last or self._last_write.number  # it took nothing, or what a SQL tool wrote
-            newest = newest_in(chunks_of(wal, end), self._last_write)
+            last = newest_in(read_chunks(wal, 0, end), self._last_write)
+            last = last or self._last_write.number  # SQLite accepted nothing, or only writes of a SQL tool
+            newest = newest_in(read_chunks(wal, end), self._last_write)
             if newest > last + 1:
                 raise self._corrupt(
                     f"its WAL can be read up to write {last} and holds write {newest}, so the newest entries or votes"
@@ -723,10 +777,10 @@ class SqliteStorage(DiskStorage):
 
     # Errors ----------------------------------------------------------------------------------------------------------
 
-    def _explained(self, doing: str, error: BaseException) -> BaseException:
+    def _as_storage_error(self, doing: str, error: BaseException) -> BaseException:
         if not isinstance(error, sqlite3.Error | OSError | UnicodeDecodeError):
             return error
-        # A UnicodeDecodeError: SQLite's sentence quotes damaged text.
+        # A UnicodeDecodeError means damage: SQLite's message quotes damaged text.
         code: int = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT)
         advice = DEVICE_ERRORS.get(code & 0xFF)
         if isinstance(error, OSError | sqlite3.ProgrammingError | sqlite3.InterfaceError):
@@ -736,57 +790,14 @@ class SqliteStorage(DiskStorage):
         return self._failed(doing, error, advice)
 
 
-class Grip:
-    """Keeps SQL tools from deleting the WAL of an open store, whatever else this process does with its files.
-
-    SQLite's own locks belong to the process, and the system drops them when the process closes any descriptor of the
-    file: after a copy, say. The next SQL tool that ends would then take itself for the last one, and delete the WAL
-    that the store goes on writing to. Our locks, on the same bytes, belong to descriptors of their own.
-    Source: https://www.sqlite.org/howtocorrupt.html, section 2.2; fcntl(2), open file description locks.
-    """
-
-    def __init__(self, path: str) -> None:
-        self._held: list[tuple[int, int, int]] = []
-        try:
-            for name, start, length in ((path, 0x40000002, 510), (path + "-shm", 128, 1)):
-                self._held.append((open_file(name, os.O_RDONLY), start, length))
-            self._set(fcntl.F_RDLCK)
-        except BaseException as error:
-            self.close()
-            if not isinstance(error, OSError) or error.errno != errno.EINVAL:  # a system without such locks
-                raise
-
-    def _set(self, kind: int) -> None:
-        for descriptor, start, length in self._held:
-            fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", kind, os.SEEK_SET, start, length, 0))
-
-    def loosen(self) -> None:
-        """Let SQLite delete the WAL. Closing our descriptors would drop the locks that it needs for that."""
-        with contextlib.suppress(OSError):
-            self._set(fcntl.F_UNLCK)
-
-    def close(self) -> None:
-        held, self._held = self._held, []
-        for descriptor, _, _ in held:
-            os.close(descriptor)
-
-    def __del__(self) -> None:
-        self.close()
-
-
-def _connect(database: str, *, uri: bool = False) -> sqlite3.Connection:
-    return sqlite3.connect(
-        database, timeout=BUSY_TIMEOUT_SECONDS, isolation_level=None, check_same_thread=False, uri=uri
-    )
-
-
-def _row_of(batch: EntryBatch, stamp: bytes) -> tuple[int, int, int, int, int, bytes, bytes]:
-    entries = encode_batch(batch)
-    return batch.first_index, batch.last_index, batch.term, int(batch.kind), crc32(entries), stamp, entries
+def _row_of(batch: EntryBatch, stamp: bytes) -> BatchRow:
+    entries = encode_in_pieces(batch)
+    return batch.first_index, batch.last_index, batch.term, int(batch.kind), crc32_of(entries), stamp, entries
 
 
 def _ballot_row(ballot: Ballot) -> tuple[int, str, float, int]:
-    values = ballot.term, ballot.voted_for, float(ballot.silent_seconds)  # as it will be read
+    # The checksum covers the value as SQLite returns it.
+    values = ballot.term, ballot.voted_for, float(ballot.silent_seconds)
     return *values, checksum_of(*values)
 
 
@@ -815,75 +826,3 @@ def _snapshot_row(snapshot: Snapshot) -> tuple[int | bytes, ...]:
 
 def _snapshot_checksum(values: Iterable[int], configuration: bytes, sessions: bytes) -> int:
     return crc32(sessions, crc32(configuration, checksum_of(*values, len(configuration))))
-
-
-# The file and its format ----------------------------------------------------------------------------------------------
-
-
-def _create(path: str) -> None:
-    """Make an empty store under a name of its own, then give it its name: a crash leaves a whole store or none."""
-    temporary = path + ".new"
-    try:
-        for leftover in (temporary + "-journal", temporary + "-wal", temporary + "-shm"):
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(leftover)
-        # SQLite fills the empty file, and gives its mode to those that it puts beside it.
-        with contextlib.ExitStack() as stack, new_file(path, temporary) as descriptor:
-            stack.callback(os.close, descriptor)
-            with contextlib.closing(_connect(temporary)) as connection:
-                connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
-                create_tables(connection)
-                connection.execute("PRAGMA journal_mode = WAL").fetchone()
-    except (sqlite3.Error, OSError) as error:
-        raise StorageFailed(
-            f"can't create {path}: {error}. Check the directory, its free space and who may write there", path=path
-        ) from error
-
-
-def _check_header(path: str) -> int:
-    """The format of the store. Raises unless the file begins like one of a format that we know. Only reads.
-
-    Source: https://www.sqlite.org/fileformat2.html, section 1.3.
-    """
-    try:
-        with open(path, "rb") as file:
-            header = file.read(100)
-    except OSError as error:
-        raise StorageFailed(f"can't read {path}: {error}", path=path) from error
-    if not header:
-        raise StorageCorrupt(
-            f"{path} is empty, which a geraft store never is. {RESTORE_ADVICE}. If it never was one, delete the file",
-            path=path,
-        )
-    is_sqlite = header[:16] == b"SQLite format 3\0"
-    is_ours = header[68:72] == APPLICATION_ID.to_bytes(4, "big")
-    if not is_sqlite and (is_ours or os.path.exists(path + ".lock")):
-        raise StorageCorrupt(f"{path} is damaged: its header is no longer that of SQLite. {RESTORE_ADVICE}", path=path)
-    if not is_ours:
-        kind = "a SQLite file of another program" if is_sqlite else "no SQLite file"
-        raise StorageForeign(f"{path} is {kind}, not a geraft store: name another path", path=path)
-    if len(header) < 100 or header[18:20] != b"\2\2":
-        # With other bytes SQLite would ignore the WAL, and with it the newest entries.
-        raise StorageCorrupt(f"{path} is damaged: its header does not ask for a WAL. {RESTORE_ADVICE}", path=path)
-    version = int.from_bytes(header[60:64], "big")
-    check_format(path, version, FORMAT_VERSION, OLDEST_FORMAT)
-    return version
-
-
-def _check_no_orphan(path: str) -> None:
-    """Raises if the file is gone while its WAL is there: a new file would mix with it."""
-    with contextlib.suppress(OSError):  # whatever else is wrong with the path is told by who makes the file
-        if os.path.getsize(path + "-wal") > 0:
-            raise StorageCorrupt(
-                f"{path} is gone and {path}-wal, which belongs to it, is still there. {RESTORE_ADVICE}", path=path
-            )
-
-
-def _is_wal_header(header: bytes) -> bool:
-    """Whether the 32 bytes carry the checksum that SQLite gave them (walformat.html, section 4.1)."""
-    order = ">" if header[3] & 1 else "<"
-    first = second = 0
-    for left, right in struct.iter_unpack(order + "II", header[:24]):
-        first = (first + left + second) & 0xFFFFFFFF
-        second = (second + right + first) & 0xFFFFFFFF
-    return header[:3] == b"\x37\x7f\x06" and header[24:] == struct.pack(">II", first, second)

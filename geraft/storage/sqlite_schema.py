@@ -1,8 +1,9 @@
-"""The tables of the SQLite store, and how those of earlier formats become today's.
+"""The tables and views of a SqliteStorage, and migrations from earlier formats.
 
-format 1   the log without stamps; at first without base and snapshots, too
-format 2   a stamp in each write; later the ballot says how long a silence it promises
-format 3   the same tables, under a number that all earlier releases refuse with a sentence
+format 1   the log without stamps; at first also without base and snapshots
+format 2   a stamp in each write; later the ballot has silent_seconds
+format 3   the same tables, with a number that all earlier releases refuse with a clear message
+format 4   the same tables, in a cluster of feature level 2 or above; release 0.1.0 refuses them
 """
 
 from __future__ import annotations
@@ -13,11 +14,12 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
-from geraft.storage.sqlite_views import VIEWS
 from geraft.storage.write_numbers import WriteNumber
 
-FORMAT_VERSION: Final = 3
-"""PRAGMA user_version."""
+FORMAT_VERSION: Final = 4
+"""Stored as PRAGMA user_version."""
+INITIAL_FORMAT: Final = 3
+"""Format of a new store, until the cluster's feature level exceeds 1. Release 0.1.0 can open it."""
 OLDEST_FORMAT: Final = 1
 APPLICATION_ID: Final = 0x67726674
 """PRAGMA application_id of a geraft store: "grft"."""
@@ -28,25 +30,27 @@ def checksum_of(*values: object) -> int:
 
 
 class Table(NamedTuple):
-    """A table of the store. columns: the key first; none of the others may be NULL. first_row: what an empty store has
-    there, and how the columns are filled that an earlier format does not have."""
+    """A table. columns: the key first; the others are NOT NULL.
+
+    first_row: the row in a new store. A migration fills missing columns with its values.
+    """
 
     columns: dict[str, type[Any]]
     first_row: dict[str, Any] = {}  # noqa: RUF012  # never changed
 
 
 def _tables(stamp: bytes) -> dict[str, Table]:
-    """Entries stand last in their row, so that SQL over the other columns need not walk through them."""
+    """Entries are the last column, so that SQLite need not read them for queries on the others."""
     return {
         "meta": Table(
             {"id": int, "format_version": int, "cluster_id": str, "node_id": str, "store_id": str, "checksum": int},
             {
                 "id": 1,
-                "format_version": FORMAT_VERSION,
+                "format_version": INITIAL_FORMAT,
                 "cluster_id": "",
                 "node_id": "",
                 "store_id": "",
-                "checksum": checksum_of(FORMAT_VERSION, "", "", ""),
+                "checksum": checksum_of(INITIAL_FORMAT, "", "", ""),
             },
         ),
         "ballot": Table(
@@ -64,7 +68,8 @@ def _tables(stamp: bytes) -> dict[str, Table]:
                 "term": int,
                 "kind": int,
                 "checksum": int,
-                "stamp": bytes,  # before the entries, or it would stand in another page than the row if they are long
+                # Before the entries: behind long ones it would be on another page than the row's beginning.
+                "stamp": bytes,
                 "entries": bytes,
             }
         ),
@@ -89,13 +94,13 @@ def _tables(stamp: bytes) -> dict[str, Table]:
     }
 
 
-# Made with plain SQL: sqlite-utils takes a quarter of a second to import, for which each new store would wait.
+# Created with plain SQL, because importing sqlite-utils would delay each new store by a quarter of a second.
 TYPES: Final = {int: "INTEGER", float: "REAL", str: "TEXT", bytes: "BLOB"}
 
 
 @contextmanager
-def _at_once(connection: sqlite3.Connection) -> Iterator[None]:
-    """All that is done within, or nothing."""
+def _transaction_on(connection: sqlite3.Connection) -> Iterator[None]:
+    """Run the with block as one transaction."""
     connection.execute("BEGIN IMMEDIATE")
     try:
         yield
@@ -106,8 +111,8 @@ def _at_once(connection: sqlite3.Connection) -> Iterator[None]:
 
 
 def create_tables(connection: sqlite3.Connection) -> None:
-    """Make all tables of an empty store, and the views for people."""
-    with _at_once(connection):
+    """Create the tables of an empty store, and the views."""
+    with _transaction_on(connection):
         for name, table in _tables(WriteNumber.first().stamp).items():
             _create(connection, name, table)
             _fill(connection, name, table)
@@ -130,15 +135,26 @@ def _finish(connection: sqlite3.Connection) -> None:
     for name, select in VIEWS.items():
         connection.execute(f'CREATE VIEW "{name}" AS {select}')
     connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
-    connection.execute(f"PRAGMA user_version = {FORMAT_VERSION}")
+    _set_format(connection, INITIAL_FORMAT)
+
+
+def raise_format(connection: sqlite3.Connection) -> None:
+    """Have earlier releases refuse the store. Called within the transaction that makes this necessary."""
+    _set_format(connection, FORMAT_VERSION)
+
+
+def _set_format(connection: sqlite3.Connection, version: int) -> None:
+    connection.execute(f"PRAGMA user_version = {version}")
+    connection.execute("UPDATE meta SET format_version = ?", (version,))
+    _update_checksum(connection, "meta", "format_version, cluster_id, node_id, store_id")
 
 
 def migrate(connection: sqlite3.Connection) -> str:
-    """Make today's store of one of an earlier format, in one transaction; it holds what it held.
+    """Migrate a store of an earlier format to INITIAL_FORMAT in one transaction. Its contents stay the same.
 
-    Gives what is wrong with it, and has changed nothing then; "" if all is well. Raises sqlite3.Error.
+    Returns a description of damage, in which case nothing has changed, or "". Raises sqlite3.Error.
     """
-    with _at_once(connection):
+    with _transaction_on(connection):
         if damaged := _damaged(connection):
             return f"a checksum in its table {damaged} is wrong"
         for view in VIEWS:
@@ -155,9 +171,7 @@ def migrate(connection: sqlite3.Connection) -> str:
                 _copy(connection, name, table, columns, {"stamp": stamp, "silent_seconds": 0.0})
             else:
                 _fill(connection, name, table)
-        _seal(connection, "meta", "cluster_id, node_id, store_id", FORMAT_VERSION)
-        connection.execute("UPDATE meta SET format_version = ?", (FORMAT_VERSION,))
-        _seal(connection, "ballot", "term, voted_for, silent_seconds")
+        _update_checksum(connection, "ballot", "term, voted_for, silent_seconds")
         _finish(connection)
     return ""
 
@@ -167,7 +181,7 @@ def _columns_of(connection: sqlite3.Connection, table: str) -> list[str]:
 
 
 def _damaged(connection: sqlite3.Connection) -> str:
-    """The small table whose checksum this would hide; "" for none. The others keep theirs."""
+    """Return the name of a damaged table whose checksum the migration would rewrite; "" if there is none."""
     silence = ", silent_seconds" if "silent_seconds" in _columns_of(connection, "ballot") else ""
     for table, columns in (
         ("meta", "format_version, cluster_id, node_id, store_id"),
@@ -182,13 +196,80 @@ def _damaged(connection: sqlite3.Connection) -> str:
 def _copy(
     connection: sqlite3.Connection, name: str, table: Table, columns: list[str], missing: dict[str, object]
 ) -> None:
-    """Fill the table with the rows of its earlier form, and drop that."""
+    """Copy the rows of the table's earlier form, and drop that."""
     chosen = ", ".join(column if column in columns else f":{column}" for column in table.columns)
     connection.execute(f"INSERT INTO {name} ({', '.join(table.columns)}) SELECT {chosen} FROM earlier_{name}", missing)
     connection.execute(f"DROP TABLE earlier_{name}")
 
 
-def _seal(connection: sqlite3.Connection, table: str, columns: str, *before: object) -> None:
-    """Write the checksum of the one row anew. before: what it covers beside the columns."""
+def _update_checksum(connection: sqlite3.Connection, table: str, columns: str) -> None:
+    """Rewrite the checksum of a table's only row."""
     (values,) = connection.execute(f"SELECT {columns} FROM {table}")
-    connection.execute(f"UPDATE {table} SET checksum = ?", (checksum_of(*before, *values),))
+    connection.execute(f"UPDATE {table} SET checksum = ?", (checksum_of(*values),))
+
+
+# Views ----------------------------------------------------------------------------------------------------------------
+#
+# For people with a SQL tool: `batches` has one row per batch, `entries` one row per entry with its command. geraft does
+# not read them. A batch is protobuf. The length of the fields before its commands follows from the other columns, and
+# each command stands behind a tag and a length, so SQL can walk from one to the next.
+
+KIND_NAME: Final = (
+    "CASE kind WHEN 1 THEN 'noop' WHEN 2 THEN 'command' WHEN 3 THEN 'configuration'"
+    " WHEN 4 THEN 'session' WHEN 5 THEN 'level' ELSE 'kind ' || kind END"
+)
+
+BATCHES: Final = f"""
+SELECT first_index, last_index, last_index - first_index + 1 AS entry_count, term, {KIND_NAME} AS kind,
+    length(entries) AS size_bytes
+FROM log
+ORDER BY first_index
+"""
+
+
+def _varint_bytes(number: str) -> str:
+    """SQL for the size of a protobuf varint of that column."""
+    sizes = " ".join(f"WHEN {number} < {1 << 7 * size} THEN {size}" for size in range(1, 9))
+    return f"(CASE {sizes} ELSE 9 END)"
+
+
+def _byte(number: int) -> str:
+    """SQL for the number-th byte, from 1, of the hexadecimal digits in `length_hex`."""
+    digits = [f"instr('0123456789ABCDEF', substr(length_hex, {2 * number - half}, 1)) - 1" for half in (1, 0)]
+    return f"(({digits[0]}) * 16 + {digits[1]})"
+
+
+def _length() -> tuple[str, str]:
+    """Return SQL for the size and the value of the varint, of up to four bytes, at the beginning of `length_hex`."""
+    first, second, third, fourth = (_byte(number) for number in range(1, 5))
+    size = f"(CASE WHEN {first} < 128 THEN 1 WHEN {second} < 128 THEN 2 WHEN {third} < 128 THEN 3 ELSE 4 END)"
+    two = f"{first} % 128 + {second} % 128 * 128"
+    value = (
+        f"(CASE {size} WHEN 1 THEN {first} WHEN 2 THEN {two} WHEN 3 THEN {two} + {third} % 128 * 16384"
+        f" ELSE {two} + {third} % 128 * 16384 + {fourth} * 2097152 END)"
+    )
+    return size, value
+
+
+# LIMIT -1 has no effect on the rows, but keeps SQLite from dropping the ORDER BY, which gives them the order of the
+# log.
+_SIZE, _VALUE = _length()
+_HEAD = f"4 + {_varint_bytes('term')} + {_varint_bytes('first_index')}"  # three tags, the kind, and two numbers
+
+ENTRIES: Final = f"""
+WITH RECURSIVE walk (entry_index, first_index, last_index, tag_at, length_hex) AS (
+    SELECT first_index, first_index, last_index, 1 + {_HEAD}, hex(substr(entries, 2 + {_HEAD}, 4))
+    FROM log
+    UNION ALL
+    SELECT entry_index + 1, walk.first_index, walk.last_index, tag_at + 1 + {_SIZE} + {_VALUE},
+        hex(substr(entries, tag_at + 2 + {_SIZE} + {_VALUE}, 4))
+    FROM walk CROSS JOIN log ON log.first_index = walk.first_index
+    WHERE entry_index < walk.last_index
+    ORDER BY 1 LIMIT -1
+)
+SELECT entry_index, term, {KIND_NAME} AS kind, {_VALUE} AS size_bytes,
+    substr(entries, tag_at + 1 + {_SIZE}, {_VALUE}) AS command
+FROM walk CROSS JOIN log ON log.first_index = walk.first_index
+"""
+
+VIEWS: Final = {"batches": BATCHES, "entries": ENTRIES}

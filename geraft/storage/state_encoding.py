@@ -1,4 +1,4 @@
-"""The steps that a store on disk is made of, as protobuf, and what each does to the state (proto/file_store.proto)."""
+"""StoredState and its parts as protobuf (proto/file_store.proto), and the steps of a FileStorage that change it."""
 
 from __future__ import annotations
 
@@ -14,11 +14,17 @@ from geraft.pb import file_store_pb2 as store_pb
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import BadRecord, decode_configuration, encode_configuration
 from geraft.storage.base import Identity, StoredState, TermStart
-from geraft.storage.transitions import after_compact, after_forget, after_record, after_reset, after_write
+from geraft.storage.transitions import (
+    after_compact,
+    after_reset,
+    after_snapshot_forgotten,
+    after_snapshot_recorded,
+    after_write,
+)
 
 
-class Outline(NamedTuple):
-    """What a state tells of a batch: all but its commands."""
+class StoredBatchInfo(NamedTuple):
+    """What a store keeps in memory of a stored batch: all but its commands."""
 
     term: int
     first_index: int
@@ -30,16 +36,16 @@ class Outline(NamedTuple):
         return EntryId(self.term, self.last_index)
 
 
-def after_step(state: StoredState, step: store_pb.Step, batches: Sequence[Outline]) -> StoredState:
-    """The state after the step. batches: those of the step."""
+def after_step(state: StoredState, step: store_pb.Step, batches: Sequence[StoredBatchInfo]) -> StoredState:
+    """Return the state after the step. batches: those of the step."""
     identity = _decode_identity(step.identity) if step.HasField("identity") else None
     ballot = decode_ballot(step.ballot) if step.HasField("ballot") else None
     if batches or identity is not None or ballot is not None:
         state = after_write(state, identity, ballot, batches)
     if step.HasField("recorded"):
-        state = after_record(state, decode_snapshot(step.recorded))
+        state = after_snapshot_recorded(state, decode_snapshot(step.recorded))
     if step.forgotten:
-        state = after_forget(state, step.forgotten)
+        state = after_snapshot_forgotten(state, step.forgotten)
     if step.HasField("base"):
         state = after_compact(state, EntryId(step.base.term, step.base.index))
     if step.HasField("reset"):
@@ -65,7 +71,7 @@ def encode_state(state: StoredState) -> store_pb.State:
 
 
 def decode_state(state: store_pb.State) -> StoredState:
-    """Raises BadRecord for a configuration that can't be one."""
+    """Decode a state. Raises BadRecord for an invalid configuration."""
     return StoredState(
         identity=_decode_identity(state.identity) if state.HasField("identity") else None,
         ballot=decode_ballot(state.ballot),
@@ -90,7 +96,7 @@ def encode_snapshot(snapshot: Snapshot) -> store_pb.Snapshot:
 
 
 def decode_snapshot(snapshot: store_pb.Snapshot) -> Snapshot:
-    """Raises BadRecord for a configuration that can't be one."""
+    """Decode a snapshot record. Raises BadRecord for an invalid configuration."""
     return Snapshot(
         last_entry=EntryId(snapshot.last_entry.term, snapshot.last_entry.index),
         configuration=_configuration_from(snapshot.configuration),

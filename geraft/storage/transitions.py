@@ -1,7 +1,7 @@
-"""What a write or a compaction does to a log, told without saying where the log is kept; every store follows it.
+"""The effect of each operation on the state of a store, independent of the format on disk. All stores use it.
 
-A write may drop a tail and put another in its place: one batch after the other, each dropping what is stored at or
-after its first index (Raft dissertation 3.5).
+A write may replace the end of the log: each of its batches in turn replaces all entries at or after its first index
+(Raft dissertation 3.5).
 """
 
 from __future__ import annotations
@@ -11,18 +11,20 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Protocol
 
-from geraft.core.entries import ZERO, Ballot, EntryBatch, EntryId
+from geraft.core.entries import NO_ENTRY, Ballot, EntryBatch, EntryId
 from geraft.core.membership import Configuration
 from geraft.core.snapshots import Snapshot
 from geraft.errors import CompactionRefused, LogGap
 from geraft.storage.base import Identity, StoredState, TermStart
 
-EMPTY = StoredState(identity=None, ballot=Ballot(0), first_index=1, last_entry=ZERO, terms=(), configurations=())
-"""What a new store holds."""
+EMPTY_STATE = StoredState(
+    identity=None, ballot=Ballot(0), first_index=1, last_entry=NO_ENTRY, terms=(), configurations=()
+)
+"""The state of a new store."""
 
 
-class BatchOutline(Protocol):
-    """What a state tells of a batch."""
+class BatchInfo(Protocol):
+    """The properties of a batch that a StoredState depends on."""
 
     @property
     def term(self) -> int: ...
@@ -34,25 +36,25 @@ class BatchOutline(Protocol):
     def configuration(self) -> Configuration | None: ...
 
 
-def settle(batches: Sequence[EntryBatch]) -> Sequence[EntryBatch]:
-    """The batches that a write leaves behind, without the parts that later ones of the same write replace.
+def resolve_overlaps(batches: Sequence[EntryBatch]) -> Sequence[EntryBatch]:
+    """Return the batches that remain after a write, without the parts that later batches of the same write replace.
 
-    They are consecutive, and whatever is stored at or after the first index of the first one goes.
+    The result is consecutive. It replaces all stored entries at or after its first index.
     """
     if all(left.last_index + 1 == right.first_index for left, right in pairwise(batches)):
         return batches
-    settled: list[EntryBatch] = []
+    resolved: list[EntryBatch] = []
     for batch in batches:
-        while settled and settled[-1].first_index >= batch.first_index:
-            settled.pop()
-        if settled and settled[-1].last_index >= batch.first_index:
-            settled[-1] = settled[-1].slice(settled[-1].first_index, batch.first_index - 1)
-        settled.append(batch)
-    return settled
+        while resolved and resolved[-1].first_index >= batch.first_index:
+            resolved.pop()
+        if resolved and resolved[-1].last_index >= batch.first_index:
+            resolved[-1] = resolved[-1].slice(resolved[-1].first_index, batch.first_index - 1)
+        resolved.append(batch)
+    return resolved
 
 
 def check_no_gap(state: StoredState, batches: Sequence[EntryBatch], *, path: str = "") -> None:
-    """Raises LogGap if the batches, each in turn, would not join the log that the state tells of."""
+    """Raise LogGap if one of the batches, each in turn, would not join the log."""
     last_index = state.last_entry.index
     for batch in batches:
         if not state.first_index <= batch.first_index <= last_index + 1:
@@ -67,13 +69,13 @@ def check_no_gap(state: StoredState, batches: Sequence[EntryBatch], *, path: str
 
 
 def after_write(
-    state: StoredState, identity: Identity | None, ballot: Ballot | None, settled: Sequence[BatchOutline]
+    state: StoredState, identity: Identity | None, ballot: Ballot | None, resolved: Sequence[BatchInfo]
 ) -> StoredState:
-    """The state of a store once it holds the settled batches. Tuples that stay as they are stay the same objects."""
+    """Return the state after a write of batches without overlaps. Unchanged tuples stay the same objects."""
     terms, configurations, last_entry = state.terms, state.configurations, state.last_entry
-    if settled and settled[0].first_index <= last_entry.index:
-        terms, configurations = outline_before(settled[0].first_index, terms, configurations)
-    for batch in settled:
+    if resolved and resolved[0].first_index <= last_entry.index:
+        terms, configurations = truncated_outline(resolved[0].first_index, terms, configurations)
+    for batch in resolved:
         if not terms or terms[-1].term != batch.term:
             terms = (*terms, TermStart(batch.first_index, batch.term))
         if batch.configuration is not None:
@@ -91,29 +93,29 @@ def after_write(
     )
 
 
-def outline_before(
+def truncated_outline(
     index: int, terms: tuple[TermStart, ...], configurations: tuple[tuple[int, Configuration], ...]
 ) -> tuple[tuple[TermStart, ...], tuple[tuple[int, Configuration], ...]]:
-    """What remains of terms and configurations when the log is cut before index."""
+    """Return the terms and configurations that remain when the log is cut before index."""
     return (
         tuple(start for start in terms if start.first_index < index),
         tuple(pair for pair in configurations if pair[0] < index),
     )
 
 
-def after_record(state: StoredState, snapshot: Snapshot) -> StoredState:
-    """The state of a store once the snapshot stands in its catalogue."""
+def after_snapshot_recorded(state: StoredState, snapshot: Snapshot) -> StoredState:
+    """Return the state with the snapshot in the catalogue."""
     others = (other for other in state.snapshots if other.index != snapshot.index)
     return replace(state, snapshots=tuple(sorted((*others, snapshot), key=lambda each: each.index)))
 
 
-def after_forget(state: StoredState, index: int) -> StoredState:
-    """The state of a store once no snapshot of that index stands in its catalogue."""
+def after_snapshot_forgotten(state: StoredState, index: int) -> StoredState:
+    """Return the state without the snapshot of that index in the catalogue."""
     return replace(state, snapshots=tuple(other for other in state.snapshots if other.index != index))
 
 
 def check_compaction(state: StoredState, index: int, *, path: str = "") -> None:
-    """Raises CompactionRefused if entries up to index could not be made good from a snapshot."""
+    """Raise CompactionRefused unless a snapshot covers the entries up to index."""
     reached = state.snapshots[-1].index if state.snapshots else 0
     if index > reached:
         where = path or "the log"
@@ -125,7 +127,7 @@ def check_compaction(state: StoredState, index: int, *, path: str = "") -> None:
 
 
 def after_compact(state: StoredState, base: EntryId) -> StoredState:
-    """The state of a store once the entries up to base, which is one of them, are dropped."""
+    """Return the state after the entries up to base, which is one of them, were dropped."""
     if base == state.base:
         return state
     first_index = base.index + 1
@@ -135,13 +137,22 @@ def after_compact(state: StoredState, base: EntryId) -> StoredState:
         terms = (TermStart(first_index, covering[-1].term), *terms)
     dropped = [pair for pair in state.configurations if pair[0] <= base.index]
     configurations = (*dropped[-1:], *state.configurations[len(dropped) :])
-    return replace(state, first_index=first_index, base=base, terms=terms, configurations=configurations)
+    return StoredState(  # not by replace, which is slow: the log is cut again and again
+        identity=state.identity,
+        ballot=state.ballot,
+        first_index=first_index,
+        last_entry=state.last_entry,
+        terms=terms,
+        configurations=configurations,
+        base=base,
+        snapshots=state.snapshots,
+    )
 
 
 def after_reset(state: StoredState, snapshot: Snapshot) -> StoredState:
-    """The state of a store once its log has given way to the snapshot."""
+    """Return the state after the snapshot has replaced the log."""
     return replace(
-        after_record(state, snapshot),
+        after_snapshot_recorded(state, snapshot),
         first_index=snapshot.index + 1,
         base=snapshot.last_entry,
         last_entry=snapshot.last_entry,

@@ -1,8 +1,8 @@
-"""Numbers in all that is written to a write-ahead log (WAL), which show whether a write of it was lost.
+"""Numbers in all that is written to a write-ahead log (WAL). They show whether a write was lost.
 
-SQLite and RocksDB take whatever follows damaged bytes in their WAL for the end that a crash tore, and drop it without a
-word. But each write of ours is synced before the next one begins, so a crash tears the last one alone. If the bytes of
-the WAL show a write that comes two or more after the last one that was read back, the one between had been synced.
+SQLite and RocksDB take damaged bytes in their WAL for the torn end that a crash leaves, and silently drop all that
+follows. But geraft syncs each write before the next one begins, so a crash can tear only the last one. If the WAL
+contains a write that comes two or more after the last readable one, a synced write was lost in between.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ CHUNK_BYTES: Final = 1024 * 1024
 
 
 class WriteNumber(NamedTuple):
-    """The number of a write, and of which store: series is drawn at random, so that no other bytes pass for a stamp."""
+    """The number of a write. series: random bytes that mark the store, so that no other bytes pass for a stamp."""
 
     series: bytes
     number: int
@@ -29,7 +29,7 @@ class WriteNumber(NamedTuple):
 
     @classmethod
     def of(cls, stamp: object) -> Self | None:
-        """What the stamp says; None if it is none."""
+        """Decode a stamp; None if it is none."""
         if not isinstance(stamp, bytes) or len(stamp) != STAMP_BYTES or crc32(stamp[:-4]) != _number(stamp[-4:]):
             return None
         return cls(stamp[:SERIES_BYTES], _number(stamp[SERIES_BYTES:-4]))
@@ -40,16 +40,16 @@ class WriteNumber(NamedTuple):
 
     @property
     def stamp(self) -> bytes:
-        """What the write puts into the WAL."""
+        """The bytes that the write adds to the WAL."""
         head = self.series + self.number.to_bytes(8, "big")
         return head + crc32(head).to_bytes(4, "big")
 
     def newest_in(self, content: bytes) -> int:
-        """The highest number of this store that stands anywhere in the content; 0 if there is none."""
+        """Return the highest write number of this store anywhere in the content; 0 if there is none."""
         newest, at = 0, content.find(self.series)
         while at >= 0:
             stamp = content[at : at + STAMP_BYTES]
-            # Most are old ones, whose checksum matters to nobody.
+            # The checksum is verified only for numbers above the highest one found so far.
             if _number(stamp[SERIES_BYTES:-4]) > newest and (found := self.of(stamp)) is not None:
                 newest = found.number
             at = content.find(self.series, at + 1)
@@ -57,17 +57,17 @@ class WriteNumber(NamedTuple):
 
 
 def newest_in(chunks: Iterable[bytes], last: WriteNumber) -> int:
-    """The highest number that stands anywhere in a file, given in chunks, of the store that `last` is of."""
+    """Return the highest write number anywhere in a file, given in chunks, of the store that `last` belongs to."""
     newest, kept = 0, b""
     for chunk in chunks:
         content = kept + chunk
         newest = max(newest, last.newest_in(content))
-        kept = content[1 - STAMP_BYTES :]  # the beginning of a stamp that goes on in the next chunk
+        kept = content[1 - STAMP_BYTES :]  # a stamp may continue in the next chunk
     return newest
 
 
-def chunks_of(path: str, start: int = 0, end: int | None = None) -> Iterator[bytes]:
-    """The bytes [start, end) of the file, by default all. Raises OSError."""
+def read_chunks(path: str, start: int = 0, end: int | None = None) -> Iterator[bytes]:
+    """Yield the bytes [start, end) of the file, by default all. Raises OSError."""
     with open(path, "rb") as file:
         file.seek(start)
         while chunk := file.read(CHUNK_BYTES if end is None else min(CHUNK_BYTES, max(end - file.tell(), 0))):

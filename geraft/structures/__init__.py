@@ -1,21 +1,30 @@
-"""Named structures that every node of a cluster holds alike: dicts, locks, queues and more.
+"""Named data structures that are replicated on every node of a cluster: dicts, locks, queues and more.
 
     from geraft.structures import Structures
 
     store = geraft.open("n1", Structures, id="n1", members={...})
     store.dict("accounts")["ann"] = 500
 
-store         Structures, the app, which gives the others
-state         what they share on the nodes: names, kinds, deadlines, snapshots
-hashes        what they count in the hash of the state
-handle        what they share at their callers
-pages         large ones, read in pages
-views         what keys(), items() and values() give
+Each structure has two sides. The handle (Dict, Lock, ...) is what callers use; each of its methods sends a command or a
+query. The state (DictState, ...) is what every node holds and changes while it applies the log.
 
-dicts         Dict; dict_state has what it is on the nodes
-caches        Cache; cache_state has what it is on the nodes
-transactions  changes of several keys and dicts at once
-flags         Flags, kept in a dict
+Shared by all structures:
+
+store            Structures, the app: one method for each kind of structure
+state            StructureState: names, deadlines and state hash on the nodes
+snapshots        the state after one entry, encoded while later commands change it
+argument_checks  checks of the arguments of commands before a command runs
+hashes           the share of a structure in the hash of the state
+handle           StructureHandle, the base class of all handles
+pages            reading of large structures page by page
+views            keys(), items() and values() of dicts and sorted sets
+
+Collections:
+
+dicts         Dict; its state is in dict_state
+caches        Cache
+transactions  atomic changes of several keys and dicts
+flags         feature flags, stored in a dict
 sets          Set
 lists         List
 sorted_sets   SortedSet
@@ -23,13 +32,19 @@ counters      Counter
 events        Event
 limiters      RateLimiter
 
-lease_state   what callers hold for a time; lease_renewer renews it in their process
-claims        taking, waiting and giving back; claim_state has that on the nodes
-locks         Lock, RLock, RWLock, Semaphore
-elections     Election, Party
-barriers      Barrier, DoubleBarrier
-queues        Queue; queue_state has what it is on the nodes
-once          Once, a job at certain times; schedules says at which
+Locks, queues and jobs, which callers hold under a lease:
+
+lease_state    leases on the nodes
+lease_renewer  renewal of the leases of a process, by a thread of its own
+block_exit     detection of the end of a `with` block, also after an exception of a signal handler
+claims         ClaimHandle: acquire, wait and release; its state is in claim_state
+locks          Lock, RLock, RWLock, Semaphore
+elections      Election, Party
+barriers       Barrier, DoubleBarrier
+queues         Queue; its state is in queue_state
+assignments    how workers that wait get messages without a write of their own
+workers        Worker, which processes messages; QueueGroup, which reads several queues as one
+once           Once, a scheduled job that runs in one process; schedules computes its times
 """
 
 TYPE_CHECKING = False  # as in typing, which takes longer to import than all of this
@@ -52,6 +67,7 @@ if TYPE_CHECKING:
     from geraft.structures.sorted_sets import SortedSet
     from geraft.structures.store import Structures
     from geraft.structures.transactions import Transaction
+    from geraft.structures.workers import QueueGroup, Worker
     from geraft.watches.watch import FellBehind, KeyChange
 
 __all__ = [
@@ -74,6 +90,7 @@ __all__ = [
     "Once",
     "Party",
     "Queue",
+    "QueueGroup",
     "RLock",
     "RWLock",
     "RateLimiter",
@@ -86,12 +103,13 @@ __all__ = [
     "Structures",
     "Token",
     "Transaction",
+    "Worker",
 ]
 
 if not TYPE_CHECKING:
-    from geraft.common.lazy import lazily
+    from geraft.common.lazy import lazy_exports
 
-    __getattr__, __dir__ = lazily(
+    __getattr__, __dir__ = lazy_exports(
         globals(),
         {
             "geraft.structures.barriers": ["Barrier", "DoubleBarrier"],
@@ -112,6 +130,7 @@ if not TYPE_CHECKING:
             "geraft.structures.sorted_sets": ["SortedSet"],
             "geraft.structures.store": ["Structures"],
             "geraft.structures.transactions": ["Transaction"],
+            "geraft.structures.workers": ["QueueGroup", "Worker"],
             "geraft.watches.watch": ["FellBehind", "KeyChange"],
         },
     )

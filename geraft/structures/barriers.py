@@ -5,26 +5,28 @@ from __future__ import annotations
 from collections.abc import Callable
 from threading import BrokenBarrierError
 
-from geraft.structures.claim_state import ACTS, ClaimCommands
-from geraft.structures.claims import LEASE_SECONDS, Claim, deadline_of
-from geraft.structures.handle import ask
+from geraft.structures.claim_state import HAS_ACTION, ClaimCommands
+from geraft.structures.claims import LEASE_SECONDS, ClaimHandle, deadline_after
+from geraft.structures.handle import call_store
+from geraft.structures.lease_renewer import Lease
 from geraft.watches.notifications import wait_for
 
 
-class Barrier(Claim):
-    """Callers wait until there are as many as `parties`, and go on together. It is used as threading.Barrier.
+class Barrier(ClaimHandle):
+    """Blocks callers until `parties` of them have arrived; with the interface of threading.Barrier.
 
         number = store.barrier("loaded", 3).wait()
 
-    It may be used again and again. If one of them gives up or dies while others wait, it is broken, and all get
-    BrokenBarrierError until somebody calls reset.
+    A barrier is reusable. If a caller gives up or dies while others wait, the barrier is broken: all callers get
+    BrokenBarrierError until `reset` is called.
 
-    action: one of the callers calls it once all are there, before any goes on. Give it everywhere or nowhere. If it
-    raises, or its process dies, the barrier is broken.
+    action: called by one of the callers once all have arrived, before any of them continues. Give it in all processes
+    or in none. If it raises, or its process dies, the barrier is broken.
     """
 
     kind = "barrier"
-    begins_anew = False
+    retakes_lost_place = False
+    thread_bound = True
 
     def __init__(
         self,
@@ -44,68 +46,78 @@ class Barrier(Claim):
         self.timeout = timeout
 
     def wait(self, timeout: float | None = None) -> int:
-        """Block until all are there. Gives a number from 0 to parties - 1, another one to each.
+        """Block until all parties have arrived. Returns a number from 0 to parties - 1, different for each caller.
 
-        timeout: in seconds, by default that of the barrier. If it passes the barrier is broken. Raises
+        timeout: in seconds, by default that of the barrier. When it passes, the barrier is broken. Raises
         threading.BrokenBarrierError.
         """
-        deadline = deadline_of(self.timeout if timeout is None else timeout)
-        if not self._take(deadline, None if self.action is None else ACTS):
-            raise BrokenBarrierError
-        lease = self._lease()
-        assert lease.token is not None
-        number = lease.token.number % self.parties  # those let through together have numbers in a row
-        if self.action is None or number:
-            self._keeper.end(lease)
-            if self.action is not None:
-                self._wait_for_action(lease.token.number - number, deadline)
-            return number
+        deadline = deadline_after(self.timeout if timeout is None else timeout)
         try:
-            self.action()
-        except BaseException:
-            self.abort()
-            self._keeper.end(lease)
+            if not self._take(deadline, None if self.action is None else HAS_ACTION):
+                raise BrokenBarrierError
+            lease = self._lease()
+            number = self._number_of(lease)
+            if self.action is not None and not number:
+                self.action()
+                self.release()
+            else:
+                self._renewer.end(lease)
+        except BaseException:  # also one that a signal handler raises here, such as a time limit
+            own = self._own()
+            if own is not None:
+                if self.action is not None and not self._number_of(own):
+                    self.abort()
+                self._renewer.end(own)
             raise
-        self._give_back(lease)
+        if self.action is not None and number:
+            assert lease.token is not None
+            self._wait_for_action(lease.token.number - number, deadline)
         return number
 
+    def _number_of(self, lease: Lease) -> int:
+        """Return a number from 0 to parties - 1: callers that are released together have consecutive tokens."""
+        assert lease.token is not None
+        return lease.token.number % self.parties
+
     def _wait_for_action(self, actor: int, deadline: float | None) -> None:
-        """Until the one with this number has given back his place, which he holds for as long as he acts."""
+        """Block until the caller with this token number has released its claim, which it holds while it runs the
+        action.
+        """
 
         def look() -> bool | None:
-            holders = ask(self.store.claim_holders, self.kind, self.name)
+            holders = call_store(self.store.claim_holders, self.kind, self.name)
             return None if any(number == actor for _, _, number, _ in holders) else True
 
-        if not wait_for(look, (self.kind, self.name), deadline):
+        if not wait_for(look, (self.kind, self.name), deadline, self.store):
             self.abort()
         if self.broken:
             raise BrokenBarrierError
 
     def abort(self) -> None:
-        """Break it: who waits, and who comes, gets BrokenBarrierError."""
-        ask(self.store.barrier_break, self.name, self.parties)
+        """Break the barrier: waiting and later callers get BrokenBarrierError."""
+        call_store(self.store.barrier_break, self.name, self.parties)
 
     def reset(self) -> None:
-        """Let it begin anew. Who waits gets BrokenBarrierError."""
-        ask(self.store.barrier_reset, self.name)
+        """Make the barrier usable again. Callers that are waiting get BrokenBarrierError."""
+        call_store(self.store.barrier_reset, self.name)
 
     @property
     def n_waiting(self) -> int:
-        """How many wait just now."""
-        return len(ask(self.store.claim_waiting, self.kind, self.name))
+        """The number of callers that are waiting."""
+        return len(call_store(self.store.claim_waiting, self.kind, self.name))
 
     @property
     def broken(self) -> bool:
-        return ask(self.store.barrier_broken, self.name)
+        return call_store(self.store.barrier_broken, self.name)
 
 
-class DoubleBarrier(Claim):
-    """Callers begin something together, and end it together.
+class DoubleBarrier(ClaimHandle):
+    """Lets callers begin a block together, and leave it together.
 
         with store.double_barrier("step 1", 3):
             ...
 
-    The block begins once as many as `parties` have come, and is left once all have ended. Who dies has ended.
+    The block begins when `parties` callers have arrived, and ends when all of them have finished or died.
     """
 
     kind = "double barrier"
@@ -118,21 +130,21 @@ class DoubleBarrier(Claim):
         self.limit = parties
 
     def acquire(self, timeout_seconds: float | None = None) -> bool:
-        """Block until all have come; whether they did in time. If not, this caller has not come, either."""
-        return self._take(deadline_of(timeout_seconds))
+        """Block until all have arrived; return whether they did in time. If not, this caller is withdrawn as well."""
+        return self._take(deadline_after(timeout_seconds))
 
     def release(self, timeout_seconds: float | None = None) -> None:
-        """End, and block until all have; after timeout_seconds in any case.
+        """Finish, and block until all others have finished, for at most timeout_seconds.
 
-        Raises LeaseLost if the others took this process for dead before.
+        Raises LeaseLost if the lease of this process had ended before.
         """
         super().release()
-        deadline = deadline_of(timeout_seconds)
+        deadline = deadline_after(timeout_seconds)
 
         def look() -> bool | None:
-            return None if ask(self.store.claim_holders, self.kind, self.name) else True
+            return None if call_store(self.store.claim_holders, self.kind, self.name) else True
 
-        wait_for(look, (self.kind, self.name), deadline)
+        wait_for(look, (self.kind, self.name), deadline, self.store)
 
     enter = acquire
     leave = release

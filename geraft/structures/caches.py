@@ -1,24 +1,134 @@
-"""Cache: values that last for a time, and make way for new ones."""
+"""Cache: a replicated cache with a time to live and a maximum size; and its state on the nodes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import Any, Generic, TypeVar
 
-from geraft.structures.cache_state import CacheCommands
-from geraft.structures.handle import Handle, ask, hashed, lasting
+from geraft.errors import Refused
+from geraft.objects.methods import command, query
+from geraft.replicated.layered_dict import first_keys
+from geraft.structures.dict_state import DictState, add_numbers, seconds_left, set_time_to_live
+from geraft.structures.handle import StructureHandle, call_store, checked_key, checked_ttl
+from geraft.structures.state import StructureState, check_seconds, register_structure
 
 V = TypeVar("V")
 
 
-class Cache(Handle[CacheCommands], Generic[V]):
-    """What can be made anew, kept for a time. Each method is one command or query, also those for many keys.
+@register_structure
+class CacheState(DictState):
+    """The items are ordered by the time of their last write."""
+
+    kind = "cache"
+
+    def put(self, key: Any, value: Any) -> None:
+        self.item_changes(key)
+        self.items.pop(key, None)
+        super().put(key, value)
+
+    def make_room(self, maxsize: int, cull_frequency: int) -> None:
+        """If there are maxsize items, drop one in cull_frequency of them, at least one; all if that is 0."""
+        count = len(self.items)
+        if 0 < maxsize <= count:
+            dropped = max(count // cull_frequency, 1) if cull_frequency else count
+            for key in first_keys(self.items, dropped):
+                self.remove(key)
+
+
+class CacheCommands(StructureState):
+    """Commands and queries of caches. seconds: time to live of an item, 0 for no limit."""
+
+    @command
+    def cache_set(
+        self, name: str, items: dict[Any, Any], seconds: float = 0, maxsize: int = 0, cull_frequency: int = 3
+    ) -> None:
+        check_seconds(seconds)
+        _check_limits(maxsize, cull_frequency)
+        if not items:
+            return
+        held = self._find_or_add(CacheState, name)
+        for key, value in items.items():
+            self._put(held, name, key, value, seconds, maxsize, cull_frequency)
+
+    @command
+    def cache_add(
+        self, name: str, key: Any, value: Any, seconds: float = 0, maxsize: int = 0, cull_frequency: int = 3
+    ) -> bool:
+        """Set a missing key; return whether it was missing."""
+        check_seconds(seconds)
+        _check_limits(maxsize, cull_frequency)
+        held = self._find_or_add(CacheState, name)
+        if key in held.items:
+            return False
+        self._put(held, name, key, value, seconds, maxsize, cull_frequency)
+        return True
+
+    def _put(
+        self, held: CacheState, name: str, key: Any, value: Any, seconds: float, maxsize: int, cull_frequency: int
+    ) -> None:
+        if key not in held.items:
+            held.make_room(maxsize, cull_frequency)
+        held.put(key, value)
+        held.last(self, name, key, seconds)
+
+    @command
+    def cache_increase(self, name: str, key: Any, amount: Any) -> list[Any]:
+        """Add to the number of a key; return [sum], or [] if it is missing. The time to live stays as it is."""
+        held = self._find(CacheState, name)
+        if held is None or key not in held.items:
+            return []
+        sum = add_numbers(held.items[key], amount)
+        held.item_changes(key)
+        held.items[key] = sum
+        return [sum]
+
+    @command
+    def cache_expire(self, name: str, key: Any, seconds: float) -> bool:
+        """Set the time to live from now on; return whether the key exists."""
+        return set_time_to_live(self, CacheState, name, key, seconds)
+
+    @command
+    def cache_delete(self, name: str, keys: list[Any]) -> int:
+        """Delete the keys; return how many existed."""
+        return self._remove_all(CacheState, name, keys)
+
+    @command
+    def cache_clear(self, name: str) -> None:
+        if self._find(CacheState, name) is not None:
+            del self._held[name]
+
+    @query
+    def cache_get(self, name: str, keys: list[Any]) -> dict[Any, Any]:
+        """Return the values of the keys that exist."""
+        held = self._find(CacheState, name)
+        return {} if held is None else held.get_many(keys)
+
+    @query
+    def cache_seconds_left(self, name: str, key: Any) -> float | None:
+        """Return the seconds until the key expires; None if it never does, or does not exist."""
+        return seconds_left(self, CacheState, name, key)
+
+    @query
+    def cache_length(self, name: str) -> int:
+        held = self._find(CacheState, name)
+        return 0 if held is None else len(held.items)
+
+
+def _check_limits(maxsize: int, cull_frequency: int) -> None:
+    if type(maxsize) is not int or type(cull_frequency) is not int or maxsize < 0 or cull_frequency < 0:
+        raise Refused(f"maxsize and cull_frequency must be 0 or more, not {maxsize!r} and {cull_frequency!r}")
+
+
+class Cache(StructureHandle[CacheCommands], Generic[V]):
+    """A replicated cache for values that can be computed again. Each method is one command or query, also for many
+    keys.
 
         pages = store.cache("pages", maxsize=10_000)
         pages.set("/", "<h1>...", ttl_seconds=60)
 
-    Once it holds maxsize items, one in cull_frequency of them goes, those first that were written first; with 0 all go.
-    maxsize 0: any number. All who write should give the same. Reading changes nothing, so it keeps nothing alive.
+    When a new key is added to a cache of maxsize items, one in cull_frequency items is dropped, those written first; 0
+    drops all. maxsize 0 means no limit. Each write applies the limits of its own caller, so give the same everywhere.
+    Reading an item does not extend its life.
     """
 
     kind = "cache"
@@ -34,56 +144,56 @@ class Cache(Handle[CacheCommands], Generic[V]):
         return self.get_many([key]).get(key, default)
 
     def get_many(self, keys: Iterable[Any]) -> dict[Any, V]:
-        """The values by key, of those that are there."""
-        return ask(self.store.cache_get, self.name, [hashed(key) for key in keys])
+        """Return the values of the keys that exist, by key."""
+        return call_store(self.store.cache_get, self.name, [checked_key(key) for key in keys])
 
     def __contains__(self, key: object) -> bool:
         return bool(self.get_many([key]))
 
     def __len__(self) -> int:
-        return ask(self.store.cache_length, self.name)
+        return call_store(self.store.cache_length, self.name)
 
     def set(self, key: Any, value: V, *, ttl_seconds: float | None = None) -> None:
-        """Set the key, and have it gone after ttl_seconds."""
-        self.set_many({hashed(key): value}, ttl_seconds=ttl_seconds)
+        """Set the key; it expires after ttl_seconds."""
+        self.set_many({checked_key(key): value}, ttl_seconds=ttl_seconds)
 
     def set_many(self, items: Mapping[Any, V], *, ttl_seconds: float | None = None) -> None:
-        """Set all the keys at once."""
+        """Set all the keys atomically; they expire after ttl_seconds."""
         limits = (self.maxsize, self.cull_frequency)
-        ask(self.store.cache_set, self.name, dict(items), lasting(ttl_seconds), *limits)
+        call_store(self.store.cache_set, self.name, dict(items), checked_ttl(ttl_seconds), *limits)
 
     def add(self, key: Any, value: V, *, ttl_seconds: float | None = None) -> bool:
-        """Set the key if it is missing; whether it was."""
+        """Set the key only if it is missing; return whether it was set."""
         limits = (self.maxsize, self.cull_frequency)
-        return ask(self.store.cache_add, self.name, hashed(key), value, lasting(ttl_seconds), *limits)
+        return call_store(self.store.cache_add, self.name, checked_key(key), value, checked_ttl(ttl_seconds), *limits)
 
     def incr(self, key: Any, amount: Any = 1) -> V:
-        """Add to the number of the key, and give the sum; it is gone when it would have been. Raises KeyError.
+        """Add to the number of the key, and return the sum. The time to live stays as it is. Raises KeyError.
 
-        int, float, Decimal. Raises WrongKind, a TypeError, if one of the two is no number.
+        Numbers are int, float or Decimal. Raises WrongKind, a TypeError, for anything else.
         """
-        found = ask(self.store.cache_increase, self.name, hashed(key), amount)
+        found = call_store(self.store.cache_increase, self.name, checked_key(key), amount)
         if not found:
             raise KeyError(key)
         sum: V = found[0]
         return sum
 
     def expire(self, key: Any, ttl_seconds: float | None) -> None:
-        """Have the key gone after so many seconds from now on; None: keep it. Raises KeyError."""
-        if not ask(self.store.cache_expire, self.name, hashed(key), lasting(ttl_seconds)):
+        """Let the key expire after ttl_seconds from now; None: never. Raises KeyError."""
+        if not call_store(self.store.cache_expire, self.name, checked_key(key), checked_ttl(ttl_seconds)):
             raise KeyError(key)
 
     def ttl_seconds(self, key: Any) -> float | None:
-        """For how many seconds the key will still be there; None if for ever, or if it is not."""
-        return ask(self.store.cache_seconds_left, self.name, hashed(key))
+        """Return the seconds until the key expires; None if it never does, or if it does not exist."""
+        return call_store(self.store.cache_seconds_left, self.name, checked_key(key))
 
     def delete(self, key: Any) -> bool:
-        """Whether it was there."""
+        """Delete the key; return whether it existed."""
         return bool(self.delete_many([key]))
 
     def delete_many(self, keys: Iterable[Any]) -> int:
-        """How many of them were there."""
-        return ask(self.store.cache_delete, self.name, [hashed(key) for key in keys])
+        """Delete the keys; return how many existed."""
+        return call_store(self.store.cache_delete, self.name, [checked_key(key) for key in keys])
 
     def clear(self) -> None:
-        ask(self.store.cache_clear, self.name)
+        call_store(self.store.cache_clear, self.name)

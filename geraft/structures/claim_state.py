@@ -1,4 +1,4 @@
-"""What locks, semaphores, elections, parties and barriers are on the nodes: claims, held or waiting in their order."""
+"""The state of locks, semaphores, elections, parties and barriers: claims that are held, or wait in FIFO order."""
 
 from __future__ import annotations
 
@@ -7,145 +7,150 @@ from typing import Any
 
 from geraft.errors import Refused, WrongKind
 from geraft.objects.methods import command, query
-from geraft.structures.lease_state import BROKEN, GONE, WAITS, LeaseCommands, Leased, Standing, check_claim
-from geraft.structures.state import Frame, check_seconds, structure
-from geraft.watches.notifications import tell
+from geraft.structures.lease_state import BROKEN, GONE, WAITING, ClaimStatus, LeaseCommands, Leased, check_claim
+from geraft.structures.state import StructureState, check_seconds, register_structure
+from geraft.watches.notifications import notify
 
-ACTS = "acts"
-"""What those say of themselves at a barrier who have an action: one of them runs it, and the others wait for him."""
+HAS_ACTION = "acts"
+"""The `about` value of a barrier claim whose caller has an action. One of these callers runs it; the others wait for
+it.
+"""
 
-Holder = tuple[Any, int, int, float]
-"""What its caller said of itself, the token, and since when it holds, in Unix time."""
+ClaimHolder = tuple[Any, int, int, float]
+"""The caller's description of itself, generation and number of its token, and the Unix time at which it got the
+claim."""
 
 
 class ClaimState(Leased):
-    """Exclusive claims are held alone. Shared ones are held side by side, up to the limit; 0 is none."""
+    """Claims of one name: one exclusive claim is held alone, shared ones together, up to `limit` (0: no limit)."""
 
     def __init__(self) -> None:
         super().__init__()
         self.limit = 0
         self.held: dict[bytes, list[Any]] = {}
-        """[generation, number, whether it is exclusive, about, since] of each claim."""
+        """[generation, number, whether it is exclusive, about, since] by claim."""
         self.waiting: OrderedDict[bytes, list[Any]] = OrderedDict()
-        """[whether it is exclusive, about] of each claim, the first one first."""
+        """[whether it is exclusive, about] by claim, in FIFO order."""
 
     def is_empty(self) -> bool:
         return not self.held and not self.waiting
 
-    def standing(self, claim: bytes) -> Standing:
+    def standing(self, claim: bytes) -> ClaimStatus:
         if claim in self.held:
             return self.held[claim][:2]
-        return WAITS if claim in self.waiting else GONE
+        return WAITING if claim in self.waiting else GONE
 
-    def add(self, frame: Frame, claim: bytes, exclusive: bool, about: Any) -> None:
-        """Let it wait, or hold it at once."""
+    def add(self, state: StructureState, claim: bytes, exclusive: bool, about: Any) -> None:
+        """Add a claim: it is held at once, or waits."""
         self.waiting[claim] = [exclusive, about]
-        self.admit(frame)
+        self.admit(state)
 
-    def remove(self, frame: Frame, name: str, claim: bytes) -> None:
-        """Whatever it is; those may have their turn by that who come next."""
+    def remove(self, state: StructureState, name: str, claim: bytes) -> None:
+        """Remove a claim, held or waiting; claims behind it may then be held."""
         self.deadlines.pop(claim, None)
         self.held.pop(claim, None)
         self.waiting.pop(claim, None)
-        self.admit(frame)
+        self.admit(state)
 
-    def admit(self, frame: Frame) -> None:
-        """Let those hold it whose turn it is. Nobody passes one who came earlier, so nobody waits for ever."""
+    def admit(self, state: StructureState) -> None:
+        """Let waiting claims be held, as far as possible. None overtakes an earlier one, so none starves."""
         while self.waiting and self.fits(next(iter(self.waiting.values()))[0]):
-            self.hold_next(frame)
+            self.hold_next(state)
 
     def fits(self, exclusive: bool) -> bool:
-        """Whether one more can be held now."""
+        """Return whether one more claim can be held now."""
         if not self.held:
             return True
         first_is_exclusive = next(iter(self.held.values()))[2]
         return not exclusive and not first_is_exclusive and (not self.limit or len(self.held) < self.limit)
 
-    def hold_next(self, frame: Frame) -> None:
+    def hold_next(self, state: StructureState) -> None:
         claim, (exclusive, about) = self.waiting.popitem(last=False)
-        context = frame.context
-        self.held[claim] = [context.generation, frame._next_number(), exclusive, about, context.time.wall_seconds]
-        tell(claim)
+        context = state.context
+        self.held[claim] = [context.generation, state._next_number(), exclusive, about, context.time.wall_seconds]
+        notify(claim)
 
 
-@structure
+@register_structure
 class LockState(ClaimState):
     kind = "lock"
 
 
-@structure
+@register_structure
 class RWLockState(ClaimState):
     kind = "rwlock"
 
 
-@structure
+@register_structure
 class SemaphoreState(ClaimState):
     kind = "semaphore"
 
 
-@structure
+@register_structure
 class ElectionState(ClaimState):
     kind = "election"
 
 
-@structure
+@register_structure
 class PartyState(ClaimState):
     kind = "party"
 
 
-@structure
+@register_structure
 class BarrierState(ClaimState):
-    """All wait until there are as many as the limit, and are let through together."""
+    """All callers wait until there are as many as the limit, and are released together."""
 
     kind = "barrier"
 
     def __init__(self) -> None:
         super().__init__()
         self.broken = False
-        """One of them went while the others waited: none is let through until the barrier is reset."""
+        """Set when a caller left while others waited. No caller is released until the barrier is reset."""
 
     def is_empty(self) -> bool:
         return super().is_empty() and not self.broken
 
-    def standing(self, claim: bytes) -> Standing:
+    def standing(self, claim: bytes) -> ClaimStatus:
         return super().standing(claim) or (BROKEN if self.broken else GONE)
 
-    def fall_due(self, frame: Frame, name: str, what: bytes) -> None:
-        """Who runs the action of all has died, so nobody knows how far he came."""
+    def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
+        """Break the barrier if the dead process was running the action, as its progress is unknown."""
         _, number, _, about, _ = self.held.get(what, (0, 1, False, None, 0.0))
-        if about == ACTS and number % self.limit == 0:
-            self.break_up()
-        super().fall_due(frame, name, what)
+        if about == HAS_ACTION and number % self.limit == 0:
+            self.mark_broken()
+        super().deadline_passed(state, name, what)
 
-    def remove(self, frame: Frame, name: str, claim: bytes) -> None:
+    def remove(self, state: StructureState, name: str, claim: bytes) -> None:
         if claim in self.waiting:
-            self.break_up()
-        super().remove(frame, name, claim)
+            self.mark_broken()
+        super().remove(state, name, claim)
 
-    def break_up(self) -> None:
+    def mark_broken(self) -> None:
         self.broken = True
         for claim in self.waiting:
             self.deadlines.pop(claim, None)
-            tell(claim)
+            notify(claim)
         self.waiting.clear()
 
-    def admit(self, frame: Frame) -> None:
+    def admit(self, state: StructureState) -> None:
         if self.broken:
             self.waiting.clear()
         elif len(self.waiting) >= self.limit:
             for _ in range(self.limit):
-                self.hold_next(frame)
+                self.hold_next(state)
 
 
-@structure
+@register_structure
 class DoubleBarrierState(ClaimState):
-    """All wait until there are as many as the limit; who comes while these are there is let in at once."""
+    """Callers wait until there are as many as the limit; later ones are admitted at once while any of these are
+    present.
+    """
 
     kind = "double barrier"
 
-    def admit(self, frame: Frame) -> None:
+    def admit(self, state: StructureState) -> None:
         while self.waiting and (self.held or len(self.waiting) >= self.limit):
-            self.hold_next(frame)
+            self.hold_next(state)
 
 
 _classes: dict[str, type[ClaimState]] = {
@@ -155,7 +160,7 @@ _classes: dict[str, type[ClaimState]] = {
 
 
 class ClaimCommands(LeaseCommands):
-    """What can be done with claims, whatever they are for."""
+    """Commands and queries of claims, common to all kinds."""
 
     @command
     def claim(
@@ -168,8 +173,8 @@ class ClaimCommands(LeaseCommands):
         limit: int = 0,
         wait: bool = True,
         about: Any = None,
-    ) -> Standing:
-        """Hold it, or wait for it if `wait`, with a lease of so many seconds. If it is there already, renew it."""
+    ) -> ClaimStatus:
+        """Hold a claim, or with `wait` queue for it, under a lease of `seconds`. Renews an existing claim."""
         if kind not in _classes:
             raise WrongKind(f"wrong kind: {kind!r} is nothing that can be claimed")
         check_claim(claim)
@@ -182,27 +187,27 @@ class ClaimCommands(LeaseCommands):
         if not held.standing(claim):
             held.add(self, claim, exclusive, about)
         standing = held.standing(claim)
-        if standing is WAITS and not wait:
+        if standing is WAITING and not wait:
             del held.waiting[claim]
             self._drop_if_empty(name)
             return GONE
         if standing is not BROKEN:
-            self._fall_due_in(name, claim, seconds)
+            self._set_deadline(name, claim, seconds)
         return standing
 
     @command
     def barrier_break(self, name: str, parties: int) -> None:
-        """Nobody is let through any more, until it is reset."""
+        """Break the barrier: no caller is released until it is reset."""
         held = self._find_or_add(BarrierState, name)
         held.limit = held.limit or parties
-        held.break_up()
+        held.mark_broken()
 
     @command
     def barrier_reset(self, name: str) -> None:
-        """Those who wait are told that it was broken; who comes from now on begins anew."""
+        """Make the barrier usable again. Callers that are waiting learn that it was broken."""
         held = self._find(BarrierState, name)
         if held is not None:
-            held.break_up()
+            held.mark_broken()
             held.broken = False
             self._drop_if_empty(name)
 
@@ -212,8 +217,8 @@ class ClaimCommands(LeaseCommands):
         return held is not None and held.broken
 
     @query
-    def claim_holders(self, kind: str, name: str) -> list[Holder]:
-        """Who holds it, the first one first."""
+    def claim_holders(self, kind: str, name: str) -> list[ClaimHolder]:
+        """Return the holders, the first one first."""
         held = self._find(_classes[kind], name) if kind in _classes else None
         if held is None:
             return []
@@ -221,6 +226,6 @@ class ClaimCommands(LeaseCommands):
 
     @query
     def claim_waiting(self, kind: str, name: str) -> list[Any]:
-        """What those said of themselves who wait, the next one first."""
+        """Return the `about` values of the waiting claims, the next one first."""
         held = self._find(_classes[kind], name) if kind in _classes else None
         return [] if held is None else [about for _, about in held.waiting.values()]

@@ -1,4 +1,4 @@
-"""Claim: what locks, semaphores, elections and parties share at their callers. Taking, waiting, giving back."""
+"""ClaimHandle: the common part of locks, semaphores, elections, parties and barriers: acquire, wait and release."""
 
 from __future__ import annotations
 
@@ -11,47 +11,50 @@ import gevent
 
 from geraft.client.retry import retry_until
 from geraft.errors import LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown
+from geraft.structures.block_exit import BlockExit, BlockExitCall, pending, pending_exit
 from geraft.structures.claim_state import ClaimCommands
-from geraft.structures.handle import Handle, ask, checked_time
-from geraft.structures.lease_renewer import Keeper, Lease, Token, keeper_of
-from geraft.structures.lease_state import WAITS, Standing
-from geraft.structures.state import Frame
+from geraft.structures.handle import StructureHandle, call_store, checked_seconds
+from geraft.structures.lease_renewer import Lease, LeaseRenewer, Token, renewer_of
+from geraft.structures.lease_state import WAITING, ClaimStatus
+from geraft.structures.state import StructureState
 from geraft.threads.native import monotonic
 from geraft.watches.notifications import wait_for
 
 R = TypeVar("R")
-Commands = TypeVar("Commands", bound=Frame)
+Commands = TypeVar("Commands", bound=StructureState)
 
 LEASE_SECONDS = 15.0
-"""How long what a process holds stays its own after it has died."""
+"""How long the claims of a process remain held after its death."""
 CALL_SECONDS = 5.0
-"""How long a call may take if nobody says so."""
+"""Default time limit of a call."""
 RELEASE_SECONDS = 5.0
-"""So long who releases waits for the cluster; then it is done beside what he does next."""
+"""How long release waits for the cluster; after that, a background thread continues."""
 
 
-class Claim(Handle[ClaimCommands]):
+class ClaimHandle(StructureHandle[ClaimCommands]):
     """Something that a caller can hold, under a lease that a thread of this process renews.
 
-    All objects of one name in a process that came from one store know what their threads hold.
+    All objects of one name in a process that came from the same store share their leases.
     """
 
     exclusive: ClassVar[bool] = True
-    """Whether nobody else can hold it beside."""
-    of_one_thread: ClassVar[bool] = False
-    """Whether other threads of the process may not give back what one took."""
-    begins_anew: ClassVar[bool] = True
-    """Whether who has lost his place while he waited takes another one."""
+    """Whether only one holder is allowed at a time."""
+    thread_bound: ClassVar[bool] = False
+    """Whether only the thread that acquired it may release it."""
+    retakes_lost_place: ClassVar[bool] = True
+    """Whether a caller whose lease ended while it waited queues again."""
+    not_held: ClassVar[str] = ""
+    """The error message of release when nothing is held, where threading defines one."""
     limit = 0
-    """How many can hold it side by side, as the nodes are told."""
+    """The maximum number of holders, as sent to the nodes."""
 
     def __init__(self, store: ClaimCommands, name: str, *, lease_seconds: float = LEASE_SECONDS) -> None:
         super().__init__(store, name)
-        self.lease_seconds = checked_time(lease_seconds, "lease_seconds")
+        self.lease_seconds = checked_seconds(lease_seconds, "lease_seconds")
 
     @property
     def token(self) -> Token:
-        """The fencing token of what the caller holds. Raises LeaseLost if that is not sure any more, as check does."""
+        """The fencing token of the caller's lease. Raises LeaseLost if the lease may have ended, like check."""
         lease = self._lease()
         lease.check()
         assert lease.token is not None
@@ -59,55 +62,99 @@ class Claim(Handle[ClaimCommands]):
 
     @property
     def lost(self) -> bool:
-        """Whether the caller took it, has not given it back, and can't rely on it any more."""
+        """Whether the caller acquired it, has not released it, and can no longer rely on it."""
         lease = self._own()
         return lease is not None and not lease.holds
 
     def check(self) -> None:
-        """Raises LeaseLost if the caller can't rely any more on what he took, RuntimeError if he took nothing.
+        """Raises LeaseLost if the lease may have ended, and RuntimeError if the caller holds nothing. Does not block.
 
-        Asks nobody. For work of many steps: call it before each that must not be done beside another holder.
+        In work of many steps, call it before each step that must not run beside another holder.
         """
         self._lease().check()
 
     def acquire(self) -> bool:
-        """Hold it; blocks until that is so."""
+        """Block until it is held."""
         return self._take(None)
 
     def release(self) -> None:
-        """Give it back. Raises RuntimeError if it is not held, LeaseLost if it was lost."""
-        self._give_back(self._lease())
+        """Release what this thread acquired last.
+
+        If it acquired nothing, this releases what another thread of the process acquired, except for an RLock. Raises
+        RuntimeError if nothing is held, and LeaseLost if the lease had ended before. If a signal handler raises
+        meanwhile, such as a time limit, it is released nevertheless.
+        """
+        lease: Lease | None = None
+        depth: int | None = None
+        try:
+            lease = self._own()
+            if lease is not None:
+                depth = lease.depth - 1
+                lease.depth = depth
+                if not depth:
+                    self._give_back(lease)
+        except BaseException:
+            lease = lease or self._own()
+            if lease is not None:
+                lease.depth = lease.depth - 1 if depth is None else depth
+                if not lease.depth:
+                    self._renewer.end(lease)
+            raise
+        if lease is None:
+            raise RuntimeError(self.not_held or f"this process does not hold the {self.kind} {self.name!r}")
 
     def __enter__(self) -> Self:
         self.acquire()
+        pending.end = None
         return self
 
-    def __exit__(
+    __exit__ = BlockExit()
+
+    def _leave(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Raises LeaseLost if it was lost meanwhile, unless the block raised something itself."""
+        """Release. Raises LeaseLost if the lease had ended, unless the block itself raised."""
         try:
             self.release()
-        except RuntimeError:  # LeaseLost is one; and in a forked child it is not held at all
+        except RuntimeError:  # includes LeaseLost; in a forked child nothing is held
             if error is None:
                 raise
 
-    # For the kinds
+    # For subclasses
 
     @property
-    def _keeper(self) -> Keeper:
-        return keeper_of(self.store)
+    def _renewer(self) -> LeaseRenewer:
+        return renewer_of(self.store)
 
     def _leases(self) -> list[Lease]:
-        """What this process has taken of it, the latest first."""
-        return self._keeper.of(self.kind, self.name, self.exclusive)
+        """Return the leases that this process holds of it, the latest first."""
+        return self._renewer.of(self.kind, self.name, self.exclusive)
+
+    def _releasable_leases(self) -> list[Lease]:
+        """Return the leases that this thread or greenlet may release: first its own, then those of others.
+
+        Both groups are ordered from the latest to the earliest.
+        """
+        leases = self._leases()
+        if len(leases) < 2 and not self.thread_bound:
+            return leases
+        caller = gevent.getcurrent()
+        own = [one for one in leases if one.owner is caller]
+        return own if self.thread_bound else own + [one for one in leases if one.owner is not caller]
 
     def _own(self) -> Lease | None:
-        """What this thread or greenlet took last, else what another one did."""
-        leases = self._leases()
-        caller = gevent.getcurrent()
-        others = leases if leases and not self.of_one_thread else [None]
-        return next((one for one in leases if one.owner is caller), others[0])
+        """Return the lease that release would end; None if there is none."""
+        return next(iter(self._releasable_leases()), None)
+
+    def _keep_past_blocks(self) -> None:
+        """Renew what this thread holds until release(), unless the caller enters a block.
+
+        The end of a block releases what was acquired last, so what the block acquired may remain.
+        """
+        if pending_exit(self) is None:
+            for lease in self._leases():
+                if lease.owner is gevent.getcurrent():
+                    lease.holder = None
 
     def _lease(self) -> Lease:
         lease = self._own()
@@ -116,87 +163,90 @@ class Claim(Handle[ClaimCommands]):
         return lease
 
     def _take(self, deadline: float | None, about: Any = None) -> bool:
-        """Hold it; whether that came true until the deadline. None: there is none; 0: don't wait at all."""
+        """Acquire it; return whether it is held before the deadline.
+
+        deadline: None for no limit; 0 to not wait for other holders.
+        """
+        block = pending_exit(self)
         claim = b""
         while True:
             lease = Lease(self.kind, self.name, self.lease_seconds, self.exclusive, self)
-            lease.claim = claim or lease.claim  # else what it has there already would keep it out
-            try:
-                found = self._claim(lease, deadline, about)
-            except BaseException:
-                self._keeper.end(lease)  # as nobody may be told that it is held
+            lease.claim = claim or lease.claim  # a new claim would queue behind the existing one
+            try:  # includes the return, as a signal handler may raise anywhere, and the claim would stay held
+                found = self._claim(lease, deadline, about, block)
+                if found is not None:
+                    return found
+                if not self.retakes_lost_place:
+                    self._renewer.end(lease)
+                    return False
+                self._renewer.forget(lease)
+                claim = lease.claim
+            except BaseException as error:
+                self._renewer.end_failed([lease], error)
                 raise
-            if found is not None:
-                return found
-            if not self.begins_anew:
-                self._keeper.end(lease)
-                return False
-            self._keeper.forget(lease)
-            claim = lease.claim
 
-    def _claim(self, lease: Lease, deadline: float | None, about: Any) -> bool | None:
-        """None: its place was lost while it waited, and it is to begin anew."""
+    def _claim(self, lease: Lease, deadline: float | None, about: Any, block: BlockExitCall | None) -> bool | None:
+        """Make one attempt. Returns None if the lease ended during the wait, and the claim has to be repeated."""
         wait = deadline is None or deadline > monotonic()
-        quick = in_time(self.store, deadline)
 
         def claim() -> None:
             asked_at = monotonic()
             parts = (self.kind, self.name, lease.claim, lease.seconds, self.exclusive, self.limit, wait, about)
-            lease.renewed(asked_at, ask(quick.claim, *parts))
+            lease.renewed(asked_at, call_store(self.store.claim, *parts))
 
-        retried(claim, math.inf if deadline is None else deadline)
+        retry_idempotent(claim, answer_deadline(self.store, deadline))
         if lease.gone:
             return False
-        self._keeper.add(lease)
+        self._renewer.add(lease, block)
         if lease.token is not None:
-            return True if lease.holds else None  # the answer may have come too late
-        # Once any node says that it is held, it is. That it is gone may only mean that the node lags.
-        store = self.store.with_options(consistency="stale") if self.begins_anew else self.store
+            return True if lease.holds else None  # the answer may have come after the lease had ended
+        # If any node reports the claim as held, it is. If a node reports it as gone, that node may only lag.
+        store = self.store.with_options(consistency="stale") if self.retakes_lost_place else self.store
 
         def look() -> bool | None:
             if lease.token is None and not lease.gone:
-                standing = ask(store.claim_standing, lease.name, lease.claim)
+                standing = call_store(store.claim_standing, lease.name, lease.claim)
                 if len(standing) == 2:
                     lease.token = Token(*standing)
-                elif standing != WAITS and not self.begins_anew:
+                elif standing != WAITING and not self.retakes_lost_place:
                     lease.gone = True
             return True if lease.token is not None or lease.gone else None
 
-        if not wait_for(look, lease.claim, deadline):
+        if not wait_for(look, lease.claim, deadline, self.store):
             try:
-                standing = ask(self.store.claim_end, lease.name, lease.claim, True)
+                standing = call_store(self.store.claim_end, lease.name, lease.claim, True)
             except (NothingHappened, OutcomeUnknown):
                 standing = []
             if len(standing) < 2:
-                self._keeper.end(lease)
+                self._renewer.end(lease)
                 return False
-            lease.token = Token(*standing)  # its turn came in the last moment
+            lease.token = Token(*standing)  # it was granted at the last moment
         return True if lease.holds else None
 
     def _give_back(self, lease: Lease) -> None:
-        """Raises LeaseLost if it was not held to the end."""
-        self._keeper.forget(lease)
-        if not lease.holds:
-            self._keeper.end(lease)  # the nodes may not have noticed yet
-            lease.check()
+        """Raises LeaseLost if the lease had ended before. After any exception the caller has to end the lease."""
+        self._renewer.forget(lease)
+        lease.check()
         attempts = 0
 
-        def end() -> Standing:
+        def end() -> ClaimStatus:
             nonlocal attempts
             attempts += 1
-            return ask(self.store.claim_end, lease.name, lease.claim, False)
+            return call_store(self.store.claim_end, lease.name, lease.claim, False)
 
         try:
-            standing = retried(end, monotonic() + RELEASE_SECONDS)
+            standing = retry_idempotent(end, monotonic() + RELEASE_SECONDS)
         except (NothingHappened, OutcomeUnknown):
-            self._keeper.end(lease)
+            self._renewer.end(lease)
             return
-        if not standing and attempts == 1:  # a later one may find what an earlier one has done
-            raise LeaseLost(f"the {self.kind} {self.name!r} was taken away before it was given back")
+        if not standing and attempts == 1:  # a repeated attempt may find the claim ended by an earlier one
+            raise LeaseLost(
+                f"the {self.kind} {self.name!r} was lost before it was released: its lease ended, or it was deleted"
+            )
 
 
-def retried(attempt: Callable[[], R], deadline: float) -> R:
-    """The attempt, again until the deadline while its outcome is unknown: for commands that do nothing twice."""
+def retry_idempotent(attempt: Callable[[], R], deadline: float) -> R:
+    """Call `attempt` until its outcome is known, or the deadline has passed. For commands that are safe to repeat."""
 
     def may_retry(error: BaseException) -> bool:
         return isinstance(error, NothingHappened | OutcomeUnknown) and not isinstance(error, NodeStopped)
@@ -204,12 +254,29 @@ def retried(attempt: Callable[[], R], deadline: float) -> R:
     return retry_until(deadline, attempt, may_retry)
 
 
-def in_time(store: Commands, deadline: float | None) -> Commands:
-    """The store for calls that end at the deadline, if that is near."""
+def answer_deadline(store: StructureState, deadline: float | None) -> float:
+    """Return the deadline for the cluster's answers to a caller that waits for other holders until `deadline`.
+
+    A caller that does not wait for a lock still waits for the cluster, as long as any call may take: a new leader
+    answers within a second or two.
+    """
+    return math.inf if deadline is None else max(deadline, monotonic() + call_seconds(store))
+
+
+def call_seconds(store: StructureState) -> float:
+    """Return the time limit of the store's calls."""
+    link = store._geraft_link_or_none()
+    return CALL_SECONDS if link is None else link.call_seconds
+
+
+def with_deadline(store: Commands, deadline: float | None) -> Commands:
+    """Return the store with a shorter time limit for its calls, if the deadline is near."""
     left_seconds = CALL_SECONDS if not deadline else deadline - monotonic()
     return store if left_seconds >= CALL_SECONDS else store.with_options(timeout_seconds=max(left_seconds, 0.01))
 
 
-def deadline_of(timeout_seconds: float | None) -> float | None:
-    """None, which is for ever, stays None; and 0, which is not to wait for anybody, stays 0: the cluster may answer."""
+def deadline_after(timeout_seconds: float | None) -> float | None:
+    """Return the deadline. None (no limit) stays None; 0 (do not wait for other holders) stays 0, as the cluster may
+    still take its time to answer.
+    """
     return monotonic() + timeout_seconds if timeout_seconds else timeout_seconds

@@ -1,16 +1,16 @@
-"""Counter: a number that all nodes hold; and its state on the nodes."""
+"""Counter: a replicated number; and its state on the nodes."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from geraft.objects.methods import command, query
-from geraft.structures.dict_state import added
-from geraft.structures.handle import Handle, ask
-from geraft.structures.state import Frame, Structure, structure
+from geraft.structures.dict_state import add_numbers
+from geraft.structures.handle import StructureHandle, call_store
+from geraft.structures.state import Structure, StructureState, register_structure
 
 
-@structure
+@register_structure
 class CounterState(Structure):
     kind = "counter"
 
@@ -22,22 +22,22 @@ class CounterState(Structure):
         return not self.value
 
 
-class CounterCommands(Frame):
-    """What a counter can do."""
+class CounterCommands(StructureState):
+    """Commands and queries of counters."""
 
     @command
     def counter_add(self, name: str, amount: Any) -> Any:
-        """The sum."""
+        """Add the amount, and return the sum."""
         held = self._find(CounterState, name)
-        sum = added(0 if held is None else held.value, amount)
+        sum = add_numbers(0 if held is None else held.value, amount)
         self._find_or_add(CounterState, name).value = sum
         self._drop_if_empty(name)
         return sum
 
     @command
     def counter_set(self, name: str, value: Any) -> Any:
-        """What it was before."""
-        value = added(value, 0)
+        """Set the value, and return the previous one."""
+        value = add_numbers(value, 0)
         held = self._find_or_add(CounterState, name)
         before, held.value = held.value, value
         self._drop_if_empty(name)
@@ -49,32 +49,32 @@ class CounterCommands(Frame):
         return 0 if held is None else held.value
 
 
-class Counter(Handle[CounterCommands]):
-    """A number that all nodes hold, 0 at first.
+class Counter(StructureHandle[CounterCommands]):
+    """A replicated number, initially 0.
 
         invoices = store.counter("invoices")
-        number = invoices.add(1)  # no other caller gets the same
+        number = invoices.add(1)  # no other caller gets the same number
 
-    amount, value: int, float or Decimal. Raises WrongKind, a TypeError, for anything else.
+    Amounts and values are int, float or Decimal. Raises WrongKind, a TypeError, for anything else.
     """
 
     kind = "counter"
 
     @property
     def value(self) -> Any:
-        return ask(self.store.counter_value, self.name)
+        return call_store(self.store.counter_value, self.name)
 
     def add(self, amount: Any = 1) -> Any:
-        """Add to it, and give the sum."""
-        return ask(self.store.counter_add, self.name, amount)
+        """Add the amount, and return the sum."""
+        return call_store(self.store.counter_add, self.name, amount)
 
     def subtract(self, amount: Any = 1) -> Any:
-        """Take from it, and give what is left."""
-        return ask(self.store.counter_add, self.name, -amount)
+        """Subtract the amount, and return the difference."""
+        return call_store(self.store.counter_add, self.name, -amount)
 
     def set(self, value: Any) -> Any:
-        """Make it another number, and give the one that it was."""
-        return ask(self.store.counter_set, self.name, value)
+        """Set the value, and return the previous one."""
+        return call_store(self.store.counter_set, self.name, value)
 
     def __iadd__(self, amount: Any) -> Counter:
         self.add(amount)

@@ -1,42 +1,44 @@
-"""Dicts on the nodes: their state, and the commands and queries for it."""
+"""The state of dicts, with their commands and queries."""
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from decimal import Context, Decimal
 from typing import Any
 
 from geraft.errors import Refused, WrongKind
+from geraft.objects.bounded import EQUAL_HASHES_MAX, check_keys
 from geraft.objects.methods import command, query
 from geraft.objects.values import pack, unpack
-from geraft.structures.pages import Page, page_of
-from geraft.structures.state import Collection, Frame, check_seconds, structure
-from geraft.watches.changes import KeyChanges, Place
+from geraft.structures.pages import StructurePage, make_page
+from geraft.structures.state import Collection, StructureState, check_seconds, last_key, register_structure
+from geraft.watches.changes import KeyChanges, WatchPosition
 
 WATCHED_MAX = 1000
-"""Dicts that a node remembers changes of."""
+"""Maximum number of dicts whose changes a node records for watches."""
 NUMBERS = (int, float, Decimal)
 _decimals = Context(prec=100)
-"""How Decimals are added, whatever the process that runs the node has set for itself."""
+"""The context for sums of Decimals, independent of the settings of the node's process."""
 
-Guard = tuple[str, Any, Sequence[Any]]
-"""Name, key, and [value] or []: the value that the key must have, or that it must have none."""
-Change = tuple[str, Any, Sequence[Any], float]
-"""Name, key, and [value] or []: the value that it gets, or that it is deleted; and for how many seconds, 0 for ever."""
+DictGuard = tuple[str, Any, Sequence[Any]]
+"""Name, key, and [value] or []: the condition that the key has this value, or is missing."""
+DictChange = tuple[str, Any, Sequence[Any], float]
+"""Name, key, [value] to set it or [] to delete it, and the time to live in seconds, 0 for no limit."""
 
 
-@structure
+@register_structure
 class DictState(Collection):
     kind = "dict"
-    items_in = "items"
+    items_attribute = "items"
+    chosen_keys = frozenset({"items", "expiring"})
 
     def __init__(self) -> None:
         super().__init__()
         self.items: dict[Any, Any] = {}
         self.expiring: dict[Any, bytes] = {}
-        """What stands for a key among the deadlines: 1 and True are one key, and not the same bytes."""
+        """The key of each expiring item among the deadlines. 1 and True are the same key, but have different bytes."""
         self.removed = 0
-        """How many keys have ever been deleted, for who reads page by page."""
+        """The number of keys ever deleted, for reading page by page."""
         self._changes: KeyChanges | None = None
 
     def is_empty(self) -> bool:
@@ -45,19 +47,21 @@ class DictState(Collection):
     def __contains__(self, key: Any) -> bool:
         return key in self.items
 
-    def fall_due(self, frame: Frame, name: str, what: bytes) -> None:
-        if what:  # none is what earlier versions have left there
+    def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
+        if what:  # earlier versions stored empty ones
             self.remove(unpack(what))
 
     def restored(self) -> None:
-        for name in ("changes", "changes_count", "watch"):  # of earlier versions
+        for name in ("changes", "changes_count", "watch"):  # attributes of earlier versions
             vars(self).pop(name, None)
 
-    def watched_by(self, changes: KeyChanges | None) -> None:
+    def record_changes_in(self, changes: KeyChanges | None) -> None:
         self._changes = changes
 
     def put(self, key: Any, value: Any) -> None:
-        """For ever: a deadline that the key had is gone."""
+        """Set the key without a time to live; an earlier one is removed."""
+        if type(key) is not str:
+            self.seed("items", key)
         if self._hash is not None:
             self._hash.changes(key)
         self.items[key] = value
@@ -67,7 +71,7 @@ class DictState(Collection):
             self._changes.note(key)
 
     def remove(self, key: Any) -> Any:
-        """Its value. Raises KeyError."""
+        """Delete the key, and return its value. Raises KeyError."""
         self.item_changes(key)
         value = self.items.pop(key)
         self.removed += 1
@@ -77,26 +81,34 @@ class DictState(Collection):
             self._changes.note(key)
         return value
 
-    def last(self, frame: Frame, name: str, key: Any, seconds: float) -> None:
-        """Let a key be gone after so many seconds; 0: never."""
+    def get_many(self, keys: list[Any]) -> dict[Any, Any]:
+        """Return the values of the keys that exist. Raises TooCostly if a plain dict of them would be slow."""
+        found = [key for key in keys if key in self.items]
+        if len(found) > EQUAL_HASHES_MAX:
+            check_keys(found)
+        return {key: self.items[key] for key in found}
+
+    def last(self, state: StructureState, name: str, key: Any, seconds: float) -> None:
+        """Set the time to live of a key, in seconds from now; 0: no limit."""
         if seconds:
-            frame._fall_due_in(name, self.expiring.setdefault(key, pack(key)), seconds)
+            self.seed("expiring", key)
+            state._set_deadline(name, self.expiring.setdefault(key, pack(key)), seconds)
         elif self.expiring:
             self.keep(key)
 
     def keep(self, key: Any) -> None:
-        """Let it have no deadline any more."""
+        """Remove the time to live of a key."""
         what = self.expiring.pop(key, None)
         if what is not None:
             self.deadlines.pop(what, None)
 
 
-class DictCommands(Frame):
-    """What a dict can do."""
+class DictCommands(StructureState):
+    """Commands and queries of dicts."""
 
     @command
     def dict_set(self, name: str, key: Any, value: Any, seconds: float = 0) -> None:
-        """Set a key, for ever or for so many seconds."""
+        """Set a key. seconds: its time to live; 0: no limit."""
         if seconds:
             check_seconds(seconds)
         held = self._find_or_add(DictState, name)
@@ -120,7 +132,7 @@ class DictCommands(Frame):
 
     @command
     def dict_pop(self, name: str, key: Any) -> list[Any]:
-        """[its value], or [] if it was not there."""
+        """Delete the key; return [value], or [] if it is missing."""
         held = self._find(DictState, name)
         if held is None or key not in held.items:
             return []
@@ -130,11 +142,11 @@ class DictCommands(Frame):
 
     @command
     def dict_pop_last(self, name: str) -> list[Any]:
-        """[key, value] of the key that was added last, or []."""
+        """Delete the key that was added last; return [key, value], or [] if the dict is empty."""
         held = self._find(DictState, name)
         if held is None or not held.items:
             return []
-        key = next(reversed(held.items))
+        key = last_key(held.items)
         value = held.remove(key)
         self._drop_if_empty(name)
         return [key, value]
@@ -149,12 +161,12 @@ class DictCommands(Frame):
 
     @command
     def dict_increase(self, name: str, key: Any, amount: Any, start: Any = 0) -> Any:
-        """Add to a number, and give the sum. start: what a key has that is missing."""
+        """Add to a number, and return the sum. start: the value of a missing key."""
         held = self._find(DictState, name)
         value = start if held is None else held.items.get(key, start)
-        sum = added(value, amount)
+        sum = add_numbers(value, amount)
         held = self._find_or_add(DictState, name)
-        if key in held.items:  # the time after which it is gone stays as it is
+        if key in held.items:  # the time to live stays as it is
             held.item_changes(key)
             held.items[key] = sum
             if held._changes is not None:
@@ -165,20 +177,20 @@ class DictCommands(Frame):
 
     @command
     def dict_expire(self, name: str, key: Any, seconds: float) -> bool:
-        """Have the key gone after so many seconds, or keep it for ever with 0; whether it is there."""
-        return let_expire(self, DictState, name, key, seconds)
+        """Set the time to live of a key, 0 for no limit; return whether the key exists."""
+        return set_time_to_live(self, DictState, name, key, seconds)
 
     @command
-    def dicts_change(self, guards: list[Guard], changes: list[Change]) -> bool:
-        """Make all the changes, of any number of dicts, if all guards hold; else none. Whether they did."""
+    def dicts_change(self, guards: list[DictGuard], changes: list[DictChange]) -> bool:
+        """Apply all changes, of any number of dicts, if all guards hold, else none; return whether they did."""
         for name, key, expected in guards:
             held = self._find(DictState, name)
             if held is None or key not in held.items:
                 if expected:
                     return False
-            elif not expected or not are_alike(held.items[key], expected[0]):
+            elif not expected or not self._are_alike(held.items[key], expected[0]):
                 return False
-        for name, _, _, seconds in changes:  # so that what is wrong is told before anything is changed
+        for name, _, _, seconds in changes:  # refuse invalid changes before the first one is applied
             self._find(DictState, name)
             check_seconds(seconds)
         for name, key, value, seconds in changes:
@@ -191,33 +203,49 @@ class DictCommands(Frame):
                 self._drop_if_empty(name)
         return True
 
+    def _are_alike(self, one: Any, other: Any) -> bool:
+        """Return whether a value equals the expected one. NaN counts as equal to NaN, or such a change would never
+        succeed.
+        """
+        if one == other:
+            return True
+        packed = pack(one)
+        self.context.work += len(packed)
+        return packed == pack(other)
+
+    @query
+    def dict_get_many(self, name: str, keys: list[Any]) -> dict[Any, Any]:
+        """Return the values of the keys that exist."""
+        held = self._find(DictState, name)
+        return {} if held is None else held.get_many(keys)
+
     @command
     def dict_watch(self, name: str) -> tuple[int, int]:
-        """Does nothing. Stands in the logs of earlier versions."""
+        """Does nothing. The logs of earlier versions contain this command."""
         return 0, 0
 
     @query
     def dict_changed(
         self, name: str, place: Sequence[int] | None, prefix: Any = None
     ) -> tuple[Sequence[int], list[Any] | None]:
-        """The place where the dict is now, and [key, value] or [key] of what has changed since the place.
+        """Return the present position of the dict, and [key, value] or [key] for each change since `place`.
 
-        None if that is not remembered. Without a place, what changes from now on is remembered.
+        The changes are None if the node no longer has them. Without a place, the node starts to record changes.
         """
         held = self._find(DictState, name)
         changes = self._watched.get(name)
         if changes is None or changes.is_over:
             if len(self._watched) >= WATCHED_MAX:
                 self._forget_changes(next(iter(self._watched)))
-            changes = self._watched[name] = KeyChanges(changes_of(name), self.context)
+            changes = self._watched[name] = KeyChanges(change_topic(name), self.context)
             if held is not None:
-                held.watched_by(changes)
-        keys = changes.since(Place(*place)) if place is not None else None
+                held.record_changes_in(changes)
+        keys = changes.since(WatchPosition(*place)) if place is not None else None
         if keys is None:
             return tuple(changes.place), None
         items = {} if held is None else held.items
         return tuple(changes.place), [
-            [key, items[key]] if key in items else [key] for key in keys if begins(key, prefix)
+            [key, items[key]] if key in items else [key] for key in keys if matches_prefix(key, prefix)
         ]
 
     dict_changed.of_node = True
@@ -226,11 +254,11 @@ class DictCommands(Frame):
         del self._watched[name]
         held = self._held.get(name)
         if held is not None:
-            held.watched_by(None)
+            held.record_changes_in(None)
 
     @query
     def dict_get(self, name: str, key: Any) -> list[Any]:
-        """[its value], or []."""
+        """Return [value], or [] if the key is missing."""
         held = self._find(DictState, name)
         return [held.items[key]] if held is not None and key in held.items else []
 
@@ -241,42 +269,46 @@ class DictCommands(Frame):
 
     @query
     def dict_seconds_left(self, name: str, key: Any) -> float | None:
-        """After how many seconds the key is gone; None if never, or if it is not there."""
+        """Return the seconds until the key expires; None if it never does, or does not exist."""
         return seconds_left(self, DictState, name, key)
 
     @query
-    def dict_page(self, name: str, position: int, removed_before: int, with_values: bool) -> Page:
+    def dict_page(self, name: str, position: int, removed_before: int, with_values: bool) -> StructurePage:
         held = self._find(DictState, name)
         if held is None:
             return 0, 0, []
-        return page_of(held.items.items() if with_values else held.items, held.removed, position, removed_before)
+        items = held.items
+        item_of: Callable[[Any], Any] = (lambda key: (key, items[key])) if with_values else (lambda key: key)
+        return make_page(held, items, item_of, position, removed_before)
+
+    dict_page.of_node = True
 
 
-def changes_of(name: str) -> Hashable:
-    """What news of the dict are told under."""
+def change_topic(name: str) -> Hashable:
+    """Return the topic under which changes of the dict are notified."""
     return "dict", name
 
 
-def let_expire(frame: Frame, kind: type[DictState], name: str, key: Any, seconds: float) -> bool:
-    """The command that gives a key another time to last, 0 for ever; whether the key is there."""
+def set_time_to_live(state: StructureState, kind: type[DictState], name: str, key: Any, seconds: float) -> bool:
+    """Set the time to live of a key, 0 for no limit; return whether the key exists."""
     check_seconds(seconds)
-    held = frame._find(kind, name)
+    held = state._find(kind, name)
     if held is None or key not in held.items:
         return False
-    held.last(frame, name, key, seconds)
+    held.last(state, name, key, seconds)
     return True
 
 
-def seconds_left(frame: Frame, kind: type[DictState], name: str, key: Any) -> float | None:
-    """After how many seconds the key is gone; None if never, or if it is not there."""
-    held = frame._find(kind, name)
+def seconds_left(state: StructureState, kind: type[DictState], name: str, key: Any) -> float | None:
+    """Return the seconds until the key expires; None if it never does, or does not exist."""
+    held = state._find(kind, name)
     if held is None or key not in held.expiring:
         return None
-    return max(held.deadlines[held.expiring[key]] - frame.context.elapsed_seconds, 0.0)
+    return max(held.deadlines[held.expiring[key]] - state.context.elapsed_seconds, 0.0)
 
 
-def added(value: Any, amount: Any) -> Any:
-    """The sum of two numbers. Raises WrongKind for anything else."""
+def add_numbers(value: Any, amount: Any) -> Any:
+    """Return the sum of two numbers. Raises WrongKind for anything else."""
     for one in (value, amount):
         if type(one) not in NUMBERS:
             raise WrongKind(f"wrong kind: a value of the type {type(one).__name__} is no number")
@@ -290,11 +322,6 @@ def added(value: Any, amount: Any) -> Any:
         raise Refused(f"{value!r} and {amount!r} can't be added: {type(error).__name__}") from None
 
 
-def are_alike(one: Any, other: Any) -> bool:
-    """Whether a value is the expected one. NaN is not equal to itself, and a change must not wait for ever for that."""
-    return bool(one == other) or pack(one) == pack(other)
-
-
-def begins(key: Any, prefix: Any) -> bool:
-    """Whether a text or bytes begins so; with None every key does."""
+def matches_prefix(key: Any, prefix: Any) -> bool:
+    """Return whether a str or bytes key starts with the prefix; True for None."""
     return prefix is None or (type(key) is type(prefix) and key.startswith(prefix))

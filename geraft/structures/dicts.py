@@ -1,15 +1,15 @@
-"""Dict: a dict that all nodes hold, with the methods of Python's."""
+"""Dict: a replicated dict with the methods of Python's."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from geraft.structures.dict_state import Change, DictCommands, Guard, begins, changes_of
-from geraft.structures.handle import Handle, ask, hashed, lasting
-from geraft.structures.pages import Page, read_pages
-from geraft.structures.views import Items, Keys, Values
-from geraft.watches.changes import Place
+from geraft.structures.dict_state import DictChange, DictCommands, DictGuard, change_topic, matches_prefix
+from geraft.structures.handle import StructureHandle, call_store, checked_key, checked_ttl
+from geraft.structures.pages import StructurePage, read_pages
+from geraft.structures.views import PagedItems, PagedKeys, PagedValues
+from geraft.watches.changes import WatchPosition
 from geraft.watches.watch import Watch
 
 if TYPE_CHECKING:
@@ -21,48 +21,49 @@ T = TypeVar("T")
 
 
 class _Missing:
-    """Stands for an argument that was not given, as None may be one."""
+    """The type of MISSING, which stands for an omitted argument where None is a valid one."""
 
 
 MISSING: Any = _Missing()
 
 
-class Dict(Handle[DictCommands], MutableMapping[K, V]):
-    """A dict that all nodes hold. Each method is one command or query, and does what that of Python's dict does.
+class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
+    """A replicated dict. Each method is one command or query, and behaves like the method of Python's dict.
 
         accounts = store.dict("accounts")
         accounts["ann"] = 500
         accounts.incr("ann", 5)
 
-    Keys and values are whatever replicated objects may hold. What you get is a copy: change it and set it again.
-    `d[key] += 1` is a read and a write, between which others may write: incr, compare_and_set and Structures.transact
-    leave no such gap. Items come in the order in which their keys were added.
+    Keys and values may have any type that replicated objects support. Returned values are copies: to change one, set it
+    again. `d[key] += 1` is a read followed by a write, so an update of another caller in between is lost; incr,
+    compare_and_set and Structures.transact are atomic. Items are ordered by the time at which their keys were added.
     """
 
     kind = "dict"
 
     def __getitem__(self, key: K) -> V:
-        found = ask(self.store.dict_get, self.name, hashed(key))
+        found = call_store(self.store.dict_get, self.name, checked_key(key))
         if not found:
             raise KeyError(key)
         value: V = found[0]
         return value
 
     def __setitem__(self, key: K, value: V) -> None:
-        ask(self.store.dict_set, self.name, hashed(key), value, 0)  # all arguments, as defaults take time to find
+        # all arguments are passed, as looking up defaults takes time
+        call_store(self.store.dict_set, self.name, checked_key(key), value, 0)
 
     def __delitem__(self, key: K) -> None:
-        if not ask(self.store.dict_pop, self.name, hashed(key)):
+        if not call_store(self.store.dict_pop, self.name, checked_key(key)):
             raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
-        return bool(ask(self.store.dict_get, self.name, hashed(key)))
+        return bool(call_store(self.store.dict_get, self.name, checked_key(key)))
 
     def __len__(self) -> int:
-        return ask(self.store.dict_length, self.name)
+        return call_store(self.store.dict_length, self.name)
 
     def __iter__(self) -> Iterator[K]:
-        """The keys, a page at a time. Others may change the dict meanwhile: what is there all the time comes once."""
+        """Iterate over the keys, page by page. A key that exists throughout the iteration is returned exactly once."""
         return read_pages(self._page_of_keys, lambda key: key)
 
     def __reversed__(self) -> Iterator[K]:
@@ -73,24 +74,24 @@ class Dict(Handle[DictCommands], MutableMapping[K, V]):
     @overload
     def get(self, key: K, /, default: V | T) -> V | T: ...
     def get(self, key: K, /, default: Any = None) -> Any:
-        found = ask(self.store.dict_get, self.name, hashed(key))
+        found = call_store(self.store.dict_get, self.name, checked_key(key))
         return found[0] if found else default
 
-    def keys(self) -> Keys[K]:
-        return Keys(self)
+    def keys(self) -> PagedKeys[K]:
+        return PagedKeys(self)
 
-    def items(self) -> Items[K, V]:
-        return Items(self)
+    def items(self) -> PagedItems[K, V]:
+        return PagedItems(self)
 
-    def values(self) -> Values[V]:
-        return Values(self)
+    def values(self) -> PagedValues[V]:
+        return PagedValues(self)
 
     @overload
     def pop(self, key: K, /) -> V: ...
     @overload
     def pop(self, key: K, /, default: V | T) -> V | T: ...
     def pop(self, key: K, /, default: Any = MISSING) -> Any:
-        found = ask(self.store.dict_pop, self.name, hashed(key))
+        found = call_store(self.store.dict_pop, self.name, checked_key(key))
         if found:
             return found[0]
         if default is MISSING:
@@ -98,8 +99,8 @@ class Dict(Handle[DictCommands], MutableMapping[K, V]):
         return default
 
     def popitem(self) -> tuple[K, V]:
-        """Remove the item whose key was added last, and give it. Raises KeyError."""
-        found = ask(self.store.dict_pop_last, self.name)
+        """Remove and return the item whose key was added last. Raises KeyError if the dict is empty."""
+        found = call_store(self.store.dict_pop_last, self.name)
         if not found:
             raise KeyError("popitem(): dictionary is empty")
         return found[0], found[1]
@@ -109,17 +110,17 @@ class Dict(Handle[DictCommands], MutableMapping[K, V]):
     @overload
     def setdefault(self, key: K, default: V, /) -> V: ...
     def setdefault(self, key: K, default: Any = None, /) -> Any:
-        return ask(self.store.dict_set_default, self.name, hashed(key), default)
+        return call_store(self.store.dict_set_default, self.name, checked_key(key), default)
 
     def update(self, other: Any = (), /, **others: Any) -> None:
-        """As dict.update, in one entry of the log: nobody sees a part of it."""
-        ask(self.store.dict_update, self.name, dict(other, **others))
+        """Update like dict.update, atomically: one log entry."""
+        call_store(self.store.dict_update, self.name, dict(other, **others))
 
     def clear(self) -> None:
-        ask(self.store.dict_clear, self.name)
+        call_store(self.store.dict_clear, self.name)
 
     def copy(self) -> dict[K, V]:
-        """Its items as a plain dict."""
+        """Return the items as a plain dict."""
         return dict(self.items())
 
     def __or__(self, other: Mapping[Any, Any]) -> dict[Any, Any]:
@@ -132,40 +133,44 @@ class Dict(Handle[DictCommands], MutableMapping[K, V]):
         self.update(other)
         return self
 
-    # What Python's has not
+    # Methods that Python's dict lacks
+
+    def get_many(self, keys: Iterable[K]) -> dict[K, V]:
+        """Return the values of the keys that exist, by key, with one query."""
+        return call_store(self.store.dict_get_many, self.name, [checked_key(key) for key in keys])
 
     def set(self, key: K, value: V, *, ttl_seconds: float | None = None) -> None:
-        """Set the key, and have it gone after ttl_seconds, unless it is set again before."""
-        ask(self.store.dict_set, self.name, hashed(key), value, lasting(ttl_seconds))
+        """Set the key. It expires after ttl_seconds, unless it is set again before."""
+        call_store(self.store.dict_set, self.name, checked_key(key), value, checked_ttl(ttl_seconds))
 
     def expire(self, key: K, ttl_seconds: float | None) -> None:
-        """Have the key gone after so many seconds, whatever was said before; None: keep it. Raises KeyError."""
-        if not ask(self.store.dict_expire, self.name, hashed(key), lasting(ttl_seconds)):
+        """Let the key expire after ttl_seconds from now, in place of any earlier time; None: never. Raises KeyError."""
+        if not call_store(self.store.dict_expire, self.name, checked_key(key), checked_ttl(ttl_seconds)):
             raise KeyError(key)
 
     def ttl_seconds(self, key: K) -> float | None:
-        """For how many seconds the key will still be there; None if for ever, or if it is not."""
-        return ask(self.store.dict_seconds_left, self.name, hashed(key))
+        """Return the seconds until the key expires; None if it never does, or if it does not exist."""
+        return call_store(self.store.dict_seconds_left, self.name, checked_key(key))
 
     def incr(self, key: K, amount: Any = 1, *, start: Any = 0) -> V:
-        """Add to the number of the key, and give the sum. start: what a missing key has.
+        """Add to the number of the key, and return the sum. start: the value of a missing key.
 
-        int, float, Decimal. Raises WrongKind, a TypeError, if one of the two is no number.
+        Numbers are int, float or Decimal. Raises WrongKind, a TypeError, for anything else.
         """
-        sum: V = ask(self.store.dict_increase, self.name, hashed(key), amount, start)
+        sum: V = call_store(self.store.dict_increase, self.name, checked_key(key), amount, start)
         return sum
 
     def compare_and_set(self, key: K, expected: Any, value: Any, *, ttl_seconds: float | None = None) -> bool:
-        """Set the key if it has the expected value; whether it had.
+        """Set the key only if it has the expected value; return whether it was set.
 
-        expected: Dict.ABSENT if the key must not be there. value: Dict.ABSENT to delete it.
+        expected: Dict.ABSENT if the key must not exist. value: Dict.ABSENT to delete the key.
         """
-        guards: list[Guard] = [(self.name, hashed(key), [] if expected is MISSING else [expected])]
-        changes: list[Change] = [(self.name, key, [] if value is MISSING else [value], lasting(ttl_seconds))]
-        return ask(self.store.dicts_change, guards, changes)
+        guards: list[DictGuard] = [(self.name, checked_key(key), [] if expected is MISSING else [expected])]
+        changes: list[DictChange] = [(self.name, key, [] if value is MISSING else [value], checked_ttl(ttl_seconds))]
+        return call_store(self.store.dicts_change, guards, changes)
 
     ABSENT: Any = MISSING
-    """In compare_and_set: no value at all."""
+    """In compare_and_set: the key does not exist."""
 
     def watch(
         self,
@@ -175,34 +180,34 @@ class Dict(Handle[DictCommands], MutableMapping[K, V]):
         after: int | None = None,
         timeout_seconds: float | None = None,
     ) -> Watch[K, V]:
-        """Give what changes from now on, as it does: for change in accounts.watch("eu/"): ...
+        """Return an iterator over the changes from now on: for change in accounts.watch("eu/"): ...
 
-        prefix: only keys that begin so. initial: begin with what is there. timeout_seconds: end after so long without a
-        change; None: never. Who watches learns of the newest value of each key, though not of each that it had between.
-        It costs a query every now and then, and memory for the items watched.
+        prefix: only keys that start with it. initial: start with the present items. timeout_seconds: end after this
+        time without a change; None: never. The iterator returns the newest value of each changed key; intermediate
+        values may be skipped. It costs a query from time to time, and memory for a copy of the watched items.
 
-        after: go on where another watch was, whose `index` it is. What changed last may come again, and nothing is
-        missed: if too much has changed since, a FellBehind comes first. This one needs no memory for the items.
+        after: continue where another watch stopped, given its `index`. The last changes may be repeated, and none is
+        missed: if too much has changed since, the first item is a FellBehind. Such a watch keeps no copy of the items.
         """
 
         if not isinstance(prefix, str | bytes | None):
-            raise TypeError(f"prefix must be text or bytes, with which keys may begin, not {prefix!r}")
+            raise TypeError(f"prefix must be str or bytes, not {prefix!r}")
 
-        def look(place: Place | None) -> tuple[Place, list[Any] | None]:
-            now, changed = ask(self.store.dict_changed, self.name, place and tuple(place), prefix)
-            return Place(*now), changed
+        def look(place: WatchPosition | None) -> tuple[WatchPosition, list[Any] | None]:
+            now, changed = call_store(self.store.dict_changed, self.name, place and tuple(place), prefix)
+            return WatchPosition(*now), changed
 
         def read() -> Iterator[tuple[K, V]]:
-            return ((key, value) for key, value in self._pairs() if begins(key, prefix))
+            return ((key, value) for key, value in self._pairs() if matches_prefix(key, prefix))
 
-        what = changes_of(self.name)
-        return Watch(look, read, what, initial=initial, after=after, timeout_seconds=timeout_seconds)
+        what = change_topic(self.name)
+        return Watch(look, read, what, initial=initial, after=after, timeout_seconds=timeout_seconds, store=self.store)
 
     def _pairs(self) -> Iterator[tuple[K, V]]:
         return ((key, value) for key, value in read_pages(self._page_of_items, lambda item: item[0]))
 
-    def _page_of_items(self, position: int, removed_before: int) -> Page:
-        return ask(self.store.dict_page, self.name, position, removed_before, True)
+    def _page_of_items(self, position: int, removed_before: int) -> StructurePage:
+        return call_store(self.store.dict_page, self.name, position, removed_before, True)
 
-    def _page_of_keys(self, position: int, removed_before: int) -> Page:
-        return ask(self.store.dict_page, self.name, position, removed_before, False)
+    def _page_of_keys(self, position: int, removed_before: int) -> StructurePage:
+        return call_store(self.store.dict_page, self.name, position, removed_before, False)

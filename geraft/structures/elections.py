@@ -1,4 +1,4 @@
-"""Election and Party: who leads, and who is there."""
+"""Election: leader election among processes. Party: a list of the processes that are alive."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from types import TracebackType
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 from geraft.structures.claim_state import ClaimCommands
-from geraft.structures.claims import LEASE_SECONDS, Claim, deadline_of
-from geraft.structures.handle import ask
+from geraft.structures.claims import LEASE_SECONDS, ClaimHandle, deadline_after
+from geraft.structures.handle import call_store
 from geraft.structures.lease_renewer import Lease, Token
 
 P = ParamSpec("P")
@@ -19,15 +19,15 @@ R = TypeVar("R")
 
 
 class Leader(NamedTuple):
-    """Who leads, since when (UTC), and under which fencing token."""
+    """The elected candidate, the time of its election (UTC), and its fencing token."""
 
     candidate: Any
     since: datetime
     token: Token
 
 
-class _Named(Claim):
-    """A claim that says who holds it."""
+class _Named(ClaimHandle):
+    """A claim whose holder has a name."""
 
     def __init__(
         self, store: ClaimCommands, name: str, member: Any = None, *, lease_seconds: float = LEASE_SECONDS
@@ -37,7 +37,7 @@ class _Named(Claim):
         self.member = f"{socket.gethostname()}:{os.getpid()}" if member is None else member
 
     def _leases(self) -> list[Lease]:
-        """Other threads may stand there for others: who is named means himself."""
+        """Return the leases of this member, as other threads may hold some for other members."""
         return [one for one in super()._leases() if not self._is_named or _member_of(one) == self.member]
 
 
@@ -47,80 +47,84 @@ def _member_of(lease: Lease) -> Any:
 
 
 class Election(_Named):
-    """One of many leads, until he resigns or dies; then the next one does, in the order of coming.
+    """Leader election: one candidate leads until it resigns or dies; then the next one does, in FIFO order.
 
         election = store.election("main", "host-1")
-        election.run(lead)  # blocks; calls lead() once this candidate is elected, and resigns at its end
+        election.run(lead)  # blocks until elected, calls lead(), and resigns when it returns
 
-    The candidate is host and process if you name none. Whoever leads may lose that as one loses a Lock: `lost`, `check`
-    and `token` are as there.
+    The default candidate is host name and process id. Leadership can be lost like a Lock: `lost`, `check` and `token`
+    work as they do there.
     """
 
     kind = "election"
 
     def acquire(self, timeout_seconds: float | None = None) -> bool:
-        """Stand for election, and block until elected; whether that came true in time."""
-        return self._take(deadline_of(timeout_seconds), self.member)
+        """Stand for election, and block until elected, for at most timeout_seconds; return whether this candidate was
+        elected.
+        """
+        return self._take(deadline_after(timeout_seconds), self.member)
 
     def resign(self) -> None:
-        """Let the next one lead. Raises RuntimeError if this process does not, LeaseLost if it was replaced before."""
+        """Let the next candidate lead. Raises RuntimeError if this process does not lead, LeaseLost if it was replaced
+        before.
+        """
         self.release()
 
     def run(self, lead: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call the function once elected, and resign when it ends. Gives what it returned."""
+        """Call the function once elected, and resign when it ends. Returns its result."""
         with self:
             return lead(*args, **kwargs)
 
     @property
     def leader(self) -> Leader | None:
-        """Who leads; None if nobody does."""
-        found = ask(self.store.claim_holders, self.kind, self.name)
+        """The present leader; None if there is none."""
+        found = call_store(self.store.claim_holders, self.kind, self.name)
         if not found:
             return None
         about, generation, number, since = found[0]
         return Leader(about, datetime.fromtimestamp(since, UTC), Token(generation, number))
 
     def contenders(self) -> list[Any]:
-        """Who leads, and then who waits, the next one first."""
-        leaders = [about for about, *_ in ask(self.store.claim_holders, self.kind, self.name)]
-        return leaders + ask(self.store.claim_waiting, self.kind, self.name)
+        """Return the leader, then the waiting candidates, the next one first."""
+        leaders = [about for about, *_ in call_store(self.store.claim_holders, self.kind, self.name)]
+        return leaders + call_store(self.store.claim_waiting, self.kind, self.name)
 
 
 class Party(_Named):
-    """Who is there: each member for as long as its process lives, or until it leaves.
+    """Group membership: each member is listed while its process lives, or until it leaves.
 
         with store.party("workers", "host-3") as workers:
             share = len(workers)
 
-    The member is host and process if you name none; it may be anything that tells others of you, as an address.
+    The default member is host name and process id; it may be any value that is useful to others, such as an address.
     """
 
     kind = "party"
     exclusive = False
 
     def acquire(self) -> bool:
-        """Come in; blocks until the others can see it. Once is enough for a member: a second time changes nothing."""
+        """Join; blocks until the others see this member. Joining again changes nothing."""
         return self._own() is not None or self._take(None, self.member)
 
     def join(self) -> None:
-        """Come in, as at the beginning of a with block."""
+        """Join, as at the start of a with block."""
         self.acquire()
 
     def leave(self) -> None:
-        """Go, as at the end of a with block; does nothing if this member is not there."""
+        """Leave, as at the end of a with block; does nothing if this member has not joined."""
         if self._own() is not None:
             self.release()
 
-    def __exit__(
+    def _leave(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Leave, if this member is still there. Raises LeaseLost if the others took it for dead meanwhile."""
+        """Leave, if this member is still listed. Raises LeaseLost if its lease had ended before."""
         if self._own() is not None:
-            super().__exit__(kind, error, traceback)
+            super()._leave(kind, error, traceback)
 
     def __iter__(self) -> Iterator[Any]:
-        """The members, in the order of their coming."""
-        return iter([about for about, *_ in ask(self.store.claim_holders, self.kind, self.name)])
+        """Iterate over the members, in the order in which they joined."""
+        return iter([about for about, *_ in call_store(self.store.claim_holders, self.kind, self.name)])
 
     def __len__(self) -> int:
-        return len(ask(self.store.claim_holders, self.kind, self.name))
+        return len(call_store(self.store.claim_holders, self.kind, self.name))

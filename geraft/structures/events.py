@@ -1,17 +1,17 @@
-"""Event: as threading.Event, for all callers of a cluster; and its state on the nodes."""
+"""Event: threading.Event for all processes that use a cluster; and its state on the nodes."""
 
 from __future__ import annotations
 
 from geraft.objects.methods import command, query
-from geraft.structures.claims import deadline_of
-from geraft.structures.handle import Handle, ask
-from geraft.structures.state import Frame, Structure, structure
-from geraft.watches.notifications import tell, wait_for
+from geraft.structures.claims import deadline_after
+from geraft.structures.handle import StructureHandle, call_store
+from geraft.structures.state import Structure, StructureState, register_structure
+from geraft.watches.notifications import notify, wait_for
 
 
-@structure
+@register_structure
 class EventState(Structure):
-    """It is there while the event is set."""
+    """Exists while the event is set."""
 
     kind = "event"
 
@@ -19,13 +19,13 @@ class EventState(Structure):
         return False
 
 
-class EventCommands(Frame):
-    """What an event can do."""
+class EventCommands(StructureState):
+    """Commands and queries of events."""
 
     @command
     def event_set(self, name: str) -> None:
         self._find_or_add(EventState, name)
-        tell(("event", name))
+        notify(("event", name))
 
     @command
     def event_clear(self, name: str) -> None:
@@ -37,8 +37,8 @@ class EventCommands(Frame):
         return self._find(EventState, name) is not None
 
 
-class Event(Handle[EventCommands]):
-    """Something that has happened or not. It is used as threading.Event.
+class Event(StructureHandle[EventCommands]):
+    """A flag that callers can wait for, with the interface of threading.Event.
 
     store.event("imported").set()
     store.event("imported").wait()
@@ -47,15 +47,22 @@ class Event(Handle[EventCommands]):
     kind = "event"
 
     def is_set(self) -> bool:
-        return ask(self.store.event_is_set, self.name)
+        return call_store(self.store.event_is_set, self.name)
 
     def set(self) -> None:
-        """All who wait go on, and whoever waits later does not block."""
-        ask(self.store.event_set, self.name)
+        """Set the event: all waiting callers continue, and later ones do not block."""
+        call_store(self.store.event_set, self.name)
 
     def clear(self) -> None:
-        ask(self.store.event_clear, self.name)
+        call_store(self.store.event_clear, self.name)
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Block until it is set, for at most `timeout` seconds; whether it is."""
-        return wait_for(lambda: self.is_set() or None, ("event", self.name), deadline_of(timeout)) is not None
+        """Block until the event is set, for at most `timeout` seconds; return whether it is set.
+
+        Raises the errors of a query, such as NoLeader, if the cluster could not be reached.
+        """
+        what = ("event", self.name)
+        return (
+            wait_for(lambda: self.is_set() or None, what, deadline_after(timeout), self.store, answered=False)
+            is not None
+        )

@@ -1,4 +1,4 @@
-"""Flags: what is switched on for whom, read from memory."""
+"""Flags: feature flags that are read from memory."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from geraft.structures.dicts import Dict
 from geraft.threads.native import monotonic
 
 REFRESH_SECONDS = 1.0
-"""How old a switch may be when it is read."""
+"""Maximum age of the cached flags."""
 
 
 @register_type(name="geraft.Flag")
 @dataclass(frozen=True)
 class Flag:
-    """A switch. share: for which part of all subjects it is on, from 0 to 1. subjects: for these in any case."""
+    """A feature flag: on for a share of all subjects, from 0 to 1, and in any case for those in `subjects`."""
 
     share: float = 1.0
     subjects: frozenset[Any] = frozenset()
 
     def is_on(self, name: str, subject: Any) -> bool:
-        """For a subject always the same, and growing shares only add subjects."""
+        """Return whether the flag is on for the subject. The answer is stable: a growing share only adds subjects."""
         if self.share >= 1 or subject in self.subjects:
             return True
         if self.share <= 0 or subject is None:
@@ -36,14 +36,14 @@ class Flag:
 
 
 class Flags:
-    """Switches for parts of a program, as new features, for all its processes.
+    """Feature flags, shared by all processes of a program.
 
         flags = store.flags("features")
         flags.set("new-search", share=0.1, subjects=["ann"])
         if flags.is_on("new-search", user.name): ...
 
-    Keep the object: it reads from its memory, and asks its node once a second at most. They are kept as a dict of that
-    name, with a Flag for each.
+    Keep the object: it reads from its own memory, and queries its node at most once a second. The flags are stored as a
+    dict of the same name, with one Flag for each key.
     """
 
     def __init__(self, store: DictCommands, name: str, *, refresh_seconds: float = REFRESH_SECONDS) -> None:
@@ -57,9 +57,10 @@ class Flags:
         return f"<geraft flags {self._dict.name!r}>"
 
     def is_on(self, flag: str, subject: Any = None, default: bool = False) -> bool:
-        """Whether it is on, for a subject if it is on for a part of them. default: for one that was never set.
+        """Return whether the flag is on: for this subject, if it is on for some of them only. default: for a flag never
+        set.
 
-        While no node can be asked it answers with what it knows; raises NothingHappened errors if that is nothing yet.
+        If no node can be reached, the cached flags are used; without any, this raises a NothingHappened error.
         """
         if monotonic() - self._read_at > self._refresh_seconds:
             try:
@@ -72,7 +73,7 @@ class Flags:
         return default if found is None else found.is_on(flag, subject)
 
     def set(self, flag: str, on: bool = True, *, share: float | None = None, subjects: Iterable[Any] = ()) -> None:
-        """Switch it on or off for all; or on for a share of all subjects, from 0 to 1, and for these subjects."""
+        """Switch the flag on or off for all; or on for a share of all subjects, from 0 to 1, and for the given ones."""
         if share is not None and not 0 <= share <= 1:
             raise ValueError(f"share must be from 0 to 1, not {share!r}")
         if isinstance(subjects, str | bytes):
@@ -84,9 +85,9 @@ class Flags:
         self._known = {**self._known, flag: Flag(share, subjects)}
 
     def remove(self, flag: str) -> None:
-        """Forget it: is_on gives its default again. One that was never set is no error."""
+        """Delete the flag: is_on returns its default again. A missing flag is not an error."""
         self._dict.pop(flag, None)
 
     def all(self) -> dict[str, Flag]:
-        """Every switch by name, as it is now."""
+        """Return all flags by name, read from the cluster."""
         return self._dict.copy()

@@ -1,27 +1,31 @@
-"""What a structure and its items count in the hash of the state, by which the nodes find out whether theirs differ."""
+"""The share of a structure in the hash of the state, by which nodes detect that their states differ."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from decimal import Decimal
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 from zlib import crc32
 
 from geraft.objects.values import pack
-from geraft.replicated.state_hash import spread
+from geraft.replicated.layered_dict import LayeredDict
+from geraft.replicated.state_hash import GradualHash, encode_hash, mix_checksum
 
 MISSING = object()
-WHOLE_MAX = 1000
-"""So much counts of a list, or of what waits in a queue: the first half and the last half of that."""
+HASHED_ITEMS_MAX = 1000
+"""Maximum number of hashed items of a list or of waiting claims. Of longer ones, the first and the last half of this
+number are hashed.
+"""
 
 
-def hash_of_items(
+def make_item_hash(
     items: Mapping[Any, Any], pack: Callable[[Any], bytes], part: Callable[[Any], Any] | None = None
 ) -> Callable[[Any], int]:
-    """What gives for a key what its item counts, 0 if there is none. It is called twice for each write.
+    """Return a function that hashes the item of a key, 0 if there is none. It is called twice for each write.
 
-    pack: of new_packer. part: what counts of a value, if not all does.
+    pack: from new_packer. part: selects the hashed part of a value.
     """
 
     def hash_of(key: Any) -> int:
@@ -31,19 +35,46 @@ def hash_of_items(
         if part is not None:
             value = part(value)
         checksum = crc32(pack([key if type(key) is str else _as_key(key), value]))
-        return checksum * checksum + 1  # as spread does
+        return checksum * checksum + 1  # mix_checksum, inlined
 
     return hash_of
 
 
-def of_structure(kind: str, name: str, attributes: Mapping[str, Any], items: int) -> int:
-    """A structure. attributes: those that count as a whole. items: what the others count together."""
-    packed = pack([kind, name, items % 2**64, {key: _in_short(value) for key, value in attributes.items()}])
-    return spread(crc32(packed))
+def hash_structure(kind: str, name: str, parts: dict[str, Any], items: int) -> int:
+    """Return the hash of a structure. parts: from hashed_parts. items: the sum of the hashes of its items."""
+    return mix_checksum(crc32(pack([kind, name, items % 2**64, parts])))
+
+
+def hashed_parts(attributes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what is hashed of the attributes that are hashed as a whole."""
+    return {key: _hashed_part(value) for key, value in attributes.items()}
+
+
+class LargeStructure(NamedTuple):
+    """A structure as it was when a hash of the state began. items: computes the sum of the hashes of its items."""
+
+    kind: str
+    name: str
+    parts: dict[str, Any]
+    items: GradualHash
+
+
+class GradualStructuresHash(NamedTuple):
+    """The hash of all structures at one moment. others: the sum of the hashes of those that are not large."""
+
+    others: int
+    large: list[LargeStructure]
+
+    def complete(self, guard: AbstractContextManager[Any], pause: Callable[[], None]) -> bytes:
+        """Compute the hash beside commands, as GradualHash.complete."""
+        hash = self.others
+        for one in self.large:
+            hash += hash_structure(one.kind, one.name, one.parts, one.items.complete(guard, pause))
+        return encode_hash(hash)
 
 
 def _as_key(key: Any) -> bytes:
-    """The same for keys that a dict takes for one, as 1 and True."""
+    """Return the same bytes for keys that a dict considers equal, such as 1 and True."""
     kind = type(key)
     if kind is str:
         return bytes(b"s" + key.encode())
@@ -60,9 +91,9 @@ def _as_key(key: Any) -> bytes:
     return b"p" + pack(key)
 
 
-def _in_short(value: Any) -> Any:
-    if not isinstance(value, Mapping | Sequence) or len(value) <= WHOLE_MAX or isinstance(value, str | bytes):
-        return value
+def _hashed_part(value: Any) -> Any:
+    if not isinstance(value, Mapping | Sequence) or len(value) <= HASHED_ITEMS_MAX or isinstance(value, str | bytes):
+        return dict(value) if isinstance(value, LayeredDict) else value
     one_way: Any = value.items() if isinstance(value, Mapping) else value
-    half = WHOLE_MAX // 2
+    half = HASHED_ITEMS_MAX // 2
     return [len(value), *islice(one_way, half), *islice(reversed(one_way), half)]

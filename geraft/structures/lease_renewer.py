@@ -1,48 +1,58 @@
-"""Keeper: renews the leases that a process has in a cluster, in a thread of its own, and tells when one is lost."""
+"""LeaseRenewer: a thread that renews the leases of this process in a cluster, and reports lost ones."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable
+from _queue import Empty, SimpleQueue
+from collections.abc import Iterable
+from math import inf
 from typing import Any, NamedTuple
+from weakref import ref
 
 import gevent
 
 from geraft import signals
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError, GeraftError, LeaseLost
-from geraft.structures.lease_state import BROKEN, GONE, LeaseCommands, Standing
-from geraft.threads.backends import NATIVE, Threads, threads_of_users
+from geraft.structures.lease_state import BROKEN, GONE, ClaimStatus, LeaseCommands
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
 from geraft.threads.native import fork_generation, fork_lock, monotonic, native_lock, start_native_thread
 from geraft.threads.waiters import Waiter, finish
 
 log = Logger(__name__)
 
 CLOCK_DRIFT_MAX = 0.1
-"""The most by which the clocks of two machines may differ in speed, as in Config."""
-SURE = (1 - CLOCK_DRIFT_MAX) / (1 + CLOCK_DRIFT_MAX)
-"""The part of a lease for which its holder may rely on it: his clock may be slow, and the cluster's fast."""
-RENEWALS = 3
-"""So often a lease is renewed in the time that it lasts."""
+"""Maximum relative difference in speed between the clocks of two machines, as in Config."""
+SAFE_FRACTION = (1 - CLOCK_DRIFT_MAX) / (1 + CLOCK_DRIFT_MAX)
+"""The part of a lease during which its holder can rely on it, if its clock is slow and the cluster's is fast."""
+RENEWALS_PER_LEASE = 3
+"""How often a lease is renewed within its duration."""
 IDLE_SECONDS = 5.0
-"""For so long the thread waits for another lease before it ends."""
+"""How long the thread waits for another lease before it ends."""
 ATTEMPT_SECONDS = 2.0
-"""How long one attempt to renew may take."""
+"""Time limit of one attempt to renew."""
+INTERRUPTED_WAIT_SECONDS = 1.0
+"""How long an exception of a signal handler is delayed until the cluster has ended what the interrupted call may have
+taken.
+"""
 
 
 class Token(NamedTuple):
-    """A fencing token. Of two holders of the same thing the later one has the higher token, so a store that refuses
-    lower ones than it has seen is safe from a holder who does not know yet that his time is over."""
+    """A fencing token: each later holder of the same thing has a higher one.
+
+    A storage system that refuses tokens lower than the highest it has seen is safe from a holder that does not know yet
+    that its lease has ended.
+    """
 
     generation: int
     number: int
 
 
 class Lease:
-    """What a caller claims in a cluster, and for how long he may be sure of it.
+    """A claim in a cluster, and the time for which its holder can rely on it.
 
-    asked_at: when the request began that the cluster acknowledged. Time is counted from there, on a clock that goes on
-    while the machine sleeps.
+    asked_at: the start of the request that the cluster acknowledged. Time is counted from there, on a clock that
+    continues while the machine sleeps.
     """
 
     def __init__(self, kind: str, name: str, seconds: float, exclusive: bool, sender: object) -> None:
@@ -52,154 +62,215 @@ class Lease:
         self.seconds = seconds
         self.claim = os.urandom(12)
         self.owner = gevent.getcurrent()
-        """The thread or greenlet that asked for it."""
+        """The thread or greenlet that acquired it."""
         self.depth = 1
-        """How often its owner has it, if he may have it more than once."""
+        """How often its owner has acquired it, if it is reentrant."""
         self.sender = sender
+        self.holder: ref[Any] | None = None
+        """A reference to an object that exists while the lease is wanted; None if there is no such object."""
         self.token: Token | None = None
         self.gone = False
         self.renew_at = 0.0
-        self._sure_until = 0.0
+        self._safe_until = 0.0
         self._forks = fork_generation()
 
-    def renewed(self, asked_at: float, standing: Standing) -> None:
-        """The cluster has acknowledged a request that began at that time."""
+    def renewed(self, asked_at: float, standing: ClaimStatus, seconds: float = 0.0) -> None:
+        """Record the cluster's answer to a request that began at asked_at. seconds: of this lease, if it is shorter."""
         if standing in (GONE, BROKEN):
             self.gone = True
             return
-        self.renew_at = asked_at + self.seconds / RENEWALS
-        self._sure_until = asked_at + self.seconds * SURE
+        seconds = seconds or self.seconds
+        self.renew_at = asked_at + seconds / RENEWALS_PER_LEASE
+        self._safe_until = asked_at + seconds * SAFE_FRACTION
         if len(standing) == 2:
             self.token = Token(*standing)
 
     @property
+    def is_abandoned(self) -> bool:
+        """Whether its holder no longer exists: an exception prevented the release."""
+        return self.holder is not None and self.holder() is None
+
+    @property
     def holds(self) -> bool:
-        """Whether nobody else can have it now. Never in a forked child: it is the parent's."""
-        return not self.gone and monotonic() < self._sure_until and self._forks == fork_generation()
+        """Whether no other process can hold it now. False in a forked child: the lease belongs to the parent."""
+        return not self.gone and monotonic() < self._safe_until and self._forks == fork_generation()
 
     @property
     def seconds_left(self) -> float:
-        return self._sure_until - monotonic()
+        return self._safe_until - monotonic()
 
     def check(self) -> None:
-        """Raises LeaseLost unless it holds."""
+        """Raises LeaseLost unless the lease holds."""
         if not self.holds:
-            raise LeaseLost(f"the {self.kind} {self.name!r} may belong to somebody else by now: its lease has ended")
+            raise LeaseLost(f"the {self.kind} {self.name!r} may be held by another process: its lease has ended")
 
 
-class Held:
-    """Something that a caller has for as long as his process renews its lease."""
+class LeasedItem:
+    """Something that a caller holds while this process renews its lease."""
 
     def __init__(self, lease: Lease) -> None:
         self._lease = lease
 
     @property
     def token(self) -> Token:
-        """The fencing token: whoever has the same thing later has a higher one."""
+        """The fencing token: each later holder of the same thing has a higher one."""
         assert self._lease.token is not None
         return self._lease.token
 
     def check(self) -> None:
-        """Raises LeaseLost if somebody else may have it by now. Asks nobody."""
+        """Raises LeaseLost if another process may hold it now. Does not block."""
         self._lease.check()
 
 
-class Keeper:
-    """All leases of a process in one cluster. Any thread.
+class LeaseRenewer:
+    """Renews all leases of this process in one cluster. Safe in any thread.
 
-    One command renews all that are due. The thread ends some seconds after the last lease.
+    One command renews all leases that are due. The thread ends some seconds after the last lease. A signal handler may
+    raise in any method that callers use; the other leases are renewed nevertheless.
     """
 
     def __init__(self, store: LeaseCommands) -> None:
         self._store = store
         self._lock = native_lock()
         self._leases: dict[bytes, Lease] = {}
-        self._ending: list[Lease] = []
-        self._sleeper: Waiter | None = None
-        self._wakes_at = 0.0
+        self._news: SimpleQueue[Any] = SimpleQueue()
+        """Leases to end, and waiters to finish after that. Any other item lets the thread check all leases again."""
+        self._wakes_at = inf
         self._runs = False
         self.forks = fork_generation()
-        self._threads: Threads = NATIVE
+        self._threads: ThreadBackend = NATIVE_THREADS
 
-    def add(self, lease: Lease) -> None:
-        """Renew it from now on."""
-        self._begin(lambda: self._leases.update({lease.claim: lease}), lease.renew_at)
+    def add(self, lease: Lease, holder: object = None) -> None:
+        """Renew the lease from now on. holder: end the lease when this object no longer exists."""
+        if holder is not None:
+            self.hold(lease, holder)
+        self._leases[lease.claim] = lease
+        if lease.renew_at < self._wakes_at:
+            self._news.put(None)
+        self._run_thread()
+
+    def hold(self, lease: Lease, holder: object) -> None:
+        """Renew the lease while this object exists, in place of an earlier holder."""
+        # Python would discard an exception of a signal handler in a Python callback. This one is C code.
+        lease.holder = ref(holder, self._news.put)
 
     def forget(self, lease: Lease) -> None:
+        """Stop renewing the lease."""
         self._leases.pop(lease.claim, None)
+        lease.holder = None
 
     def end(self, lease: Lease) -> None:
-        """Give it up soon, beside what the caller does."""
+        """End the lease in the background."""
         self.forget(lease)
-        self._begin(lambda: self._ending.append(lease), 0.0)
+        self._news.put(lease)
+        self._run_thread()
+
+    def end_failed(self, leases: Iterable[Lease], error: BaseException) -> None:
+        """End the leases that a failed call may have acquired.
+
+        If the error did not come from the cluster, a signal handler interrupted the caller, whose command may still be
+        applied. Then this blocks until the leases have been ended after it, so that others can acquire them.
+        """
+        ended = None if isinstance(error, GeraftError) else Waiter()
+        for lease in leases:
+            self.forget(lease)
+            self._news.put(lease)
+        self._news.put(ended)
+        self._run_thread()
+        if ended is not None:
+            ended.wait(INTERRUPTED_WAIT_SECONDS)
 
     def of(self, kind: str, name: str, exclusive: bool) -> list[Lease]:
-        """What this process holds of that name, the latest first."""
+        """Return the leases that this process holds under the name, the latest first."""
         place = kind, name, exclusive
         leases = [one for one in [*self._leases.values()] if one.token is not None]
         return [one for one in reversed(leases) if (one.kind, one.name, one.exclusive) == place]
 
-    def _begin(self, change: Callable[[], None], due_at: float) -> None:
-        """Make the change, and see to it that the thread runs and looks at it in time."""
+    def _run_thread(self) -> None:
+        """Start the thread if it is not running."""
         try:
-            self._threads = threads_of_users()
+            self._threads = user_code_backend()
         except ConfigError:
-            pass  # then the thread of an earlier caller tells of losses
-        with self._lock:
-            change()
-            begins, self._runs = not self._runs, True
-            sleeper = None
-            if due_at < self._wakes_at:
-                sleeper, self._sleeper = self._sleeper, None
-        if sleeper is not None:
-            finish([sleeper], [None])
-        if begins:
-            start_native_thread(self._run, name="geraft leases")
+            pass  # the backend of an earlier caller reports lost leases
+        begins = False
+        try:
+            with self._lock:
+                begins, self._runs = not self._runs, True
+            if begins:
+                start_native_thread(self._run, name="geraft leases")
+        except BaseException:
+            if begins:
+                self._runs = False  # the next caller starts it; a second thread is harmless
+            raise
 
     def _run(self) -> None:
         idle_since = monotonic()
         while True:
-            with self._lock:
-                now = monotonic()
-                live = [one for one in [*self._leases.values()] if not one.gone]
-                if live or self._ending:
-                    idle_since = now
-                elif now - idle_since >= IDLE_SECONDS:
-                    self._runs = False
-                    return
-                pause_seconds = min([*[one.renew_at for one in live], now + IDLE_SECONDS]) - now
-                sleeper = None
-                if pause_seconds > 0 and not self._ending:
-                    sleeper = self._sleeper = Waiter()
-                    self._wakes_at = now + pause_seconds
-            if sleeper is not None:
-                sleeper.wait(pause_seconds)
             try:
-                self._end_some()
-                self._renew([one for one in [*self._leases.values()] if not one.gone and one.renew_at <= monotonic()])
+                ending = self._news.get(timeout=self._pause_seconds())
+            except Empty:
+                ending = None
+            try:
+                if isinstance(ending, Lease):
+                    self._end(ending)
+                elif isinstance(ending, Waiter):
+                    finish([ending], [None])
+                for lease in [one for one in [*self._leases.values()] if one.is_abandoned]:
+                    self.forget(lease)
+                    self._end(lease)
+                self._renew(self._due())
             except Exception:
                 log.exception("leases can't be renewed")
                 Waiter().wait(1.0)
+            if any(not one.gone for one in [*self._leases.values()]):
+                idle_since = monotonic()
+            elif monotonic() - idle_since >= IDLE_SECONDS:
+                with self._lock:
+                    if self._news.empty():
+                        self._runs = False
+                        return
 
-    def _end_some(self) -> None:
-        ending, self._ending = self._ending, []
-        for lease in ending:
-            try:
-                self._quickly(ATTEMPT_SECONDS).claim_end(lease.name, lease.claim)
-            except GeraftError as error:
-                log.info("the %s %r is free when its lease has ended: %s", lease.kind, lease.name, error)
+    def _due(self) -> list[Lease]:
+        """Return the leases to renew: once one is due, all that are due within half of their interval.
+
+        So leases that were acquired at different times soon share one command.
+        """
+        now = monotonic()
+        renewable = [one for one in [*self._leases.values()] if not one.gone]
+        if not any(one.renew_at <= now for one in renewable):
+            return []
+        return [one for one in renewable if one.renew_at - now <= one.seconds / RENEWALS_PER_LEASE / 2]
+
+    def _pause_seconds(self) -> float:
+        """Return how long the thread may sleep. Adding a lease that is due earlier wakes it."""
+        self._wakes_at = inf  # a lease that is added during the calculation wakes the thread in any case
+        now = monotonic()
+        due = [one.renew_at for one in [*self._leases.values()] if not one.gone]
+        self._wakes_at = min([*due, now + IDLE_SECONDS])
+        return max(self._wakes_at - now, 0.0)
+
+    def _end(self, lease: Lease) -> None:
+        try:
+            self._quickly(ATTEMPT_SECONDS).claim_end(lease.name, lease.claim)
+        except GeraftError as error:
+            log.info(
+                "the %s %r could not be released, and is free when its lease has ended: %s",
+                lease.kind,
+                lease.name,
+                error,
+            )
 
     def _renew(self, due: list[Lease]) -> None:
         if not due:
             return
         asked_at = monotonic()
         left_seconds = min(one.seconds_left for one in due)
-        standings: Iterable[Standing | None]
+        standings: Iterable[ClaimStatus | None]
         try:
             store = self._quickly(min(max(left_seconds, 0.1), ATTEMPT_SECONDS))
             standings = store.claims_renew([(one.name, one.claim, one.seconds) for one in due])
         except GeraftError as error:
-            log.info("%d leases could not be renewed, which is tried again: %s", len(due), error)
+            log.info("%d leases could not be renewed, trying again: %s", len(due), error)
             standings = [None] * len(due)
         for lease, standing in zip(due, standings, strict=True):
             if standing is not None:
@@ -207,7 +278,7 @@ class Keeper:
             else:
                 lease.renew_at = monotonic() + min(lease.seconds / 20, 1.0)
             if not lease.holds and lease.claim in self._leases:
-                lease.gone = True  # it stays here until its holder gives it back, and is told
+                lease.gone = True  # it stays in _leases until its holder releases it, and gets LeaseLost
                 if lease.token is not None:
                     self._tell(lease)
 
@@ -225,13 +296,13 @@ class Keeper:
             self._threads.start(send, name="geraft lease lost")
 
 
-def keeper_of(store: LeaseCommands) -> Keeper:
-    """The one for all objects that reach the same cluster by the same node or client."""
+def renewer_of(store: LeaseCommands) -> LeaseRenewer:
+    """Return the LeaseRenewer shared by all objects that reach the cluster through the same node or client."""
     kept = store._geraft_kept()
-    keeper: Keeper | None = kept.get("keeper")
-    if keeper is None or keeper.forks != fork_generation():  # the leases are the parent's, and so was the thread
+    keeper: LeaseRenewer | None = kept.get("keeper")
+    if keeper is None or keeper.forks != fork_generation():  # leases and thread belong to the parent process
         with fork_lock():
             keeper = kept.get("keeper")
             if keeper is None or keeper.forks != fork_generation():
-                keeper = kept["keeper"] = Keeper(store)
+                keeper = kept["keeper"] = LeaseRenewer(store)
     return keeper

@@ -1,39 +1,39 @@
-"""Leases on the nodes: what callers claim is theirs for a time, and longer if they renew it.
+"""Leases on the nodes: claims that end after a time unless their callers renew them.
 
-A claim is a random id that its caller draws, so a call may be repeated. Unless its caller renews it, it is gone,
-whether it is held or waits. So nothing stays of callers that die.
+A claim is a random id that its caller draws, so the call can be repeated. A claim that is not renewed is removed,
+whether it is held or waits. So dead callers leave nothing behind.
 """
 
 from __future__ import annotations
 
 from geraft.errors import Refused
 from geraft.objects.methods import command, query
-from geraft.structures.state import Frame, Structure, check_seconds
+from geraft.structures.state import Structure, StructureState, check_seconds
 
-Standing = list[int]
-"""What a claim has come to: [generation, number], the fencing token of one that is held; or one of these."""
-WAITS: Standing = [0]
-GONE: Standing = []
-BROKEN: Standing = [-1]
-"""It will never be held."""
+ClaimStatus = list[int]
+"""The status of a claim: [generation, number], the fencing token of one that is held; or one of the constants below."""
+WAITING: ClaimStatus = [0]
+GONE: ClaimStatus = []
+BROKEN: ClaimStatus = [-1]
+"""The claim will never be held."""
 
 
 class Leased(Structure):
-    """A structure of which callers claim something. The deadline of a claim is the claim itself."""
+    """A structure that callers hold claims of. The key of a claim's deadline is the claim itself."""
 
-    def standing(self, claim: bytes) -> Standing:
+    def standing(self, claim: bytes) -> ClaimStatus:
         raise NotImplementedError
 
-    def remove(self, frame: Frame, name: str, claim: bytes) -> None:
-        """End a claim, as its caller gave it up or did not renew it."""
+    def remove(self, state: StructureState, name: str, claim: bytes) -> None:
+        """End a claim, because its caller released it or did not renew it."""
         raise NotImplementedError
 
-    def fall_due(self, frame: Frame, name: str, what: bytes) -> None:
-        self.remove(frame, name, what)
+    def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
+        self.remove(state, name, what)
 
 
-class LeaseCommands(Frame):
-    """What is done with claims, whatever they are for."""
+class LeaseCommands(StructureState):
+    """Commands and queries of leases, common to all kinds of claims."""
 
     def _leased(self, name: str) -> Leased | None:
         found = self._held.get(name)
@@ -41,8 +41,8 @@ class LeaseCommands(Frame):
         return found if isinstance(found, Leased) else None
 
     @command
-    def claims_renew(self, claims: list[tuple[str, bytes, float]]) -> list[Standing]:
-        """Let each claim, given with its name, last for so many seconds from now on."""
+    def claims_renew(self, claims: list[tuple[str, bytes, float]]) -> list[ClaimStatus]:
+        """Renew claims, each given as its name, its id and the duration of its lease from now on."""
         for _, _, seconds in claims:
             check_seconds(seconds)
         standings = []
@@ -50,27 +50,27 @@ class LeaseCommands(Frame):
             held = self._leased(name)
             standing = GONE if held is None else held.standing(claim)
             if standing is not GONE and standing is not BROKEN:
-                self._fall_due_in(name, claim, seconds)
+                self._set_deadline(name, claim, seconds)
             standings.append(standing)
         return standings
 
     @command
-    def claim_end(self, name: str, claim: bytes, if_waiting: bool = False) -> Standing:
-        """Give it up, held or not; with if_waiting only if it is not held yet. What it was before."""
+    def claim_end(self, name: str, claim: bytes, if_waiting: bool = False) -> ClaimStatus:
+        """End a claim; with if_waiting, only if it is not held yet. Returns its previous status."""
         held = self._leased(name)
         standing = GONE if held is None else held.standing(claim)
-        if held is not None and standing is not GONE and (standing is WAITS or not if_waiting):
+        if held is not None and standing is not GONE and (standing is WAITING or not if_waiting):
             held.remove(self, name, claim)
             self._drop_if_empty(name)
         return standing
 
     @query
-    def claim_standing(self, name: str, claim: bytes) -> Standing:
+    def claim_standing(self, name: str, claim: bytes) -> ClaimStatus:
         held = self._leased(name)
         return GONE if held is None else held.standing(claim)
 
 
 def check_claim(claim: bytes) -> None:
-    """Raises Refused for what can't be the name of a deadline."""
+    """Raises Refused unless the claim is bytes."""
     if type(claim) is not bytes:
         raise Refused("a claim must be bytes")

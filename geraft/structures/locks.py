@@ -1,84 +1,72 @@
-"""Lock, RLock, RWLock and Semaphore: as those of threading, for all processes of a cluster's callers."""
+"""Lock, RLock, RWLock and Semaphore: those of threading, for all processes that use a cluster."""
 
 from __future__ import annotations
 
 import gevent
 
 from geraft.structures.claim_state import ClaimCommands
-from geraft.structures.claims import LEASE_SECONDS, Claim, deadline_of
-from geraft.structures.handle import ask
+from geraft.structures.claims import LEASE_SECONDS, ClaimHandle, deadline_after
+from geraft.structures.handle import call_store
+from geraft.structures.lease_renewer import Lease
 
 
-class Lock(Claim):
-    """A lock that one holder has at a time, in whatever process. It is used as threading.Lock.
+class Lock(ClaimHandle):
+    """A distributed lock with the interface of threading.Lock: one holder at a time, in any process.
 
         with store.lock("report") as lock:
             write_report(token=lock.token)
 
-    Who waits has his turn in the order of coming. A holder who dies gives the lock free by that, once lease_seconds
-    have passed; one who lives keeps it, however long the work takes. If the cluster can't be reached for most of that
-    time, the lock is lost: `lost` says so, `check` and the end of the with block raise LeaseLost, the signal lease_lost
-    is sent.
+    Waiters get the lock in FIFO order. A thread of the process renews the lease while the lock is held, however long
+    that is; if the process dies, the lock is released after lease_seconds. If the cluster can't be reached for most of
+    that time, the lock is lost: `lost` is true, `check` and the end of the with block raise LeaseLost, and the signal
+    lease_lost is sent.
     """
 
     kind = "lock"
+    not_held = "release unlocked lock"
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Block until the lock is held, for at most `timeout` seconds, -1 for no limit; whether it is.
+        """Block until the lock is held, for at most `timeout` seconds, -1 for no limit; return whether it is held.
 
-        Goes on while the cluster has no leader. If it could not be asked until the time was up this raises what a
-        command does, as NoLeader; then the lock is not held.
+        The timeout limits the wait for other holders. The cluster has its own time to answer, that of any call (5 s by
+        default), also with blocking=False, as a leader may have to be elected first. If it does not answer, this raises
+        the errors of a command, such as NoLeader; the lock is not held then.
         """
         if not blocking and timeout != -1:
             raise ValueError("can't specify a timeout for a non-blocking call")
         if timeout < 0 and timeout != -1:
             raise ValueError("timeout value must be a non-negative number")
-        return self._take(deadline_of(None if timeout == -1 else timeout) if blocking else 0.0)
-
-    def release(self) -> None:
-        """Give it back: what this thread took, else what another one of this process did, as with threading.Lock.
-
-        Raises RuntimeError if there is none, LeaseLost if it was lost.
-        """
-        lease = self._own()
-        if lease is None:
-            raise RuntimeError("release unlocked lock")
-        self._give_back(lease)
+        return self._take(deadline_after(None if timeout == -1 else timeout) if blocking else 0.0)
 
     def locked(self) -> bool:
-        """Whether anybody holds it."""
-        return bool(ask(self.store.claim_holders, self.kind, self.name))
+        """Return whether any process holds the lock."""
+        return bool(call_store(self.store.claim_holders, self.kind, self.name))
 
 
 class RLock(Lock):
-    """A lock that its thread, or greenlet, may take again while it has it. It is used as threading.RLock.
+    """A reentrant lock with the interface of threading.RLock: the thread or greenlet that holds it may acquire it
+    again.
 
-    It is one lock with what store.lock gives under the same name.
+    It is the same lock as store.lock of the same name.
     """
 
-    of_one_thread = True
+    thread_bound = True
+    not_held = "cannot release un-acquired lock"
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         lease = self._own()
         if lease is None:
             return super().acquire(blocking, timeout)
         lease.check()
+        self._keep_past_blocks()
         lease.depth += 1
         return True
 
-    def release(self) -> None:
-        lease = self._own()
-        if lease is None:
-            raise RuntimeError("cannot release un-acquired lock")
-        lease.depth -= 1
-        if not lease.depth:
-            self._give_back(lease)
 
+class Semaphore(ClaimHandle):
+    """A lock for up to `value` holders at a time, with the interface of threading.BoundedSemaphore.
 
-class Semaphore(Claim):
-    """A lock that a number of holders may have side by side. It is used as threading.BoundedSemaphore.
-
-    All who use it must give the same number.
+    All callers must give the same value.
     """
 
     kind = "semaphore"
@@ -93,30 +81,39 @@ class Semaphore(Claim):
         self.limit = value
 
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
-        """Block until one of the places is held, for at most `timeout` seconds; whether it is."""
+        """Block until a place is acquired, for at most `timeout` seconds; return whether it was."""
         if not blocking and timeout is not None:
             raise ValueError("can't specify timeout for non-blocking acquire")
-        return self._take(deadline_of(timeout) if blocking else 0.0)
+        self._keep_past_blocks()
+        return self._take(deadline_after(timeout) if blocking else 0.0)
 
     def release(self, n: int = 1) -> None:
-        """Give back n places of this process. Raises ValueError if it has not so many, LeaseLost if one was lost."""
+        """Release n places of this process. Raises ValueError if it holds fewer, and LeaseLost if one was lost."""
         if n < 1:
             raise ValueError("n must be one or more")
-        for left in range(n, 0, -1):
-            if len(self._leases()) < left:
-                raise ValueError("Semaphore released too many times")
-            self._give_back(self._lease())
+        taken: list[Lease] | None = None
+        try:
+            taken = self._releasable_leases()
+            if len(taken) >= n:
+                for lease in taken[:n]:
+                    self._give_back(lease)
+        except BaseException:
+            for lease in (taken or self._releasable_leases())[:n]:
+                self._renewer.end(lease)
+            raise
+        if len(taken) < n:
+            raise ValueError("Semaphore released too many times")
 
 
 class _Reader(Lock):
-    """What readers take of an RWLock: any number may have it side by side, and a thread more than once."""
+    """The read side of an RWLock: shared, and reentrant for a thread."""
 
     kind = "rwlock"
     exclusive = False
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         this = gevent.getcurrent()
-        if any(one.owner is this for one in self._keeper.of(self.kind, self.name, True)):
+        if any(one.owner is this for one in self._renewer.of(self.kind, self.name, True)):
             raise RuntimeError(
                 f"this thread writes under {self.name!r}, so it would wait for itself: it may read as well"
             )
@@ -124,24 +121,18 @@ class _Reader(Lock):
         if lease is None:
             return super().acquire(blocking, timeout)
         lease.check()
-        lease.depth += 1  # behind a writer who waits for this thread it would wait for ever
+        self._keep_past_blocks()
+        lease.depth += 1  # a new claim would queue behind a writer that waits for this thread: a deadlock
         return True
-
-    def release(self) -> None:
-        lease = self._own()
-        if lease is None or lease.depth == 1:
-            super().release()
-        else:
-            lease.depth -= 1
 
 
 class _Writer(Lock):
-    """What a writer takes of an RWLock: nobody else has it then."""
+    """The write side of an RWLock: exclusive."""
 
     kind = "rwlock"
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        reads = self._keeper.of(self.kind, self.name, False)
+        reads = self._renewer.of(self.kind, self.name, False)
         if any(one.owner is gevent.getcurrent() for one in reads):
             raise RuntimeError(
                 f"this thread reads under {self.name!r}, so it would wait for itself: give that back first"
@@ -150,7 +141,7 @@ class _Writer(Lock):
 
 
 class RWLock:
-    """A lock that many readers or one writer may have.
+    """A lock for many readers or one writer.
 
         lock = store.rwlock("catalogue")
         with lock.reader:
@@ -158,8 +149,8 @@ class RWLock:
         with lock.writer:
             ...
 
-    Both are used as a Lock. Whoever waits has his turn in the order of coming, so readers that keep coming keep no
-    writer out. A reader who wants to write must first give back what he has.
+    Both sides have the interface of Lock. Waiters are served in FIFO order, so a steady stream of readers does not
+    starve writers. A thread that holds the read side must release it before it acquires the write side.
     """
 
     def __init__(self, store: ClaimCommands, name: str, *, lease_seconds: float = LEASE_SECONDS) -> None:

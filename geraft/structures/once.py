@@ -1,7 +1,8 @@
-"""Once: a job that runs at certain times, in one process of all; and its state on the nodes."""
+"""Once: a scheduled job that runs in one process of many; and its state on the nodes."""
 
 from __future__ import annotations
 
+import math
 import random
 import time
 from collections.abc import Callable, Iterator
@@ -10,102 +11,163 @@ from datetime import datetime, timedelta, tzinfo
 from typing import Literal, NamedTuple
 
 from geraft.common.logs import Logger
-from geraft.errors import NothingHappened, OutcomeUnknown, Refused
+from geraft.errors import NodeForked, NothingHappened, OutcomeUnknown, Refused
+from geraft.objects.context import Context
 from geraft.objects.methods import command, query
-from geraft.structures.claims import LEASE_SECONDS, in_time, retried
-from geraft.structures.handle import Handle, ask, checked_time
-from geraft.structures.lease_renewer import Held, Lease, keeper_of
-from geraft.structures.lease_state import GONE, WAITS, LeaseCommands, Leased, Standing, check_claim
-from geraft.structures.schedules import Schedule, schedule_of
-from geraft.structures.state import Frame, check_seconds, structure
+from geraft.structures.claims import LEASE_SECONDS, retry_idempotent, with_deadline
+from geraft.structures.handle import StructureHandle, call_store, checked_seconds
+from geraft.structures.lease_renewer import Lease, LeasedItem, renewer_of
+from geraft.structures.lease_state import GONE, WAITING, ClaimStatus, LeaseCommands, Leased, check_claim
+from geraft.structures.schedules import Schedule, parse_schedule
+from geraft.structures.state import StructureState, check_seconds, register_structure
+from geraft.structures.workers import ends_process
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, finish
 
 log = Logger(__name__)
 
 LATE_SECONDS = 60.0
-"""A slot that no process was free for may be so late, if no other time is given."""
+"""Default age up to which a missed slot still runs."""
 UNFINISHED_MAX = 100
-"""So many slots are remembered whose process died."""
-LOOK_SECONDS = 10.0
-"""How often a process that waits for the next slot looks at the clock, which may be set."""
-SPREAD_SECONDS = 0.05
-"""Within this time after a slot has come the processes ask for it, so that most find it taken and write nothing."""
+"""How many slots are remembered whose process died."""
+CLOCK_CHECK_SECONDS = 10.0
+"""Longest sleep of a waiting process, as the clock of its machine may be set."""
+CLOCK_STEP_SECONDS = 60.0
+"""Date and time have been stepped if they advanced by this much more than log time. An hour without a leader counts,
+too.
+"""
+SPANS_MAX = 20
+"""How many spans are kept; beyond that, the two earliest are merged."""
+JITTER_SECONDS = 0.05
+"""Processes ask for a slot at random moments within this time, so that most find it taken and write nothing."""
 
 
-@structure
+@register_structure
 class OnceState(Leased):
+    """The slots of a job that have been taken.
+
+    Date and time may go back when a wrong clock is corrected. The job then continues with the slots after the last one
+    that was taken before the error, and does not repeat those that were taken too early.
+    """
+
     kind = "once"
+    spans: list[list[float]] | None = None
+    """[first, last] of the slots taken while date and time advanced evenly, ascending. None until an entry of feature
+    level 2 changes the job, as older members do not know the attribute.
+    """
+    ahead_seconds = -math.inf
+    """Date and time minus log time when the last slot was taken, from feature level 2 on."""
 
     def __init__(self) -> None:
         super().__init__()
         self.last = 0.0
-        """The latest slot that was taken, in Unix time; at first, when the job became known."""
+        """The slot that was taken last, in Unix time; initially the time at which the job was registered."""
         self.running: dict[bytes, list[float]] = {}
         """[generation, number of the token, slot] by claim."""
         self.unfinished: list[float] = []
-        """Slots whose process did not come to their end, the latest last."""
+        """Slots whose process did not finish the job, the latest last."""
 
     def is_empty(self) -> bool:
-        return False  # or nobody would know which slots have been
+        return False  # the taken slots must be remembered
 
-    def standing(self, claim: bytes) -> Standing:
+    def standing(self, claim: bytes) -> ClaimStatus:
         return [int(one) for one in self.running[claim][:2]] if claim in self.running else GONE
 
-    def remove(self, frame: Frame, name: str, claim: bytes) -> None:
+    def remove(self, state: StructureState, name: str, claim: bytes) -> None:
         self.deadlines.pop(claim, None)
         self.unfinished = sorted([*self.unfinished, self.running.pop(claim)[2]])[-UNFINISHED_MAX:]
 
+    def latest(self, now: float) -> float:
+        """Return the latest slot taken, without those taken too early. now: date and time, in Unix time."""
+        if self.spans is None:
+            return self.last
+        return max((last for first, last in self.spans if first <= now), default=0.0)
+
+    def take(self, slot: float, context: Context) -> None:
+        """Record a slot as taken."""
+        if context.feature_level < 2:
+            self.last = max(self.last, slot)
+            return
+        if self.spans is None:
+            self.spans = [[0.0, self.last]] if self.last else []
+        ahead_seconds = context.time.wall_seconds - context.elapsed_seconds
+        span = next((span for span in self.spans if span[1] == self.last), None)
+        if span is None or slot < self.last or abs(ahead_seconds - self.ahead_seconds) > CLOCK_STEP_SECONDS:
+            span = [slot, slot]
+        first = span[0]
+        others = [one for one in self.spans if not first <= one[0] <= slot]
+        self.spans = sorted([*others, [first, slot]])
+        if len(self.spans) > SPANS_MAX:
+            (first, _), (_, last), *others = self.spans
+            self.spans = [[first, last], *others]
+        self.last, self.ahead_seconds = slot, ahead_seconds
+
+    def clock_set_back(self, now: float) -> bool:
+        if self.spans is None:
+            if self.last <= now:
+                return False
+            self.spans = [[self.last, self.last]]
+        if all(first > now for first, _ in self.spans):  # all were taken too early: treat the job as registered now
+            self.spans = [[now, now], *self.spans]
+        return True
+
 
 class OnceCommands(LeaseCommands):
-    """What the processes do that share a job."""
+    """Commands and queries of scheduled jobs."""
 
     @command
     def once_begin(self, name: str) -> float:
-        """Make the job known; the last slot that was taken, or the time now."""
-        if self._find(OnceState, name) is None:
-            self._find_or_add(OnceState, name).last = self.context.time.wall_seconds
+        """Register the job; return the last slot taken, or the present time for a new job."""
+        now = self.context.time.wall_seconds
         held = self._find(OnceState, name)
-        assert held is not None
-        return held.last
+        if held is None:
+            held = self._find_or_add(OnceState, name)
+            held.take(now, self.context)
+        return held.latest(now)
 
     @command
-    def once_take(self, name: str, slot: float, claim: bytes, seconds: float) -> Standing:
-        """Take a slot, if none so late was taken or if it is unfinished. GONE: it has been taken; WAITS: too early."""
+    def once_take(self, name: str, slot: float, claim: bytes, seconds: float) -> ClaimStatus:
+        """Take a slot: one later than all taken so far, or one left unfinished.
+
+        Returns GONE if it was taken before, WAITING if it is in the future.
+        """
         check_claim(claim)
         check_seconds(seconds)
         check_slot(slot)
         held = self._find_or_add(OnceState, name)
         if claim not in held.running:
-            if slot > self.context.time.wall_seconds:
-                return WAITS
+            now = self.context.time.wall_seconds
             if slot in held.unfinished:
                 held.unfinished.remove(slot)
-            elif slot <= held.last:
+            elif slot > now:
+                return WAITING
+            elif slot <= held.latest(now):
                 return GONE
-            held.last = max(held.last, slot)
+            else:
+                held.take(slot, self.context)
             held.running[claim] = [self.context.generation, self._next_number(), slot]
-        self._fall_due_in(name, claim, seconds)
+        self._set_deadline(name, claim, seconds)
         return held.standing(claim)
 
     @command
     def once_take_later(
         self, name: str, slot: float, claim: bytes, seconds: float, apart_seconds: float, running_max: int
-    ) -> Standing:
-        """Take a slot that follows the last one by apart_seconds, if fewer than running_max run; 0: any number may."""
+    ) -> ClaimStatus:
+        """Take a slot at least apart_seconds after the last one, if fewer than running_max are running; 0: no limit."""
         check_slot(slot)
         check_seconds(apart_seconds)
         if type(running_max) is not int:
             raise Refused(f"running_max must be a whole number, not {running_max!r}")
         held = self._find(OnceState, name) or OnceState()
-        refused = is_taken(held.last, slot, apart_seconds) or 0 < running_max <= len(held.running)
+        last = held.latest(self.context.time.wall_seconds)
+        refused = is_taken(last, slot, apart_seconds) or 0 < running_max <= len(held.running)
         if refused and claim not in held.running:
             return GONE
         return self.once_take(name, slot, claim, seconds)
 
     @command
     def once_finish(self, name: str, claim: bytes) -> bool:
-        """The job of this slot is done; whether it was still this claim's."""
+        """Mark the slot of this claim as finished; return whether the claim still held it."""
         held = self._find(OnceState, name)
         if held is None or claim not in held.running:
             return False
@@ -115,26 +177,26 @@ class OnceCommands(LeaseCommands):
 
     @query
     def once_slots(self, name: str) -> tuple[float, list[float], list[float]]:
-        """The last one taken, those that run, and those unfinished."""
+        """Return the last slot taken, the running ones, and the unfinished ones."""
         held = self._find(OnceState, name)
-        return (
-            (0.0, [], []) if held is None else (held.last, [one[2] for one in held.running.values()], held.unfinished)
-        )
+        if held is None:
+            return 0.0, [], []
+        return held.latest(self._geraft_date), [one[2] for one in held.running.values()], held.unfinished
 
 
 def check_slot(slot: float) -> None:
-    """Raises Refused for what is no time."""
+    """Raises Refused for a slot that is not a number."""
     if type(slot) not in (int, float):
         raise Refused(f"a slot must be a Unix time, not {slot!r}")
 
 
 def is_taken(last: float, slot: float, apart_seconds: float) -> bool:
-    """Whether the slot is not later than the last one taken, or by less than apart_seconds."""
+    """Return whether the slot is not later than the last one taken, or less than apart_seconds after it."""
     return slot <= last or slot < last + apart_seconds
 
 
-class Slot(Held):
-    """A time at which a job is to run, and which fell to this process."""
+class Slot(LeasedItem):
+    """A time at which the job is to run, assigned to this process."""
 
     def __init__(self, when: datetime, lease: Lease) -> None:
         super().__init__(lease)
@@ -145,27 +207,28 @@ class Slot(Held):
 
 
 class Slots(NamedTuple):
-    """What became of a job's slots: when the last one was taken, which run now, and which never came to their end."""
+    """The slots of a job: the last one taken, the running ones, and those that were never finished."""
 
     last: datetime
     running: list[datetime]
     unfinished: list[datetime]
 
 
-class Once(Handle[OnceCommands]):
-    """A job that runs at certain times in one of all processes that know it.
+class Once(StructureHandle[OnceCommands]):
+    """A scheduled job. Each run takes place in one of the processes that have registered the job.
 
         nightly = store.once("report", "0 3 * * *", time_zone="Europe/Berlin")
-        nightly.run(make_report)  # blocks, and calls make_report(slot) for each slot that falls to this process
+        nightly.run(make_report)  # blocks; calls make_report(slot) for each slot assigned to this process
 
-    schedule: a cron line (needs the extra `cron`), or a number of seconds, or a timedelta: then the slots are the
-    multiples of it since 1970. missed: what is done about slots at which no process was free, or none ran: "skip" takes
-    what is no more than late_seconds ago, "latest" the last one however old, "all" each one.
+    schedule: a cron expression (needs the extra `cron`), or an interval in seconds or as a timedelta: the slots are
+    then its multiples since 1970. missed: which slots run that no process could take in time: "skip" runs the last one
+    if it is at most late_seconds old, "latest" runs the last one however old, "all" runs each.
 
-    A slot is taken once. If its process dies, its job has run in part or not at all: again=True has another process run
-    it anew, otherwise it stands in slots().unfinished. A job that raises is logged, and done.
+    Each slot is taken once. If its process dies, the job has run in part or not at all: with again=True another process
+    repeats it, otherwise it is listed in slots().unfinished. If the job raises, SystemExit included, the error is
+    logged, and the slot counts as finished.
 
-    Without a schedule it serves a scheduler of yours, which says when: `at` tells whose turn that is.
+    Without a schedule, the times come from a scheduler of yours: see `at`.
     """
 
     kind = "once"
@@ -185,26 +248,30 @@ class Once(Handle[OnceCommands]):
         super().__init__(store, name)
         if missed not in ("skip", "latest", "all"):
             raise ValueError(f'missed must be "skip", "latest" or "all", not {missed!r}')
-        self._schedule: Schedule = schedule_of(schedule, time_zone)
+        self._schedule: Schedule = parse_schedule(schedule, time_zone)
         self._missed = missed
         self._late_seconds = late_seconds
         self._again = again
-        self._lease_seconds = checked_time(lease_seconds, "lease_seconds")
+        self._lease_seconds = checked_seconds(lease_seconds, "lease_seconds")
         self._passed = 0.0
-        """The latest slot of which we know that another process has it."""
+        """The latest slot that is known to belong to another process."""
+        self._pause_seconds = JITTER_SECONDS
+        """Pause before the next request for a slot that is in the future by the clock of the cluster."""
         self._sleeper: Waiter | None = None
         self._stopped = False
 
     def run(self, job: Callable[[Slot], object]) -> None:
-        """Call the job for each slot that falls to this process, until stop is called."""
+        """Call the job for each slot that is assigned to this process, until stop() is called."""
         for slot in self:
             try:
                 job(slot)
-            except Exception:
+            except BaseException as error:
+                if ends_process(error):
+                    raise
                 log.exception("the job %s failed at its slot %s", self.name, slot.time)
 
     def stop(self) -> None:
-        """Take no more slots, from any thread: run returns, once its job is done."""
+        """Take no more slots: run() returns when the current job ends. Safe in any thread."""
         self._stopped = True
         sleeper = self._sleeper
         if sleeper is not None:
@@ -212,20 +279,24 @@ class Once(Handle[OnceCommands]):
             finish([sleeper], [None])
 
     def slots(self) -> Slots:
-        """What became of them so far."""
-        last, running, unfinished = ask(self.store.once_slots, self.name)
+        """Return the last slot taken, the running ones, and the unfinished ones."""
+        last, running, unfinished = call_store(self.store.once_slots, self.name)
         when = self._schedule.when
         return Slots(when(last), [when(one) for one in running], [when(one) for one in unfinished])
 
     def __iter__(self) -> Iterator[Slot]:
-        """The slots that fall to this process, each when it comes. One is done when the next is asked for."""
+        """Iterate over the slots assigned to this process, each at its time. Asking for the next slot finishes the
+        previous one.
+        """
         known = False
         while not self._stopped:
             try:
                 if not known:
-                    retried(lambda: ask(self.store.once_begin, self.name), monotonic())
+                    retry_idempotent(lambda: call_store(self.store.once_begin, self.name), monotonic())
                     known = True
                 taken = self._next()
+            except NodeForked:
+                raise
             except (NothingHappened, OutcomeUnknown) as error:
                 log.info("the job %s waits for the cluster: %s", self.name, error)
                 self._sleep(1.0)
@@ -239,30 +310,32 @@ class Once(Handle[OnceCommands]):
     def at(
         self, moment: datetime, *, apart_seconds: float = 0.0, running_max: int = 0, timeout_seconds: float = 30.0
     ) -> Iterator[Slot | None]:
-        """The slot of a time that a scheduler of yours knows, or None if it falls to another process.
+        """Assign the slot of an external scheduler: the context manager returns it in one process, and None in the
+        others.
 
             with store.once("report").at(moment) as slot:
                 if slot is not None:
                     make_report()
 
-        The first process that asks has it. apart_seconds: by so much it must follow the last one, for processes that
-        differ a little about the time. running_max: if so many run, nobody has it; 0: any number may.
+        The first process that asks gets the slot. apart_seconds: the minimum distance from the last slot, for
+        schedulers whose times differ slightly between processes. running_max: nobody gets the slot while this many are
+        running; 0: no limit.
 
-        Blocks until the moment has come and the cluster has said whose it is. If it can't in time, this raises what a
-        command does. A block that raises leaves its slot unfinished.
+        Blocks until the moment has come and the cluster has answered, for at most timeout_seconds; then it raises the
+        errors of a command. If the block raises, the slot is unfinished.
         """
         deadline = monotonic() + timeout_seconds
         slot = moment.timestamp()
-        store = in_time(self.store, deadline)
+        store = with_deadline(self.store, deadline)
         local = store.with_options(consistency="stale")
-        pause_seconds = SPREAD_SECONDS
+        pause_seconds = JITTER_SECONDS
         while True:
             Waiter().wait(random.uniform(0, pause_seconds))
-            last, _, _ = retried(lambda: ask(local.once_slots, self.name), deadline)
+            last, _, _ = retry_idempotent(lambda: call_store(local.once_slots, self.name), deadline)
             standing = GONE
-            if not is_taken(last, slot, apart_seconds):  # most find it taken, and write nothing
+            if not is_taken(last, slot, apart_seconds):  # most processes find the slot taken, and write nothing
                 standing, lease = self._take(store.once_take_later, slot, deadline, apart_seconds, running_max)
-            if standing != WAITS:
+            if standing != WAITING:
                 break
             if monotonic() > deadline:
                 raise Refused(f"{moment} is yet to come by the clock of the cluster: set the clock of this machine")
@@ -274,50 +347,65 @@ class Once(Handle[OnceCommands]):
             yield held
 
     def _next(self) -> tuple[float, Lease] | None:
-        """Wait for the next slot, and take it; None if another process has, or it has not come yet."""
+        """Wait for the next slot, and take it; None if another process has it, or it is still in the future."""
         last, _, unfinished = self.store.with_options(consistency="stale").once_slots(self.name)
         now = time.time()
-        slot = unfinished[0] if self._again and unfinished else self._due(max(last, self._passed), now)
-        if slot > now:
-            self._sleep(min(slot - now, LOOK_SECONDS) + random.uniform(0, SPREAD_SECONDS))
-            return None
+        if self._passed > now:  # the clock of this machine was set back
+            self._passed = 0.0
+        if self._again and unfinished:
+            slot = unfinished[0]
+        else:
+            slot = self._due(max(last, self._passed), now)
+            if slot > now:
+                self._sleep(min(slot - now, CLOCK_CHECK_SECONDS) + random.uniform(0, JITTER_SECONDS))
+                return None
         standing, lease = self._take(self.store.once_take, slot, monotonic() + self._lease_seconds)
-        if len(standing) == 2:
+        if standing == WAITING:  # the clock of this machine is ahead of the cluster's
+            self._sleep(random.uniform(0, self._pause_seconds))
+            self._pause_seconds = min(2 * self._pause_seconds, CLOCK_CHECK_SECONDS)
+            return None
+        self._pause_seconds = JITTER_SECONDS
+        if standing != GONE:
             return slot, lease
-        if standing == GONE:
-            self._passed = max(self._passed, slot)
-        self._sleep(random.uniform(0, SPREAD_SECONDS))  # our node lags, or the cluster's clock
+        self._passed = max(self._passed, slot)
+        self._sleep(random.uniform(0, JITTER_SECONDS))  # the queried node lags
         return None
 
     def _take(
-        self, command: Callable[..., Standing], slot: float, deadline: float, *conditions: float
-    ) -> tuple[Standing, Lease]:
-        """Ask for a slot until the deadline, and give what came of it."""
+        self, command: Callable[..., ClaimStatus], slot: float, deadline: float, *conditions: float
+    ) -> tuple[ClaimStatus, Lease]:
+        """Request a slot until the deadline; return the result and the lease."""
         lease = Lease(self.kind, self.name, self._lease_seconds, True, self)
 
-        def take() -> Standing:
+        def take() -> ClaimStatus:
             asked_at = monotonic()
-            standing = ask(command, self.name, slot, lease.claim, lease.seconds, *conditions)
+            standing = call_store(command, self.name, slot, lease.claim, lease.seconds, *conditions)
             if len(standing) == 2:
                 lease.renewed(asked_at, standing)
             return standing
 
-        return retried(take, deadline), lease
+        try:
+            return retry_idempotent(take, deadline), lease
+        except BaseException as error:
+            renewer_of(self.store).end_failed([lease], error)  # the slot may have been taken
+            raise
 
     @contextmanager
     def _held(self, slot: float, lease: Lease) -> Iterator[Slot]:
-        """Renew the lease while the block runs. At its end the slot is done, unless it was left in the midst of it."""
-        keeper = keeper_of(self.store)
-        keeper.add(lease)
-        try:
-            yield Slot(self._schedule.when(slot), lease)
+        """Renew the lease while the block runs. The slot is finished at its end, unless the block is left by an
+        exception.
+        """
+        try:  # covers all lines, as a signal handler may raise at any of them
+            held = Slot(self._schedule.when(slot), lease)
+            renewer_of(self.store).add(lease, held)
+            yield held
+            self._finish(lease)
         except BaseException:  # GeneratorExit, too
-            keeper.end(lease)
+            renewer_of(self.store).end(lease)
             raise
-        self._finish(lease)
 
     def _due(self, last: float, now: float) -> float:
-        """The slot to take next, which may be to come."""
+        """Return the slot to take next, which may be in the future."""
         if self._missed == "all":
             return self._schedule.after(last)
         newest = self._schedule.until(now)
@@ -326,16 +414,16 @@ class Once(Handle[OnceCommands]):
         return self._schedule.after(now)
 
     def _finish(self, lease: Lease) -> None:
-        keeper_of(self.store).forget(lease)
+        renewer_of(self.store).forget(lease)
         attempts = 0
 
         def end() -> bool:
             nonlocal attempts
             attempts += 1
-            return ask(self.store.once_finish, self.name, lease.claim) or attempts > 1
+            return call_store(self.store.once_finish, self.name, lease.claim) or attempts > 1
 
         try:
-            done = retried(end, monotonic() + lease.seconds)
+            done = retry_idempotent(end, monotonic() + lease.seconds)
         except (NothingHappened, OutcomeUnknown):
             done = False
         if not done:

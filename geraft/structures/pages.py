@@ -1,47 +1,137 @@
-"""Large structures in pages: each is one query, while others change what is read."""
+"""Reading of large structures page by page: each page is one query, and writes may come between two of them.
+
+A page has at most PAGE_ITEMS items, and ends with the item that reaches PAGE_BYTES. A page with less is the last one;
+members of all releases keep to that.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
 from geraft.objects.values import pack, unpack
 
 PAGE_ITEMS = 1000
 PAGE_BYTES = 256 * 1024
+WINDOW_KEYS = 100_000
+"""The keys that a node copies at once, as finding a position in a dict takes time in proportion to it."""
+WINDOWS_MAX = 16
+"""Windows of one structure that a node keeps, for readers at different positions."""
 
-Page = tuple[int, int, list[bytes]]
-"""A part of a large structure: where the next one begins, how many items have ever been removed, and the items."""
+StructurePage = tuple[int, int, list[bytes]]
+"""A part of a structure: the position of the next page, the number of removed items when it was valid, and the packed
+items.
+"""
 
 
-def page_of(items: Iterable[Any], removed: int, position: int, removed_before: int) -> Page:
-    """The items from a position on, as it was counted when removed_before of them had been removed.
+class Removing(Protocol):
+    """A structure that counts the items ever removed."""
 
-    Each one that went since may have moved the next one by a place towards the beginning, so begin that much earlier.
+    removed: int
+
+
+class KeyWindow(NamedTuple):
+    """Consecutive keys of a structure. begin: position of the first one when `removed` items had been removed."""
+
+    begin: int
+    removed: int
+    keys: list[Any]
+
+
+def make_page(
+    held: Removing, items: dict[Any, Any], item_of: Callable[[Any], Any], position: int, removed_before: int
+) -> StructurePage:
+    """Return the items from a position on that was valid when removed_before items had been removed.
+
+    Each item removed since may have moved the rest by one place towards the beginning, so the page begins that much
+    earlier. While the node has a window of that time, the page begins exactly at the position.
     """
-    gone = removed - removed_before
-    position = max(position - gone, 0) if gone >= 0 else 0  # below 0: it is another one of the same name
     packed: list[bytes] = []
     size_bytes = 0
-    for item in islice(items, position, position + PAGE_ITEMS):
+    while True:
+        window = _find_window(held, position, removed_before)
+        if window is None:
+            gone = held.removed - removed_before
+            position = (
+                max(position - gone, 0) if gone >= 0 else 0
+            )  # below 0: the structure was deleted and created again
+            removed_before = held.removed
+            if position >= len(items):
+                return position, removed_before, packed
+            window = _find_window(held, position, removed_before) or _add_window(held, items, position)
+        is_full = False
+        for key in islice(window.keys, position - window.begin, None):
+            position += 1
+            if key in items:
+                packed.append(pack(item_of(key)))
+                size_bytes += len(packed[-1])
+                is_full = len(packed) >= PAGE_ITEMS or size_bytes >= PAGE_BYTES
+                if is_full:
+                    break
+        if position == window.begin + len(window.keys):
+            vars(held)["_windows"].remove(window)
+        if is_full:
+            return position, removed_before, packed
+
+
+def _find_window(held: Removing, position: int, removed: int) -> KeyWindow | None:
+    for window in vars(held).get("_windows", ()):
+        if window.removed == removed and 0 <= position - window.begin < len(window.keys):
+            found: KeyWindow = window
+            return found
+    return None
+
+
+def _add_window(held: Removing, items: dict[Any, Any], position: int) -> KeyWindow:
+    """Copy the keys from a position on: at the beginning only those of one page, as many readers want no more."""
+    count = len(items)
+    end = min(position + (WINDOW_KEYS if position else PAGE_ITEMS), count)
+    if position < count - end:
+        keys = list(islice(items, position, end))
+    else:  # nearer to the end
+        keys = list(islice(reversed(items), count - end, count - position))[::-1]
+    window = KeyWindow(position, held.removed, keys)
+    windows = vars(held).setdefault("_windows", [])
+    windows.append(window)
+    del windows[:-WINDOWS_MAX]
+    return window
+
+
+def make_list_page(items: list[Any], position: int) -> StructurePage:
+    """Return the items of a list from a position on."""
+    position = max(position, 0)
+    packed = pack_page(items[position : position + PAGE_ITEMS])
+    return position + len(packed), 0, packed
+
+
+def pack_page(items: Iterable[Any]) -> list[bytes]:
+    """Return as many of the items as a page may have, packed."""
+    packed: list[bytes] = []
+    size_bytes = 0
+    for item in islice(items, PAGE_ITEMS):
         packed.append(pack(item))
         size_bytes += len(packed[-1])
         if size_bytes >= PAGE_BYTES:
             break
-    return position + len(packed), removed, packed
+    return packed
 
 
-def read_pages(read: Callable[[int, int], Page], key_of: Callable[[Any], Any]) -> Iterator[Any]:
-    """All items in their order. What is there all the time comes once; what comes or goes meanwhile may come."""
+def is_last(packed: list[bytes]) -> bool:
+    """Return whether nothing followed this page when it was made."""
+    return len(packed) < PAGE_ITEMS and sum(map(len, packed)) < PAGE_BYTES
+
+
+def read_pages(read: Callable[[int, int], StructurePage], key_of: Callable[[Any], Any]) -> Iterator[Any]:
+    """Iterate over all items in order. Items that exist throughout come once; added and removed ones may come."""
     position = removed = 0
     seen: set[Any] = set()
     while True:
         position, removed, packed = read(position, removed)
-        if not packed:
-            return
         for item in map(unpack, packed):
             key = key_of(item)
             if key not in seen:
                 seen.add(key)
                 yield item
+        if is_last(packed):
+            return

@@ -1,30 +1,36 @@
-"""Queues on the nodes: messages that are ready, delayed, taken under a lease, or dead."""
+"""The state of queues: messages that are ready, delayed, taken under a lease, or dead."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from heapq import heapify, heappop, heappush
 from operator import itemgetter
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from geraft.errors import Refused
 from geraft.objects.methods import command, query
-from geraft.structures.lease_state import GONE, LeaseCommands, Leased, Standing, check_claim
-from geraft.structures.pages import Page, page_of
-from geraft.structures.state import Frame, check_seconds, structure
-from geraft.watches.notifications import tell
+from geraft.structures.lease_state import GONE, WAITING, ClaimStatus, LeaseCommands, Leased, check_claim
+from geraft.structures.pages import StructurePage, make_page
+from geraft.structures.state import StructureState, check_seconds, register_structure
+from geraft.watches.notifications import notify
 
 READY, DELAYED, TAKEN = range(3)
 PRIORITY, VALUE, ATTEMPTS, STATE = range(4)
-"""What a message consists of."""
-GOT = b"got"
-"""Stands among the deadlines for the messages that were got and are worked on."""
+"""The fields of a message."""
+ANY_QUEUE = "any queue"
+"""The topic that is notified when any queue has a ready message."""
+RECEIVED_DEADLINE = b"got"
+"""The key of the deadline for messages received with `get`, until task_done is called."""
 WORK_SECONDS = 3600.0
-"""For so long after the last message was got, somebody may still say that he has dealt with his."""
+"""How long after the last `get` task_done can still be called."""
+ASSIGNED_SECONDS = 10.0
+"""The longest first lease of a message that was assigned to a waiting claim, whose caller may have died."""
 
 
 class Sizes(NamedTuple):
-    """How many messages are ready, wait for their time, are taken, and dead."""
+    """The numbers of messages that are ready, delayed, taken and dead."""
 
     ready: int
     delayed: int
@@ -32,13 +38,16 @@ class Sizes(NamedTuple):
     dead: int
 
 
-@structure
+@register_structure
 class QueueState(Leased):
-    """The lowest priority comes first, and of equal ones the message that was put first, given back or not."""
+    """Messages are ordered by priority, the lowest first, then by the order of `put`, even if they were given back."""
 
     kind = "queue"
-    items_in = "messages"
-    part_of_item = itemgetter(slice(VALUE + 1))  # what becomes of a message is told by who has taken it
+    items_attribute = "messages"
+    hashed_part = itemgetter(slice(VALUE + 1))  # attempts and state follow from the claims, which are hashed
+    waiting: Mapping[bytes, list[Any]] = MappingProxyType({})
+    """[duration of the lease, attempts allowed] by claim that waits for a message, the latest one last. An attribute of
+    the object only after the first one, so that members of feature level 1 have the same hash."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -48,9 +57,11 @@ class QueueState(Leased):
         self.taken: dict[bytes, list[int]] = {}
         """[generation, number of the token, number of the message, attempts allowed] by claim."""
         self.dead: dict[int, list[Any]] = {}
-        """[value, attempts, why, priority], for whoever looks after them."""
+        """[value, attempts, why, priority] by number: the dead letters."""
+        self.removed = 0
+        """The number of dead letters ever removed, for reading page by page."""
         self.got = 0
-        """How many have left the queue for good, without a word yet that they are dealt with."""
+        """The number of messages that were received with `get` and not yet reported by task_done."""
         self._ready: list[tuple[float, int]] = []
 
     def restored(self) -> None:
@@ -58,62 +69,100 @@ class QueueState(Leased):
         heapify(self._ready)
 
     def is_empty(self) -> bool:
-        return not self.messages and not self.dead and not self.got
+        return not self.messages and not self.dead and not self.got and not self.waiting
 
-    def standing(self, claim: bytes) -> Standing:
-        return self.taken[claim][:2] if claim in self.taken else GONE
+    def standing(self, claim: bytes) -> ClaimStatus:
+        if claim in self.taken:
+            return self.taken[claim][:2]
+        return WAITING if claim in self.waiting else GONE
 
-    def fall_due(self, frame: Frame, name: str, what: bytes) -> None:
-        if what == GOT:
+    def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
+        if what == RECEIVED_DEADLINE:
             self.got = 0
-            self.tell_if_done(name)
+            self.notify_if_done(name)
         elif what in self.taken:
-            self.give_back(frame, name, what, 0, "its lease ended")
+            self.give_back(state, name, what, 0, "its lease ended")
+        elif what in self.waiting:
+            self.stop_waiting(what)
         else:
-            self.make_ready(name, int.from_bytes(what, "big"))
+            self.make_ready(state, name, int.from_bytes(what, "big"))
 
-    def remove(self, frame: Frame, name: str, claim: bytes) -> None:
-        self.give_back(frame, name, claim, 0, "")
+    def remove(self, state: StructureState, name: str, claim: bytes) -> None:
+        if claim in self.waiting:
+            self.stop_waiting(claim)
+        else:
+            self.give_back(state, name, claim, 0, "")
 
-    def make_ready(self, name: str, number: int) -> None:
-        message = self.messages[number]
-        message[STATE] = READY
-        heappush(self._ready, (message[PRIORITY], number))
-        tell(("queue", name))
+    def make_ready(self, state: StructureState, name: str, number: int) -> None:
+        """Make the message available, or assign it to a claim that waits: the latest, whose caller most likely lives.
 
-    def add(self, frame: Frame, name: str, priority: float, value: Any, delay_seconds: float) -> None:
+        A message that was taken before is assigned to none, as it may have been assigned to a dead caller. All claims
+        stop waiting instead, and living callers ask again.
+        """
+        priority, value, attempts, _ = self.messages[number]
+        self.messages[number] = [priority, value, attempts, READY]
+        heappush(self._ready, (priority, number))
+        if attempts:
+            for claim in self.waiting:
+                self.deadlines.pop(claim, None)
+            if self.waiting:
+                self.waiting = {}
+        elif self.waiting:
+            *_, claim = self.waiting
+            seconds, attempts_max = self.waiting[claim]
+            self.stop_waiting(claim)
+            self.take(state, claim, attempts_max)
+            state._set_deadline(name, claim, min(seconds, ASSIGNED_SECONDS))
+            notify(("room", name))
+        notify(("queue", name))
+        notify(ANY_QUEUE)
+
+    def wait(self, claim: bytes, seconds: float, attempts_max: int) -> None:
+        """Let the claim wait for the next message, again if it does. seconds: the duration of its lease then."""
+        self.stop_waiting(claim)
+        self.waiting = {**self.waiting, claim: [seconds, attempts_max]}
+
+    def stop_waiting(self, claim: bytes) -> None:
+        self.deadlines.pop(claim, None)
+        self.waiting = {one: wanted for one, wanted in self.waiting.items() if one != claim}
+
+    def add(self, state: StructureState, name: str, priority: float, value: Any, delay_seconds: float) -> None:
         self.last_number += 1
         self.item_changes(self.last_number)
         self.messages[self.last_number] = [priority, value, 0, DELAYED]
-        self.delay(frame, name, self.last_number, delay_seconds)
+        self.delay(state, name, self.last_number, delay_seconds)
 
-    def delay(self, frame: Frame, name: str, number: int, seconds: float) -> None:
+    def delay(self, state: StructureState, name: str, number: int, seconds: float) -> None:
         if seconds:
-            self.messages[number][STATE] = DELAYED
-            frame._fall_due_in(name, number.to_bytes(8, "big"), seconds)
+            self.messages[number] = [*self.messages[number][:STATE], DELAYED]
+            state._set_deadline(name, number.to_bytes(8, "big"), seconds)
         else:
-            self.make_ready(name, number)
+            self.make_ready(state, name, number)
 
-    def take(self, frame: Frame, claim: bytes, attempts_max: int) -> None:
+    def take(self, state: StructureState, claim: bytes, attempts_max: int) -> None:
         _, number = heappop(self._ready)
-        message = self.messages[number]
-        message[ATTEMPTS] += 1
-        message[STATE] = TAKEN
-        self.taken[claim] = [frame.context.generation, frame._next_number(), number, attempts_max]
+        priority, value, attempts, _ = self.messages[number]
+        self.messages[number] = [priority, value, attempts + 1, TAKEN]
+        self.taken[claim] = [state.context.generation, state._next_number(), number, attempts_max]
+
+    def message_of(self, claim: bytes) -> list[Any]:
+        """[token, value, how often it was taken] of the message that the claim holds."""
+        _, value, attempts, _ = self.messages[self.taken[claim][2]]
+        return [self.standing(claim), value, attempts]
 
     def finish(self, claim: bytes) -> None:
-        """The message is gone."""
+        """Delete the message of a claim."""
         self.deadlines.pop(claim, None)
         number = self.taken.pop(claim)[2]
         self.item_changes(number)
         del self.messages[number]
 
-    def tell_if_done(self, name: str) -> None:
+    def notify_if_done(self, name: str) -> None:
         if not self.messages and not self.got:
-            tell(("queue done", name))
+            notify(("queue done", name))
 
-    def give_back(self, frame: Frame, name: str, claim: bytes, delay_seconds: float, why: str) -> None:
-        """It is taken again, unless that has happened too often."""
+    def give_back(self, state: StructureState, name: str, claim: bytes, delay_seconds: float, why: str) -> None:
+        """Make the message available again; after attempts_max attempts it becomes a dead letter."""
         self.deadlines.pop(claim, None)
         *_, number, attempts_max = self.taken.pop(claim)
         priority, value, attempts, _ = self.messages[number]
@@ -122,20 +171,19 @@ class QueueState(Leased):
             del self.messages[number]
             self.dead[number] = [value, attempts, why, priority]
         else:
-            self.delay(frame, name, number, delay_seconds)
+            self.delay(state, name, number, delay_seconds)
 
 
 class QueueCommands(LeaseCommands):
-    """What a queue can do."""
+    """Commands and queries of queues."""
 
     @command
     def queue_put(
         self, name: str, values: list[Any], priority: float = 0, delay_seconds: float = 0, size_max: int = 0
     ) -> bool:
-        """Add them all; False if there would be more than size_max messages then, and none is added. 0: no limit."""
+        """Add all values; return False, and add none, if there would be more than size_max messages. 0: no limit."""
         check_seconds(delay_seconds)
-        if type(priority) not in (int, float) or math.isnan(priority):
-            raise Refused(f"a priority must be a number, not {priority!r}")
+        check_priority(priority)
         held = self._find(QueueState, name)
         size = 0 if held is None else len(held.messages) - len(held.taken)
         if 0 < size_max < size + len(values):
@@ -147,55 +195,67 @@ class QueueCommands(LeaseCommands):
         return True
 
     @command
-    def queue_take(self, name: str, claim: bytes, seconds: float, attempts_max: int = 0) -> list[Any]:
-        """[token, value, how often it was taken] of the next message, or []. The same again for the same claim.
+    def queue_take(
+        self, name: str, claim: bytes, seconds: float, attempts_max: int = 0, wait_seconds: float = 0
+    ) -> list[Any]:
+        """Take the next message: [token, value, how often it was taken], or []. Idempotent for the same claim.
 
-        attempts_max: after so many it is dead if it is given back, or its lease ends; 0: never.
+        attempts_max: after this many attempts it becomes a dead letter when it is given back, or its lease ends; 0:
+        never. wait_seconds: if there is no message, return WAITING; the next one within this time is assigned to the
+        claim, which queue_assigned reports. Ignored before feature level 2.
         """
         check_claim(claim)
         check_seconds(seconds)
-        held = self._find(QueueState, name)
+        check_seconds(wait_seconds)
+        # The only attempt must not be lost by an assignment to a dead caller.
+        waits = wait_seconds > 0 and attempts_max != 1 and self.context.feature_level > 1
+        held = self._find_or_add(QueueState, name) if waits else self._find(QueueState, name)
         if held is None:
             return []
         if claim not in held.taken:
             if not held._ready:
-                return []
+                if not waits:
+                    return []
+                held.wait(claim, seconds, attempts_max)
+                self._set_deadline(name, claim, wait_seconds)
+                return WAITING
             held.take(self, claim, attempts_max)
-            tell(("room", name))
-        self._fall_due_in(name, claim, seconds)
-        _, value, attempts, _ = held.messages[held.taken[claim][2]]
-        return [held.standing(claim), value, attempts]
+            notify(("room", name))
+        self._set_deadline(name, claim, seconds)
+        return held.message_of(claim)
 
     @command
     def queue_acknowledge(self, name: str, claim: bytes, got: bool = False) -> bool:
-        """The message is dealt with, and gone; whether it was still this claim's. got: it is gone, and will be."""
+        """Delete the message of a claim; return whether the claim still held it. got: task_done will report it as
+        processed.
+        """
         held = self._find(QueueState, name)
         if held is None or claim not in held.taken:
             return False
         held.finish(claim)
         if got:
             held.got += 1
-            self._fall_due_in(name, GOT, WORK_SECONDS)
-        held.tell_if_done(name)
+            self._set_deadline(name, RECEIVED_DEADLINE, WORK_SECONDS)
+        held.notify_if_done(name)
         self._drop_if_empty(name)
         return True
 
     @command
     def queue_task_done(self, name: str) -> bool:
-        """A message that was got is dealt with; whether there was one."""
+        """Count a received message as processed; return whether there was one."""
         held = self._find(QueueState, name)
         if held is None or not held.got:
             return False
         held.got -= 1
         if not held.got:
-            held.deadlines.pop(GOT, None)
-        held.tell_if_done(name)
+            held.deadlines.pop(RECEIVED_DEADLINE, None)
+        held.notify_if_done(name)
         self._drop_if_empty(name)
         return True
 
     @command
     def queue_give_back(self, name: str, claim: bytes, delay_seconds: float = 0, why: str = "") -> bool:
-        """Let it be taken again, after a time; whether it was still this claim's."""
+        """Make the message available again after a delay; return whether the claim still held it."""
         check_seconds(delay_seconds)
         held = self._find(QueueState, name)
         if held is None or claim not in held.taken:
@@ -204,29 +264,60 @@ class QueueCommands(LeaseCommands):
         return True
 
     @command
-    def queue_revive(self, name: str, numbers: list[int] | None = None) -> int:
-        """Put dead messages into the queue again, all or those of these numbers; how many."""
+    def queue_clear(self, name: str) -> int:
+        """Delete all messages that are not taken; return how many."""
         held = self._find(QueueState, name)
+        if held is None:
+            return 0
+        self.context.work += len(held.messages)
+        waiting = [number for number, one in held.messages.items() if one[STATE] != TAKEN]
+        for number in waiting:
+            held.item_changes(number)
+            del held.messages[number]
+            held.deadlines.pop(number.to_bytes(8, "big"), None)
+        held._ready.clear()
+        notify(("room", name))
+        held.notify_if_done(name)
+        self._drop_if_empty(name)
+        return len(waiting)
+
+    @command
+    def queue_revive(self, name: str, numbers: list[int] | None = None) -> int:
+        """Return dead letters to the queue, all or those of these numbers; return how many."""
+        held = self._find(QueueState, name)
+        self.context.work += 0 if held is None or numbers else len(held.dead)
         found = [] if held is None else [one for one in numbers or list(held.dead) if one in held.dead]
         for number in dict.fromkeys(found):
             assert held is not None
             value, _, _, priority = held.dead.pop(number)
+            held.removed += 1
             held.item_changes(number)
             held.messages[number] = [priority, value, 0, READY]
-            held.make_ready(name, number)
+            held.make_ready(self, name, number)
         return len(found)
 
     @command
     def queue_bury(self, name: str, numbers: list[int] | None = None) -> int:
-        """Forget dead messages, all or those of these numbers; how many."""
+        """Delete dead letters, all or those of these numbers; return how many."""
         held = self._find(QueueState, name)
         if held is None:
             return 0
         found = [one for one in dict.fromkeys(numbers or list(held.dead)) if one in held.dead]
         for number in found:
             del held.dead[number]
+            held.removed += 1
         self._drop_if_empty(name)
         return len(found)
+
+    @query
+    def queue_assigned(self, name: str, claim: bytes) -> list[Any]:
+        """Return what queue_take would for a claim that waited: [token, value, how often it was taken], or WAITING. []
+        if it neither waits nor holds a message.
+        """
+        held = self._find(QueueState, name)
+        if held is None:
+            return []
+        return held.message_of(claim) if claim in held.taken else held.standing(claim)
 
     @query
     def queue_sizes(self, name: str) -> tuple[int, int, int, int]:
@@ -238,14 +329,23 @@ class QueueCommands(LeaseCommands):
 
     @query
     def queue_unfinished(self, name: str) -> int:
-        """How many messages wait, are taken, or were got and are worked on."""
+        """Return the number of messages that are waiting, taken, or received and not yet processed."""
         held = self._find(QueueState, name)
         return 0 if held is None else len(held.messages) + held.got
 
     @query
-    def queue_dead(self, name: str, position: int = 0, removed_before: int = 0) -> Page:
-        """[number, value, attempts, why] of each dead message."""
+    def queue_dead(self, name: str, position: int = 0, removed_before: int = 0) -> StructurePage:
+        """Return [number, value, attempts, why] of each dead letter."""
         held = self._find(QueueState, name)
         if held is None:
             return 0, 0, []
-        return page_of(([number, *one[:3]] for number, one in held.dead.items()), 0, position, 0)
+        dead = held.dead
+        return make_page(held, dead, lambda number: [number, *dead[number][:3]], position, removed_before)
+
+    queue_dead.of_node = True
+
+
+def check_priority(priority: float) -> None:
+    """Raises Refused unless the priority has an order. Call it before any change."""
+    if type(priority) not in (int, float) or math.isnan(priority):
+        raise Refused(f"a priority must be a number, not {priority!r}")

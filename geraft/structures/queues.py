@@ -1,8 +1,7 @@
-"""Queue: as that of the module queue, and for messages that must not be lost when a worker dies."""
+"""Queue: queue.Queue for all processes that use a cluster, with at-least-once delivery of messages."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Iterator
 from operator import index
 from queue import Empty, Full
@@ -10,9 +9,10 @@ from types import TracebackType
 from typing import Generic, NamedTuple, Self, TypeVar
 
 from geraft.errors import LeaseLost, NothingHappened, OutcomeUnknown
-from geraft.structures.claims import deadline_of, in_time, retried
-from geraft.structures.handle import Handle, ask, checked_time
-from geraft.structures.lease_renewer import Held, Lease, keeper_of
+from geraft.structures.block_exit import BlockExit, pending_exit
+from geraft.structures.claims import answer_deadline, deadline_after, retry_idempotent
+from geraft.structures.handle import StructureHandle, call_store, checked_seconds
+from geraft.structures.lease_renewer import Lease, LeasedItem, renewer_of
 from geraft.structures.pages import read_pages
 from geraft.structures.queue_state import QueueCommands, Sizes
 from geraft.structures.state import check_seconds
@@ -21,14 +21,14 @@ from geraft.watches.notifications import wait_for
 
 T = TypeVar("T")
 
-NOT_AT_ALL = 0.0
-"""The deadline of who does not wait."""
+NO_WAIT = 0.0
+"""The deadline of a call that does not block."""
 LEASE_SECONDS = 30.0
-"""How long after a worker's death its message is taken by another one."""
+"""How long after the death of a worker its message is delivered to another one."""
 
 
 class DeadLetter(NamedTuple, Generic[T]):
-    """A message that was taken too often. number: names it to retry and bury. why: what the last worker said."""
+    """A message that was taken too often. number: its id for retry_dead and bury_dead. why: the last worker's error."""
 
     number: int
     value: T
@@ -36,77 +36,107 @@ class DeadLetter(NamedTuple, Generic[T]):
     why: str
 
 
-class Message(Held, Generic[T]):
-    """A message that this caller has taken, for as long as his process lives.
+class Message(LeasedItem, Generic[T]):
+    """A message that this caller has taken. Its lease is renewed while this process lives.
 
-    Used as a with block it is acknowledged at the end, and given back if the block raises.
+    As a context manager, it is acknowledged at the end of the block, and given back if the block raises. If this object
+    is deleted before its value was read, as by an exception of a signal handler, the message is given back too.
     """
 
     def __init__(self, queue: Queue[T], lease: Lease, value: T, attempt: int) -> None:
         super().__init__(lease)
-        self.value = value
+        self._value = value
         self.attempt = attempt
-        """Which attempt at it this is, from 1 on."""
-        self._queue = queue
+        """The number of this delivery, from 1 on."""
+        self.queue = queue
+        self.ends_with_object = False
+        """Whether the message is given back when this object is deleted, also after its value was read."""
 
     def __repr__(self) -> str:
-        return f"<message of {self._queue!r}, attempt {self.attempt}: {self.value!r}>"
+        return f"<message of {self.queue!r}, attempt {self.attempt}: {self._value!r}>"
+
+    @property
+    def value(self) -> T:
+        """The item that was put into the queue."""
+        holder = self._lease.holder
+        if holder is not None and holder() is self and not self.ends_with_object:
+            self._lease.holder = None  # the caller may keep the value alone
+        return self._value
+
+    @value.setter
+    def value(self, value: T) -> None:
+        self._value = value
 
     def acknowledge(self) -> None:
-        """The message is dealt with, and gone. Raises LeaseLost if it was not this caller's any more."""
+        """Mark the message as processed, and delete it. Raises LeaseLost if the lease had ended before."""
         self._remove(False)
 
     def _remove(self, got: bool) -> None:
-        """Have it gone. got: somebody has it, and will say when it is dealt with."""
+        """Delete the message. got: it was received with Queue.get, and task_done will report it as processed."""
         attempts = 0
 
         def end() -> bool:
             nonlocal attempts
             attempts += 1
-            return ask(self._queue.store.queue_acknowledge, self._queue.name, self._lease.claim, got) or attempts > 1
+            return (
+                call_store(self.queue.store.queue_acknowledge, self.queue.name, self._lease.claim, got) or attempts > 1
+            )
 
         try:
-            done = retried(end, monotonic() + self._lease.seconds)
-        finally:
-            keeper_of(self._queue.store).forget(self._lease)  # so that others get it if it is not done
+            done = retry_idempotent(end, monotonic() + self._lease.seconds)
+            renewer_of(self.queue.store).forget(self._lease)
+        except BaseException:
+            renewer_of(self.queue.store).end(self._lease)  # so that others get it if it was not deleted
+            raise
         if not done:
             raise LeaseLost(f"the message is not acknowledged: its lease had ended, and others may take it ({self!r})")
 
     def give_back(self, *, delay_seconds: float = 0, why: str = "") -> None:
-        """Let others take it, after a time. why: for the dead letters, if it was taken too often."""
+        """Return the message to the queue, for delivery after delay_seconds. why: the error for its dead letter."""
         check_seconds(delay_seconds)
-        keeper_of(self._queue.store).forget(self._lease)
-        ask(self._queue.store.queue_give_back, self._queue.name, self._lease.claim, delay_seconds, why)
+        keeper = renewer_of(self.queue.store)
+        keeper.forget(self._lease)
+        try:
+            call_store(self.queue.store.queue_give_back, self.queue.name, self._lease.claim, delay_seconds, why)
+        except BaseException:
+            keeper.end(self._lease)
+            raise
 
     def __enter__(self) -> Self:
+        block = pending_exit(self)
+        if block is not None:  # a variable may refer to the message after the block has ended
+            renewer_of(self.queue.store).hold(self._lease, block)
         return self
 
-    def __exit__(
+    __exit__ = BlockExit()
+
+    def _leave(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if error is None:
             self.acknowledge()
             return
         try:
-            self.give_back(why=repr(error)[:1000])
+            self.give_back(why=describe_error(error))
         except (NothingHappened, OutcomeUnknown):
-            pass  # then it is taken again once its lease has ended
+            pass  # it is delivered again when its lease has ended
 
 
-class Queue(Handle[QueueCommands], Generic[T]):
-    """A queue that all nodes hold. It is used as queue.Queue; and take gives messages that outlive a worker's death.
+class Queue(StructureHandle[QueueCommands], Generic[T]):
+    """A replicated queue with the interface of queue.Queue; `take` adds messages that survive the death of a worker.
 
         jobs = store.queue("jobs")
         jobs.put({"order": 5})
 
-        with jobs.take() as job:  # blocks until there is one
+        with jobs.take() as job:  # blocks until there is a message
             carry_out(job.value)
 
-    Each message is dealt with at least once: if a worker dies, or its block raises, another one takes the message. So
-    carry out nothing twice that must not be, or keep the token of the message beside what it changes.
+    Delivery is at least once: if a worker dies, or its block raises, the message is delivered again. So make the work
+    idempotent, or store the fencing token of the message with its results.
 
-    maxsize: as in queue.Queue. attempts_max: a message that was taken so often is dead if it is not dealt with then
-    either, and stands in dead_letters; 0: it is tried for ever. Both are this caller's word: give the same everywhere.
+    maxsize: as in queue.Queue. attempts_max: a message that was taken this often without being acknowledged becomes a
+    dead letter; 0: it is delivered again without limit. Each call applies the limits of its own Queue object, so give
+    the same ones everywhere.
     """
 
     kind = "queue"
@@ -123,9 +153,9 @@ class Queue(Handle[QueueCommands], Generic[T]):
         super().__init__(store, name)
         self.maxsize = maxsize
         self.attempts_max = attempts_max
-        self.lease_seconds = checked_time(lease_seconds, "lease_seconds")
+        self.lease_seconds = checked_seconds(lease_seconds, "lease_seconds")
 
-    # As queue.Queue
+    # The interface of queue.Queue
 
     def put(
         self,
@@ -138,8 +168,8 @@ class Queue(Handle[QueueCommands], Generic[T]):
     ) -> None:
         """Add a message; if the queue is full, wait for at most `timeout` seconds. Raises queue.Full.
 
-        priority: the lowest comes first. delay_seconds: nobody gets it before. If the outcome is unknown it may be
-        there or not; store.with_options(exactly_once=True) gives queues that repeat it without harm.
+        priority: the lowest is delivered first. delay_seconds: not delivered before. After OutcomeUnknown, the message
+        may or may not have been added; queues of store.with_options(exactly_once=True) repeat the call safely.
         """
         self.put_many([item], block, timeout, priority=priority, delay_seconds=delay_seconds)
 
@@ -152,29 +182,29 @@ class Queue(Handle[QueueCommands], Generic[T]):
         priority: float = 0,
         delay_seconds: float = 0,
     ) -> None:
-        """Add messages, all or none, in one entry of the log."""
+        """Add all messages or none, in one log entry."""
         deadline = _deadline(block, timeout)
         values = list(items)
         if 0 < self.maxsize < len(values):
             raise ValueError(f"{len(values)} messages at once never fit into a queue of {self.maxsize}")
 
         def put() -> bool | None:
-            return ask(self.store.queue_put, self.name, values, priority, delay_seconds, self.maxsize) or None
+            return call_store(self.store.queue_put, self.name, values, priority, delay_seconds, self.maxsize) or None
 
         def look() -> bool | None:
             return put() if self.qsize() + len(values) <= self.maxsize else None
 
-        if not put() and (not block or not wait_for(look, ("room", self.name), deadline)):
+        if not put() and (not block or not wait_for(look, ("room", self.name), deadline, self.store)):
             raise Full
 
     def get(self, block: bool = True, timeout: float | None = None) -> T:
-        """Remove the next message, and give it; wait for one for at most `timeout` seconds. Raises queue.Empty.
+        """Remove and return the next message; wait for one for at most `timeout` seconds. Raises queue.Empty.
 
-        It is gone then, also if this process dies before it has dealt with it: take is for those that must not be lost.
+        The message is lost if this process dies before it has processed it. Use `take` where that must not happen.
         """
         deadline = _deadline(block, timeout)
         while True:
-            message = self._take(deadline)
+            (message,) = self._take(deadline)
             try:
                 message._remove(True)
             except LeaseLost:
@@ -188,8 +218,8 @@ class Queue(Handle[QueueCommands], Generic[T]):
         return self.get(block=False)
 
     def qsize(self) -> int:
-        """How many messages could be taken now, or will after their delay."""
-        ready, delayed, _, _ = ask(self.store.queue_sizes, self.name)
+        """Return the number of messages that are ready or delayed."""
+        ready, delayed, _, _ = call_store(self.store.queue_sizes, self.name)
         return ready + delayed
 
     def empty(self) -> bool:
@@ -199,79 +229,139 @@ class Queue(Handle[QueueCommands], Generic[T]):
         return 0 < self.maxsize <= self.qsize()
 
     def task_done(self) -> None:
-        """What get gave is dealt with, which those wait for who call join. Raises ValueError if all is by now.
+        """Report a message received with `get` as processed, for `join`. Raises ValueError if there is none.
 
-        If a worker dies before he says so, join waits for an hour after the last get: who uses take has no such gap.
+        If a worker dies before this call, `join` blocks until an hour after the last `get`. `take` has no such gap.
         """
-        if not ask(self.store.queue_task_done, self.name):
+        if not call_store(self.store.queue_task_done, self.name):
             raise ValueError("task_done() called too many times")
 
     def join(self) -> None:
-        """Block until every message has been dealt with: acknowledged, or got and then told by task_done."""
-        wait_for(lambda: not ask(self.store.queue_unfinished, self.name) or None, ("queue done", self.name), None)
+        """Block until all messages are processed: acknowledged, or received with `get` and reported by task_done."""
+        wait_for(
+            lambda: not call_store(self.store.queue_unfinished, self.name) or None,
+            ("queue done", self.name),
+            None,
+            self.store,
+        )
 
-    # At least once
+    # Delivery at least once
 
     def take(self, block: bool = True, timeout: float | None = None) -> Message[T]:
-        """Take the next message under a lease, which a thread of this process renews until it is dealt with.
+        """Take the next message under a lease, which a thread of this process renews until the message is processed.
 
-        Waits for one for at most `timeout` seconds. Raises queue.Empty.
+        Waits for at most `timeout` seconds. Raises queue.Empty.
         """
-        return self._take(_deadline(block, timeout))
+        return self._take(_deadline(block, timeout))[0]
 
-    def _take(self, deadline: float | None) -> Message[T]:
-        lease = Lease(self.kind, self.name, self.lease_seconds, True, self)
-        quick = in_time(self.store, deadline)
-        keeper = keeper_of(self.store)
+    def take_many(self, count: int, block: bool = True, timeout: float | None = None) -> list[Message[T]]:
+        """Take up to `count` messages in one log entry, each under its own lease.
 
-        def take() -> Message[T] | None:
-            asked_at = monotonic()
-            parts = (self.name, lease.claim, lease.seconds, self.attempts_max)
-            found = ask(quick.queue_take, *parts)
-            if not found:
-                return None
-            standing, value, attempt = found
-            lease.renewed(asked_at, standing)
-            return Message(self, lease, value, attempt)
+        Waits for the first one for at most `timeout` seconds. Raises queue.Empty.
+        """
+        if type(count) is not int or count < 1:
+            raise ValueError(f"count must be a whole number from 1 on, not {count!r}")
+        return self._take(_deadline(block, timeout), count)
 
-        stale = self.store.with_options(consistency="stale")
+    def acknowledge_many(self, messages: Iterable[Message[T]]) -> list[Message[T]]:
+        """Acknowledge messages of this queue in one log entry. Returns those whose leases had ended before.
 
-        def look() -> Message[T] | None:
-            return take() if ask(stale.queue_sizes, self.name)[0] else None
+        If the cluster can't be reached, this raises, and the messages are delivered again when their leases have ended.
+        """
+        given = list(messages)
+        leases = [one._lease for one in given]
+        attempts = 0
+
+        def end() -> list[bool]:
+            nonlocal attempts
+            attempts += 1
+            done = call_store(self.store.queue_acknowledge.many, [(self.name, lease.claim) for lease in leases])
+            return done if attempts == 1 else [True] * len(given)
 
         try:
-            found = retried(take, math.inf if deadline is None else deadline)
-            if found is None and deadline != NOT_AT_ALL:
-                found = wait_for(look, ("queue", self.name), deadline)
+            done = retry_idempotent(end, monotonic() + min((lease.seconds for lease in leases), default=0.0))
+            for lease in leases:
+                renewer_of(self.store).forget(lease)
         except BaseException:
-            keeper.end(lease)  # it may have been taken: others need not wait for the end of the lease
+            for lease in leases:
+                renewer_of(self.store).end(lease)
             raise
-        if found is None:
-            raise Empty
-        keeper.add(lease)
-        return found
+        return [one for one, was_ours in zip(given, done, strict=True) if not was_ours]
+
+    def clear(self) -> int:
+        """Remove all messages that are ready or delayed; return their number."""
+        return call_store(self.store.queue_clear, self.name)
+
+    def _take(self, deadline: float | None, count: int = 1) -> list[Message[T]]:
+        leases = [Lease(self.kind, self.name, self.lease_seconds, True, self) for _ in range(count)]
+        keeper = renewer_of(self.store)
+        calls = [(self.name, lease.claim, lease.seconds, self.attempts_max) for lease in leases]
+
+        def take() -> list[Message[T]]:
+            asked_at = monotonic()
+            answers = (
+                [call_store(self.store.queue_take, *calls[0])]
+                if count == 1
+                else call_store(self.store.queue_take.many, calls)
+            )
+            taken = []
+            for lease, answer in zip(leases, answers, strict=True):
+                if answer:
+                    standing, value, attempt = answer
+                    lease.renewed(asked_at, standing)
+                    taken.append(Message(self, lease, value, attempt))
+            return taken
+
+        leader = self.store.with_options(consistency="lease")
+
+        def look() -> list[Message[T]] | None:
+            try:
+                return (take() or None) if call_store(leader.queue_sizes, self.name)[0] else None
+            except OutcomeUnknown:
+                return None  # the next attempt has the same claims, and gets the messages that this one may have taken
+
+        try:
+            found = retry_idempotent(take, answer_deadline(self.store, deadline))
+            if not found and deadline != NO_WAIT:
+                found = wait_for(look, ("queue", self.name), deadline, self.store) or []
+            for message in found:
+                keeper.add(message._lease, message)
+            if found:
+                return found
+        except BaseException as error:
+            keeper.end_failed(leases, error)  # they may have been taken: release them before their leases end
+            raise
+        raise Empty
 
     def sizes(self) -> Sizes:
-        """How many messages are ready, delayed, taken and dead."""
-        return Sizes(*ask(self.store.queue_sizes, self.name))
+        """Return the numbers of ready, delayed, taken and dead messages."""
+        return Sizes(*call_store(self.store.queue_sizes, self.name))
 
     def dead_letters(self) -> Iterator[DeadLetter[T]]:
-        """The messages that were taken too often."""
-        read = read_pages(lambda *place: ask(self.store.queue_dead, self.name, *place), lambda one: one[0])
+        """Iterate over the messages that were taken too often."""
+        read = read_pages(lambda *place: call_store(self.store.queue_dead, self.name, *place), lambda one: one[0])
         return (DeadLetter(*one) for one in read)
 
     def retry_dead(self, *numbers: int) -> int:
-        """Let dead messages be taken again, these or all; how many."""
-        return ask(self.store.queue_revive, self.name, [*map(index, numbers)] or None)
+        """Return dead letters to the queue, the given ones or all; return how many."""
+        return call_store(self.store.queue_revive, self.name, [*map(index, numbers)] or None)
 
     def bury_dead(self, *numbers: int) -> int:
-        """Forget dead messages, these or all; how many."""
-        return ask(self.store.queue_bury, self.name, [*map(index, numbers)] or None)
+        """Delete dead letters, the given ones or all; return how many."""
+        return call_store(self.store.queue_bury, self.name, [*map(index, numbers)] or None)
+
+
+def describe_error(error: BaseException) -> str:
+    """Return the repr of an error, at most 1,000 characters; only its type if its repr raises."""
+    try:
+        return repr(error)[:1000].encode(errors="backslashreplace").decode()
+    except BaseException:  # from the user's __repr__; the original error matters more
+        return f"<{type(error).__name__}, which can't be shown>"
 
 
 def _deadline(block: bool, timeout: float | None) -> float | None:
     if not block:
-        return NOT_AT_ALL
+        return NO_WAIT
     if timeout is not None and timeout < 0:
         raise ValueError("'timeout' must be a non-negative number")
-    return deadline_of(timeout)
+    return deadline_after(timeout)

@@ -1,4 +1,4 @@
-"""Schedules: the slots of a job, by a cron line or by an interval."""
+"""Schedules: the times of a job, by a cron expression or an interval."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from zoneinfo import ZoneInfo
 
 from geraft.errors import ConfigError
 
-AROUND_SECONDS = 3 * 3600.0
-"""The most by which clocks are set forward or back at a time."""
+CLOCK_CHANGE_SECONDS = 3 * 3600.0
+"""Upper bound for a daylight saving change."""
 
-BY_NAME = {
+CRON_ALIASES = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
     "@monthly": "0 0 1 * *",
@@ -20,29 +20,29 @@ BY_NAME = {
     "@midnight": "0 0 * * *",
     "@hourly": "0 * * * *",
 }
-"""What crontab(5) has for often wanted lines."""
+"""The nicknames of crontab(5)."""
 
 
 class Schedule(Protocol):
-    """Slots in Unix time."""
+    """The slots of a job, in Unix time."""
 
     def after(self, moment: float) -> float:
-        """The first one later than the moment."""
+        """Return the first slot later than the moment."""
 
     def until(self, moment: float) -> float:
-        """The last one not later than the moment."""
+        """Return the last slot not later than the moment."""
 
     def when(self, moment: float) -> datetime:
-        """The moment in the schedule's time zone."""
+        """Return the moment as a datetime in the time zone of the schedule."""
 
 
 class Interval:
-    """One each so many seconds, counted from 1970 on."""
+    """Slots at the multiples of an interval since 1970."""
 
     def __init__(self, seconds: float, zone: tzinfo) -> None:
         if not 1e-6 <= seconds < 1e9:
             raise ConfigError(f"an interval must be above 0, not {seconds!r}")
-        self._microseconds = round(seconds * 1e6)  # whole numbers, or a slot could follow itself
+        self._microseconds = round(seconds * 1e6)  # integers, as a rounding error could return the same slot again
         self._zone = zone
 
     def after(self, moment: float) -> float:
@@ -56,13 +56,13 @@ class Interval:
 
 
 class Cron:
-    """Those of a cron line. Where clocks are set forward or back it does as Debian's cron."""
+    """Slots of a cron expression. Daylight saving changes are handled as Debian's cron does."""
 
     def __init__(self, line: str, zone: tzinfo) -> None:
         try:
             from cronsim import CronSim, CronSimError
         except ImportError:
-            raise ConfigError("cron lines need the package cronsim: install geraft[cron]") from None
+            raise ConfigError("cron lines need the package cronsim: run `pip install cronsim`") from None
         self._line = line
         self._zone = zone
         self._simulate = CronSim
@@ -72,14 +72,16 @@ class Cron:
             raise ConfigError(f"{line!r} is no cron line that ever comes: {error}") from None
 
     def after(self, moment: float) -> float:
-        return next(self._simulate(self._line, self.when(moment))).timestamp()
+        # In the repeated hour of a daylight saving change, CronSim starts with its first occurrence.
+        slots = (slot.timestamp() for slot in self._simulate(self._line, self.when(moment)))
+        return next(slot for slot in slots if slot > moment)
 
     def until(self, moment: float) -> float:
         begin = moment
         while True:
-            # Backwards it may give other times where clocks are set, so that only tells from where to go forwards.
+            # Backwards, CronSim may return other times near a clock change, so search forwards from there.
             later = self.when(int(begin) + 1)
-            begin = next(self._simulate(self._line, later, reverse=True)).timestamp() - AROUND_SECONDS
+            begin = next(self._simulate(self._line, later, reverse=True)).timestamp() - CLOCK_CHANGE_SECONDS
             found = None
             for slot in self._simulate(self._line, self.when(begin)):
                 if slot.timestamp() > moment:
@@ -93,7 +95,7 @@ class Cron:
 
 
 class Unscheduled:
-    """None that is known here: a scheduler of the caller's has them."""
+    """No slots of its own: an external scheduler supplies them to Once.at."""
 
     def __init__(self, zone: tzinfo) -> None:
         self._zone = zone
@@ -107,8 +109,8 @@ class Unscheduled:
         return datetime.fromtimestamp(moment, self._zone)
 
 
-def schedule_of(given: str | float | timedelta | None, time_zone: str | tzinfo) -> Schedule:
-    """Raises ConfigError for what is none, and for a time zone that this machine does not know."""
+def parse_schedule(given: str | float | timedelta | None, time_zone: str | tzinfo) -> Schedule:
+    """Return the schedule. Raises ConfigError for an invalid one, and for a time zone unknown to this machine."""
     try:
         zone = time_zone if isinstance(time_zone, tzinfo) else UTC if time_zone == "UTC" else ZoneInfo(time_zone)
     except (KeyError, ValueError, TypeError, OSError) as error:
@@ -116,5 +118,5 @@ def schedule_of(given: str | float | timedelta | None, time_zone: str | tzinfo) 
     if given is None:
         return Unscheduled(zone)
     if isinstance(given, str):
-        return Cron(BY_NAME.get(given, given), zone)
+        return Cron(CRON_ALIASES.get(given, given), zone)
     return Interval(given.total_seconds() if isinstance(given, timedelta) else given, zone)

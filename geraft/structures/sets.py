@@ -1,4 +1,4 @@
-"""Set: a set that all nodes hold, with the methods of Python's; and its state on the nodes."""
+"""Set: a replicated set with the methods of Python's; and its state on the nodes."""
 
 from __future__ import annotations
 
@@ -8,23 +8,24 @@ from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from geraft.objects.methods import command, query
-from geraft.structures.handle import Handle, ask, hashed
-from geraft.structures.pages import Page, page_of, read_pages
-from geraft.structures.state import Collection, Frame, structure
+from geraft.structures.handle import StructureHandle, call_store, checked_key
+from geraft.structures.pages import StructurePage, make_page, read_pages
+from geraft.structures.state import Collection, StructureState, last_key, register_structure
 
 S = TypeVar("S")
 T = TypeVar("T")
 
 
-@structure
+@register_structure
 class SetState(Collection):
     kind = "set"
-    items_in = "values"
+    items_attribute = "values"
+    chosen_keys = frozenset({"values"})
 
     def __init__(self) -> None:
         super().__init__()
         self.values: dict[Any, None] = {}
-        """In the order in which they came, which is the same on all nodes, as that of a set is not."""
+        """In insertion order, which is the same on all nodes; the order of a Python set is not."""
         self.removed = 0
 
     def is_empty(self) -> bool:
@@ -34,10 +35,11 @@ class SetState(Collection):
         return value in self.values
 
     def add(self, values: Iterable[Any]) -> None:
-        if self._hash is not None:
-            for value in values:
-                self.item_changes(value)
-        self.values.update(dict.fromkeys(values))
+        for value in values:
+            if type(value) is not str:
+                self.seed("values", value)
+            self.item_changes(value)
+            self.values[value] = None
 
     def remove(self, value: Any) -> None:
         self.item_changes(value)
@@ -45,12 +47,12 @@ class SetState(Collection):
         self.removed += 1
 
 
-class SetCommands(Frame):
-    """What a set can do."""
+class SetCommands(StructureState):
+    """Commands and queries of sets."""
 
     @command
     def set_add(self, name: str, values: list[Any]) -> int:
-        """How many were new."""
+        """Add the values; return how many were new."""
         if not values:
             return 0
         held = self._find_or_add(SetState, name)
@@ -60,14 +62,15 @@ class SetCommands(Frame):
 
     @command
     def set_remove(self, name: str, values: list[Any]) -> int:
-        """How many were there."""
+        """Remove the values; return how many existed."""
         return self._remove_all(SetState, name, values)
 
     @command
     def set_keep(self, name: str, values: list[Any]) -> None:
-        """Remove all others."""
+        """Remove all values but these."""
         held = self._find(SetState, name)
         if held is not None:
+            self.context.work += len(held.values)
             kept = dict.fromkeys(values)
             for value in [value for value in held.values if value not in kept]:
                 held.remove(value)
@@ -75,7 +78,7 @@ class SetCommands(Frame):
 
     @command
     def set_swap(self, name: str, values: list[Any]) -> None:
-        """Remove those that are there, and add the others."""
+        """Remove the values that exist, and add the others."""
         if values:
             held = self._find_or_add(SetState, name)
             for value in dict.fromkeys(values):
@@ -87,11 +90,11 @@ class SetCommands(Frame):
 
     @command
     def set_pop(self, name: str) -> list[Any]:
-        """[the value that came last], which is gone; or []."""
+        """Remove the value that was added last; return [value], or [] if the set is empty."""
         held = self._find(SetState, name)
         if held is None:
             return []
-        value = next(reversed(held.values))
+        value = last_key(held.values)
         held.remove(value)
         self._drop_if_empty(name)
         return [value]
@@ -107,15 +110,19 @@ class SetCommands(Frame):
         return 0 if held is None else len(held.values)
 
     @query
-    def set_page(self, name: str, position: int, removed_before: int) -> Page:
+    def set_page(self, name: str, position: int, removed_before: int) -> StructurePage:
         held = self._find(SetState, name)
-        return (0, 0, []) if held is None else page_of(held.values, held.removed, position, removed_before)
+        return (
+            (0, 0, []) if held is None else make_page(held, held.values, lambda value: value, position, removed_before)
+        )
+
+    set_page.of_node = True
 
 
-def _of_sets(operation: Callable[[Any, Any], Any]) -> tuple[Callable[[Any, Any], Any], Callable[[Any, Any], Any]]:
-    """The methods by which Set answers as Python's own sets do, standing on the left of the other one, or on the right.
+def _set_operators(operation: Callable[[Any, Any], Any]) -> tuple[Callable[[Any, Any], Any], Callable[[Any, Any], Any]]:
+    """Return an operator of Python's sets as methods of Set: with the Set as left operand, and as right operand.
 
-    What is no set gets NotImplemented, which becomes a TypeError.
+    For an operand that is not a set they return NotImplemented, which Python turns into a TypeError.
     """
 
     def between(one: object, other: object) -> Any:
@@ -126,70 +133,70 @@ def _of_sets(operation: Callable[[Any, Any], Any]) -> tuple[Callable[[Any, Any],
     return between, lambda of, other: between(other, of)
 
 
-class Set(Handle[SetCommands], MutableSet[T]):
-    """A set that all nodes hold. Each method is one command or query, and does what that of Python's set does.
+class Set(StructureHandle[SetCommands], MutableSet[T]):
+    """A replicated set. Each method is one command or query, and behaves like the method of Python's set.
 
         seen = store.set("seen")
         if seen.add_new(order): ...
 
-    What operators as & give is a plain set.
+    Operators such as & return a plain set.
     """
 
     kind = "set"
 
     def __contains__(self, value: object) -> bool:
-        return ask(self.store.set_has, self.name, _sought(value))
+        return call_store(self.store.set_has, self.name, _lookup_key(value))
 
     def __len__(self) -> int:
-        return ask(self.store.set_length, self.name)
+        return call_store(self.store.set_length, self.name)
 
     def __iter__(self) -> Iterator[T]:
-        """The values, a page at a time. Others may change the set meanwhile: what is there all the time comes once."""
-        return read_pages(lambda *place: ask(self.store.set_page, self.name, *place), lambda value: value)
+        """Iterate over the values, page by page. A value that exists throughout the iteration comes exactly once."""
+        return read_pages(lambda *place: call_store(self.store.set_page, self.name, *place), lambda value: value)
 
     def add(self, value: T) -> None:
         self.add_new(value)
 
     def add_new(self, value: T) -> bool:
-        """Add it; whether it was new. So of all who add the same value, one is told that he is the first."""
-        return bool(ask(self.store.set_add, self.name, [hashed(value)]))
+        """Add the value; return whether it was new. If several callers add the same value, exactly one gets True."""
+        return bool(call_store(self.store.set_add, self.name, [checked_key(value)]))
 
     def discard(self, value: T) -> None:
-        ask(self.store.set_remove, self.name, [_sought(value)])
+        call_store(self.store.set_remove, self.name, [_lookup_key(value)])
 
     def remove(self, value: T) -> None:
-        if not ask(self.store.set_remove, self.name, [_sought(value)]):
+        if not call_store(self.store.set_remove, self.name, [_lookup_key(value)]):
             raise KeyError(value)
 
     def pop(self) -> T:
-        found = ask(self.store.set_pop, self.name)
+        found = call_store(self.store.set_pop, self.name)
         if not found:
             raise KeyError("pop from an empty set")
         value: T = found[0]
         return value
 
     def clear(self) -> None:
-        ask(self.store.set_keep, self.name, [])
+        call_store(self.store.set_keep, self.name, [])
 
     def copy(self) -> set[T]:
-        """Its values as a plain set."""
+        """Return the values as a plain set."""
         return set(self)
 
-    # Each in one entry of the log: nobody sees a part of it
+    # Atomic: each is one log entry
 
     def update(self, *others: Iterable[T]) -> None:
-        ask(self.store.set_add, self.name, _values_of(others))
+        call_store(self.store.set_add, self.name, _values_of(others))
 
     def difference_update(self, *others: Iterable[Any]) -> None:
-        ask(self.store.set_remove, self.name, _values_of(others))
+        call_store(self.store.set_remove, self.name, _values_of(others))
 
     def intersection_update(self, *others: Iterable[Any]) -> None:
         if others:
             first, *more = others
-            ask(self.store.set_keep, self.name, list(set(first).intersection(*more)))
+            call_store(self.store.set_keep, self.name, list(set(first).intersection(*more)))
 
     def symmetric_difference_update(self, other: Iterable[T]) -> None:
-        ask(self.store.set_swap, self.name, _values_of([other]))
+        call_store(self.store.set_swap, self.name, _values_of([other]))
 
     def __ior__(self, other: AbstractSet[T]) -> Set[T]:  # type: ignore[override,misc]
         return self._changed(self.update, other)
@@ -204,13 +211,15 @@ class Set(Handle[SetCommands], MutableSet[T]):
         return self._changed(self.symmetric_difference_update, other)
 
     def _changed(self, change: Callable[[AbstractSet[Any]], None], other: object) -> Set[T]:
-        """NotImplemented, which becomes a TypeError, if the other one is no set: only methods take anything."""
+        """Apply an in-place operator. Returns NotImplemented, which Python turns into a TypeError, if `other` is not a
+        set.
+        """
         if not isinstance(other, AbstractSet):
             return NotImplemented  # type: ignore[no-any-return]
         change(other)
         return self
 
-    # These read all of it
+    # These read the whole set
 
     if TYPE_CHECKING:
 
@@ -219,13 +228,13 @@ class Set(Handle[SetCommands], MutableSet[T]):
         def __sub__(self, other: AbstractSet[Any]) -> set[T]: ...
         def __xor__(self, other: AbstractSet[S]) -> set[T | S]: ...
     else:
-        __or__, __ror__ = _of_sets(operator.or_)
-        __and__, __rand__ = _of_sets(operator.and_)
-        __sub__, __rsub__ = _of_sets(operator.sub)
-        __xor__, __rxor__ = _of_sets(operator.xor)
-        __le__, __ge__ = _of_sets(operator.le)
-        __lt__, __gt__ = _of_sets(operator.lt)
-        __eq__ = _of_sets(operator.eq)[0]
+        __or__, __ror__ = _set_operators(operator.or_)
+        __and__, __rand__ = _set_operators(operator.and_)
+        __sub__, __rsub__ = _set_operators(operator.sub)
+        __xor__, __rxor__ = _set_operators(operator.xor)
+        __le__, __ge__ = _set_operators(operator.le)
+        __lt__, __gt__ = _set_operators(operator.lt)
+        __eq__ = _set_operators(operator.eq)[0]
         __hash__ = None
 
     def isdisjoint(self, other: Iterable[Any]) -> bool:
@@ -250,11 +259,11 @@ class Set(Handle[SetCommands], MutableSet[T]):
         return self.copy().issuperset(other)
 
 
-def _sought(value: Any) -> Any:
-    """What is looked for, to see whether it is there: Python lets a set stand for the frozenset that is equal."""
-    return frozenset(value) if isinstance(value, set) else hashed(value)
+def _lookup_key(value: Any) -> Any:
+    """Return the value to look up. As in Python, a set stands for the equal frozenset."""
+    return frozenset(value) if isinstance(value, set) else checked_key(value)
 
 
 def _values_of(others: Iterable[Iterable[Any]]) -> list[Any]:
-    """All different ones, in a row."""
+    """Return the values of all iterables, without duplicates."""
     return list(dict.fromkeys(value for other in others for value in other))

@@ -1,4 +1,4 @@
-"""SortedSet: members with scores, in the order of these; and its state on the nodes."""
+"""SortedSet: members ordered by their scores; and its state on the nodes."""
 
 from __future__ import annotations
 
@@ -7,35 +7,37 @@ from typing import Any, TypeVar
 
 from sortedcontainers import SortedList
 
-from geraft.errors import Refused
+from geraft.errors import ReadFailed, Refused
 from geraft.objects.methods import command, query
-from geraft.objects.values import pack
-from geraft.structures.dict_state import added
+from geraft.objects.values import pack, unpack
+from geraft.structures.dict_state import add_numbers
 from geraft.structures.dicts import MISSING
-from geraft.structures.handle import Handle, ask, hashed, place_of
-from geraft.structures.pages import PAGE_ITEMS
-from geraft.structures.state import Collection, Frame, structure
-from geraft.structures.views import Items, Keys, Values
+from geraft.structures.handle import StructureHandle, call_store, checked_key, is_unknown_query, slice_parts
+from geraft.structures.pages import PAGE_ITEMS, is_last, pack_page
+from geraft.structures.state import Collection, StructureState, register_structure
+from geraft.structures.views import PagedItems, PagedKeys, PagedValues
 
 T = TypeVar("T")
 
-Place = tuple[Any, bytes, Any]
-"""Score, what orders members of one score, and the member."""
+SortKey = tuple[Any, bytes, Any]
+"""Score, tie-breaker for members of equal score, and the member."""
 
 
-@structure
+@register_structure
 class SortedSetState(Collection):
     kind = "sorted set"
-    items_in = "scores"
+    items_attribute = "scores"
+    chosen_keys = frozenset({"scores"})
 
     def __init__(self) -> None:
         super().__init__()
         self.scores: dict[Any, Any] = {}
-        self._places: dict[Any, Place] = {}
+        self._places: dict[Any, SortKey] = {}
         self._order: Any = SortedList()
 
     def restored(self) -> None:
-        self._places = {member: (score, order_of(member), member) for member, score in self.scores.items()}
+        places = ((member, (score, member_order(member), member)) for member, score in self.scores.items())
+        self._places = type(self.scores)(places)
         self._order = SortedList(self._places.values())
 
     def is_empty(self) -> bool:
@@ -45,11 +47,14 @@ class SortedSetState(Collection):
         return member in self.scores
 
     def put(self, member: Any, score: Any) -> None:
+        if type(member) is not str:
+            self.seed("scores", member)
+            self.seed("_places", member)
         self.item_changes(member)
         if member in self.scores:
             self._order.remove(self._places[member])
         self.scores[member] = score
-        place = self._places[member] = score, order_of(member), member
+        place = self._places[member] = score, member_order(member), member
         self._order.add(place)
 
     def remove(self, member: Any) -> Any:
@@ -58,8 +63,8 @@ class SortedSetState(Collection):
         return self.scores.pop(member)
 
 
-class SortedSetCommands(Frame):
-    """What a sorted set can do."""
+class SortedSetCommands(StructureState):
+    """Commands and queries of sorted sets."""
 
     @command
     def sorted_put(self, name: str, scores: dict[Any, Any]) -> None:
@@ -72,7 +77,7 @@ class SortedSetCommands(Frame):
 
     @command
     def sorted_set_default(self, name: str, member: Any, score: Any) -> Any:
-        """The score of a member, which gets this one if it has none."""
+        """Return the score of the member; a missing member is added with the given score."""
         held = self._find(SortedSetState, name)
         if held is None or member not in held.scores:
             check_score(score)
@@ -82,21 +87,21 @@ class SortedSetCommands(Frame):
 
     @command
     def sorted_increase(self, name: str, member: Any, amount: Any) -> Any:
-        """Add to the score of a member, 0 if it has none, and give the sum."""
+        """Add to the score of the member, 0 if it is missing, and return the sum."""
         held = self._find(SortedSetState, name)
-        score = added(0 if held is None else held.scores.get(member, 0), amount)
+        score = add_numbers(0 if held is None else held.scores.get(member, 0), amount)
         check_score(score)
         self._find_or_add(SortedSetState, name).put(member, score)
         return score
 
     @command
     def sorted_remove(self, name: str, members: list[Any]) -> int:
-        """How many were there."""
+        """Remove the members; return how many existed."""
         return self._remove_all(SortedSetState, name, members)
 
     @command
     def sorted_pop(self, name: str, last: bool = False) -> list[Any]:
-        """[member, score] of the one with the lowest score, or the highest, which is gone; or []."""
+        """Remove the member with the lowest score, or the highest; return [member, score], or [] if there is none."""
         held = self._find(SortedSetState, name)
         if held is None:
             return []
@@ -112,13 +117,13 @@ class SortedSetCommands(Frame):
 
     @query
     def sorted_score(self, name: str, member: Any) -> list[Any]:
-        """[its score], or []."""
+        """Return [score], or [] if the member is missing."""
         held = self._find(SortedSetState, name)
         return [held.scores[member]] if held is not None and member in held.scores else []
 
     @query
     def sorted_rank(self, name: str, member: Any) -> tuple[int, int]:
-        """How many stand before it, -1 if it is not there; and how many there are."""
+        """Return the rank of the member from 0 on, -1 if it is missing, and the number of members."""
         held = self._find(SortedSetState, name)
         if held is None:
             return -1, 0
@@ -127,13 +132,22 @@ class SortedSetCommands(Frame):
 
     @query
     def sorted_slice(self, name: str, start: int | None, stop: int | None) -> list[tuple[Any, Any]]:
-        """Members and scores by rank."""
+        """Return members and scores by rank."""
         held = self._find(SortedSetState, name)
         return [] if held is None else [(member, score) for score, _, member in held._order[start:stop]]
 
     @query
+    def sorted_page(self, name: str, after: list[Any]) -> list[bytes]:
+        """Return the packed members and scores that follow [member, score], or the first ones for []."""
+        held = self._find(SortedSetState, name)
+        if held is None:
+            return []
+        least = (after[1], member_order(after[0]), after[0]) if after else None
+        return pack_page((member, score) for score, _, member in held._order.irange(least, inclusive=(False, True)))
+
+    @query
     def sorted_between(self, name: str, low: Any, high: Any, limit: int) -> list[tuple[Any, Any]]:
-        """Members and scores from low to high, both included; None for no end. limit: so many at most."""
+        """Return at most `limit` members with scores from low to high, both inclusive; None: unbounded."""
         held = self._find(SortedSetState, name)
         if held is None:
             return []
@@ -147,137 +161,153 @@ class SortedSetCommands(Frame):
         return found
 
 
-class SortedSet(Handle[SortedSetCommands], MutableMapping[T, Any]):
-    """Members with scores, the lowest first: for rankings, and for what is due at some time. As a sorted set of Redis.
+class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
+    """Members ordered by score, the lowest first, for rankings and due times; like a sorted set of Redis.
 
         points = store.sorted_set("points")
         points["ann"] = 50
         points.incr("ann", 5)
         points.top(10)
 
-    It is a dict of scores by member; those of one score stand in the order of the members. A score is an int, a float
-    or a Decimal.
+    It is a mapping of members to scores. Members of equal score are ordered by the members themselves. A score is an
+    int, a float or a Decimal.
     """
 
     kind = "sorted set"
 
     def __getitem__(self, member: T) -> Any:
-        found = ask(self.store.sorted_score, self.name, hashed(member))
+        found = call_store(self.store.sorted_score, self.name, checked_key(member))
         if not found:
             raise KeyError(member)
         return found[0]
 
     def __setitem__(self, member: T, score: Any) -> None:
-        ask(self.store.sorted_put, self.name, {hashed(member): score})
+        call_store(self.store.sorted_put, self.name, {checked_key(member): score})
 
     def __delitem__(self, member: T) -> None:
-        if not ask(self.store.sorted_remove, self.name, [hashed(member)]):
+        if not call_store(self.store.sorted_remove, self.name, [checked_key(member)]):
             raise KeyError(member)
 
     def __contains__(self, member: object) -> bool:
-        return bool(ask(self.store.sorted_score, self.name, hashed(member)))
+        return bool(call_store(self.store.sorted_score, self.name, checked_key(member)))
 
     def __len__(self) -> int:
-        return ask(self.store.sorted_rank, self.name, None)[1]
+        return call_store(self.store.sorted_rank, self.name, None)[1]
 
     def __iter__(self) -> Iterator[T]:
-        """The members in the order of their scores, a page at a time."""
+        """Iterate over the members in the order of their scores, page by page. A member whose score stays the same
+        comes exactly once.
+        """
         return (member for member, _ in self._pairs())
 
     def __reversed__(self) -> Iterator[T]:
         return reversed(list(self))
 
     def _pairs(self) -> Iterator[tuple[T, Any]]:
-        start = 0
-        while page := self.slice(start, start + PAGE_ITEMS):
-            start += len(page)
+        after: list[Any] = []
+        count = 0
+        while True:
+            try:
+                packed = call_store(self.store.sorted_page, self.name, after)
+            except ReadFailed as error:
+                if not is_unknown_query(error):
+                    raise
+                break  # a member of 0.1.0 finds them by rank
+            for member, score in map(unpack, packed):
+                yield member, score
+                after = [member, score]
+            count += len(packed)
+            if is_last(packed):
+                return
+        while page := self.slice(count, count + PAGE_ITEMS):
+            count += len(page)
             yield from page
 
-    def keys(self) -> Keys[T]:
-        return Keys(self)
+    def keys(self) -> PagedKeys[T]:
+        return PagedKeys(self)
 
-    def items(self) -> Items[T, Any]:
-        return Items(self)
+    def items(self) -> PagedItems[T, Any]:
+        return PagedItems(self)
 
-    def values(self) -> Values[Any]:
-        return Values(self)
+    def values(self) -> PagedValues[Any]:
+        return PagedValues(self)
 
     def copy(self) -> dict[T, Any]:
-        """Its members and scores as a plain dict."""
+        """Return members and scores as a plain dict."""
         return dict(self.items())
 
     def pop(self, member: T, default: Any = MISSING, /) -> Any:
-        """Remove a member, and give its score. Of all who ask for the same one, one gets it."""
-        while found := ask(self.store.sorted_score, self.name, hashed(member)):
-            if ask(self.store.sorted_remove, self.name, [member]):
+        """Remove the member, and return its score. Of several callers that pop the same member, exactly one gets it."""
+        while found := call_store(self.store.sorted_score, self.name, checked_key(member)):
+            if call_store(self.store.sorted_remove, self.name, [member]):
                 return found[0]
         if default is MISSING:
             raise KeyError(member)
         return default
 
     def setdefault(self, member: T, score: Any = 0, /) -> Any:
-        """The score of a member, which gets this one if it has none: in one entry of the log."""
-        return ask(self.store.sorted_set_default, self.name, hashed(member), score)
+        """Return the score of the member; a missing one is added with the given score. One log entry."""
+        return call_store(self.store.sorted_set_default, self.name, checked_key(member), score)
 
     def update(self, other: Any = (), /, **others: Any) -> None:
-        """As dict.update, in one entry of the log."""
-        ask(self.store.sorted_put, self.name, dict(other, **others))
+        """Update like dict.update, atomically: one log entry."""
+        call_store(self.store.sorted_put, self.name, dict(other, **others))
 
     def clear(self) -> None:
-        ask(self.store.sorted_clear, self.name)
+        call_store(self.store.sorted_clear, self.name)
 
     def incr(self, member: T, amount: Any = 1) -> Any:
-        """Add to the score of a member, and give the sum. One that is not there has 0."""
-        return ask(self.store.sorted_increase, self.name, hashed(member), amount)
+        """Add to the score of the member, 0 if it is missing, and return the sum."""
+        return call_store(self.store.sorted_increase, self.name, checked_key(member), amount)
 
     def rank(self, member: T, *, reverse: bool = False) -> int:
-        """How many stand before the member, or behind it with reverse. Raises KeyError."""
-        rank, count = ask(self.store.sorted_rank, self.name, hashed(member))
+        """Return the rank of the member, 0 for the lowest score, or with reverse for the highest. Raises KeyError."""
+        rank, count = call_store(self.store.sorted_rank, self.name, checked_key(member))
         if rank < 0:
             raise KeyError(member)
         return count - 1 - rank if reverse else rank
 
     def slice(self, start: int | None = None, stop: int | None = None) -> list[tuple[T, Any]]:
-        """Members and scores from one rank to another, as a slice of a list: slice(-10) gives the ten highest."""
-        return ask(self.store.sorted_slice, self.name, *place_of(slice(start, stop))[:2])
+        """Return members and scores by rank, like a slice of a list: slice(-10) returns the ten highest."""
+        return call_store(self.store.sorted_slice, self.name, *slice_parts(slice(start, stop))[:2])
 
     def top(self, count: int) -> list[tuple[T, Any]]:
-        """So many members with the highest scores, the highest first."""
+        """Return the `count` members with the highest scores, the highest first."""
         return self.slice(-count)[::-1] if count > 0 else []
 
     def between(self, low: Any = None, high: Any = None, *, limit: int = 1000) -> list[tuple[T, Any]]:
-        """Members and scores from low to high, both included; so many at most, the lowest first."""
+        """Return at most `limit` members with scores from low to high, both inclusive, the lowest first."""
         for end in (low, high):
             if end is not None:
-                ask(check_score, end)
-        return ask(self.store.sorted_between, self.name, low, high, limit)
+                call_store(check_score, end)
+        return call_store(self.store.sorted_between, self.name, low, high, limit)
 
     def pop_first(self) -> tuple[T, Any]:
-        """Remove the member with the lowest score, and give both. Raises KeyError."""
+        """Remove and return the member with the lowest score, and the score. Raises KeyError."""
         return self._pop(False)
 
     def pop_last(self) -> tuple[T, Any]:
-        """Remove the member with the highest score, and give both. Raises KeyError."""
+        """Remove and return the member with the highest score, and the score. Raises KeyError."""
         return self._pop(True)
 
     popitem = pop_last
 
     def _pop(self, last: bool) -> tuple[T, Any]:
-        found = ask(self.store.sorted_pop, self.name, last)
+        found = call_store(self.store.sorted_pop, self.name, last)
         if not found:
             raise KeyError("pop from an empty sorted set")
         return found[0], found[1]
 
 
-def order_of(member: Any) -> bytes:
-    """Texts in their own order, then bytes in theirs, then everything else."""
+def member_order(member: Any) -> bytes:
+    """Return the sort key of a member: text first, then bytes, then all other types."""
     if type(member) is str:
         return b"0" + member.encode()
     return b"1" + member if type(member) is bytes else b"2" + pack(member)
 
 
 def check_score(score: Any) -> None:
-    """Raises Refused for what can't be ordered, WrongKind for what is no number."""
-    added(score, 0)
+    """Raises Refused for a score that has no order, such as NaN, and WrongKind for anything but a number."""
+    add_numbers(score, 0)
     if isinstance(score, complex) or score != score:
         raise Refused(f"a score must be a number that others can be compared with, not {score!r}")

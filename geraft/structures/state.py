@@ -1,153 +1,208 @@
-"""Frame: what all structures share on the nodes. Names, kinds, deadlines, tokens and snapshots."""
+"""StructureState: what all structures share on the nodes: names, kinds, deadlines, tokens and snapshots."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Sequence
+from contextlib import nullcontext
 from heapq import heapify, heappop, heappush
 from io import BytesIO
 from operator import itemgetter
 from typing import Any, ClassVar, TypeVar
+from weakref import ref
 
 from geraft.errors import Refused, WrongKind
 from geraft.objects.methods import Method, command, query
 from geraft.objects.replicated import ReplicatedObject
-from geraft.objects.snapshots import pieces_of, take_piece
-from geraft.objects.values import ClassMismatch, new_packer, pack, unpack_stream
-from geraft.replicated.state_hash import CHANGED_MAX, KeptHash
+from geraft.objects.snapshots import ADD, apply_piece
+from geraft.objects.values import ClassMismatch, new_packer, unpack_stream
+from geraft.replicated.layered_dict import seeded
+from geraft.replicated.state_hash import CHANGED_MAX, IncrementalStateHash, encode_hash
 from geraft.rights import Key
-from geraft.structures.hashes import hash_of_items, of_structure
+from geraft.structures.argument_checks import check_arguments
+from geraft.structures.hashes import (
+    GradualStructuresHash,
+    LargeStructure,
+    hash_structure,
+    hashed_parts,
+    make_item_hash,
+)
+from geraft.structures.snapshots import BEGIN, FORMAT, FrozenAttributes, StructuresSnapshot
+from geraft.watches.applied import listen_to_leader
 from geraft.watches.changes import KeyChanges
 
-FORMAT = 1
-BEGIN = "begin"
-"""The record of a snapshot with which a structure begins."""
-NAMES = 1000
-"""So many names come in one answer."""
+NAMES_PER_ANSWER = 1000
+"""Maximum number of names in one answer."""
 SECONDS_MAX = 1e9
-"""The longest time after which something may be due: some thirty years."""
-STALE = 64
-"""So many deadlines that hold no more may wait in the heap, or as many as hold."""
+"""The longest time to live: about 31 years."""
+STALE_DEADLINES_MIN = 64
+"""The heap of deadlines is cleaned when it has this many outdated ones, or as many as valid ones if that is more."""
 
 
 class Structure:
-    """One named structure on a node. Its attributes are its state, but for those that begin with an underscore.
+    """One named structure on a node. Its attributes are its state, except those that begin with an underscore.
 
-    It exists while it holds something: then its name is free for another kind, and it takes no room.
+    Commands replace the values in its dicts, and never change them in place, as a snapshot may be reading them.
+    It exists only while it contains something; then its name is free for another kind.
     """
 
     kind: ClassVar[str]
-    """What it is called in errors and snapshots."""
-    items_in: ClassVar[str] = ""
-    """The attribute whose items count one by one in the hash of the state, as there may be very many: `item_changes` is
-    called before each change. The others count as a whole."""
-    part_of_item: ClassVar[itemgetter[Any] | None] = None
-    """What counts of each of them, if not all does."""
-    uncounted: ClassVar[frozenset[str]] = frozenset({"deadlines", "expiring", "removed"})
-    """Those that don't count: what they lead to does."""
+    """Its name in error messages and snapshots."""
+    items_attribute: ClassVar[str] = ""
+    """The attribute whose items are hashed one by one, as it may be large: item_changes is called before each change of
+    an item. Other attributes are hashed as a whole.
+    """
+    hashed_part: ClassVar[itemgetter[Any] | None] = None
+    """Selects the hashed part of each item; None: all of it."""
+    chosen_keys: ClassVar[frozenset[str]] = frozenset()
+    """Dicts whose keys are chosen by clients: seed is called before one is added that is no text."""
+    unhashed: ClassVar[frozenset[str]] = frozenset({"deadlines", "expiring", "removed"})
+    """Attributes that are not hashed; their effects are."""
 
     def __init__(self) -> None:
         self.deadlines: dict[bytes, float] = {}
-        """When something of it falls due, in log time, by what that is. Changed by Frame alone."""
-        self._hash: KeptHash | None = None
+        """Deadlines in log time, by a key that the structure chooses. Only StructureState changes it."""
+        self._hash: IncrementalStateHash | None = None
 
     def is_empty(self) -> bool:
         raise NotImplementedError
 
-    def fall_due(self, frame: Frame, name: str, what: bytes) -> None:
-        """Do what is to be done at a deadline, which is gone by now."""
+    def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
+        """Handle a deadline, which has been removed already. what: its key."""
         raise NotImplementedError
 
+    def clock_set_back(self, now: float) -> bool:
+        """Handle that date and time went back to `now`, in Unix time, as a wrong clock was corrected; return whether
+        the state changed.
+        """
+        return False
+
     def item_changes(self, key: Any) -> None:
-        """An item of items_in is about to change, to come or to go."""
+        """Record that an item of items_attribute is about to be changed, added or removed."""
         if self._hash is not None:
             self._hash.changes(key)
 
-    def hash_as(self, name: str, pack: Callable[[Any], bytes], *, anew: bool) -> int:
-        """What the structure counts under this name. pack: of new_packer, always the same."""
-        counted = 0
-        if self.items_in:
-            if self._hash is None:
-                items = getattr(self, self.items_in)
-                self._hash = KeptHash(hash_of_items(items, pack, self.part_of_item), lambda: items)
-            counted = self._hash.value(anew=anew)
+    def structure_hash(self, name: str, pack: Callable[[Any], bytes], *, anew: bool) -> int:
+        """Return the hash of the structure under this name. pack: from new_packer, always the same one."""
+        counted = self._hash_of_items(pack).value(anew=anew) if self.items_attribute else 0
+        return hash_structure(self.kind, name, self._hashed_parts(), counted)
+
+    def begin_hash(self, name: str, pack: Callable[[Any], bytes], *, anew: bool) -> LargeStructure | None:
+        """Begin to hash the structure beside commands; None if structure_hash takes little time."""
+        if not self.items_attribute:
+            return None
+        items = self._hash_of_items(pack).begin(len(getattr(self, self.items_attribute)), anew=anew)
+        if items is None:
+            return None
+        parts = {
+            key: value.copy() if isinstance(value, dict | list) else value
+            for key, value in self._hashed_parts().items()
+        }
+        return LargeStructure(self.kind, name, parts, items)
+
+    def _hash_of_items(self, pack: Callable[[Any], bytes]) -> IncrementalStateHash:
+        if self._hash is None:
+            hash_of = make_item_hash(getattr(self, self.items_attribute), pack, self.hashed_part)
+            self._hash = IncrementalStateHash(hash_of, lambda: getattr(self, self.items_attribute))
+        return self._hash
+
+    def _hashed_parts(self) -> dict[str, Any]:
         whole = {
             key: value
             for key, value in vars(self).items()
-            if key[0] != "_" and key != self.items_in and key not in self.uncounted
+            if key[0] != "_" and key != self.items_attribute and key not in self.unhashed
         }
-        return of_structure(self.kind, name, whole, counted)
+        return hashed_parts(whole)
+
+    def seed(self, attribute: str, key: Any) -> None:
+        """Prepare a dict for a key that could make it slow if it is large."""
+        items = getattr(self, attribute)
+        ready = seeded(items, key)
+        if ready is not items:
+            setattr(self, attribute, ready)
+            if attribute == self.items_attribute:
+                self._hash = None  # it reads the earlier dict
 
     def restored(self) -> None:
-        """Make what follows from the state and is in no snapshot."""
+        """Rebuild the attributes that are derived from the state, and not in snapshots."""
 
-    def watched_by(self, changes: KeyChanges | None) -> None:
-        """Somebody watches a structure of this name, or nobody does."""
+    def record_changes_in(self, changes: KeyChanges | None) -> None:
+        """Record changed keys for the watches of this name from now on; None: stop."""
 
 
 class Collection(Structure):
-    """A structure of things that are all different: the keys of a dict, the values of a set."""
+    """A structure of distinct elements: the keys of a dict, or the values of a set."""
 
     def __contains__(self, one: Any) -> bool:
         raise NotImplementedError
 
     def remove(self, one: Any) -> Any:
-        """What it stood for. Raises KeyError."""
+        """Remove the element, and return its value. Raises KeyError."""
         raise NotImplementedError
 
 
 S = TypeVar("S", bound=Structure)
 
-OF_FRAME = frozenset(
-    {"_held", "_due", "_due_max", "_last_number", "_watched", "_geraft_beside", "_counted", "_touched", "_sum", "_pack"}
+UNSAVED_ATTRIBUTES = frozenset(
+    {
+        *("_held", "_due", "_due_max", "_last_number", "_watched", "_geraft_beside", "_counted", "_touched", "_sum"),
+        *("_pack", "_snapshot", "_frozen"),
+    }
 )
-"""Attributes that snapshots have in another form, or that are no part of the state."""
+"""Attributes that snapshots contain in another form, or that are not part of the state."""
 
 kinds: dict[str, type[Structure]] = {}
 """The classes by kind, for snapshots."""
 
 
-def structure(kind: type[S]) -> type[S]:
-    """Let snapshots hold such structures."""
+def register_structure(kind: type[S]) -> type[S]:
+    """Register a class of structures for use in snapshots."""
     kinds[kind.kind] = kind
     return kind
 
 
-class Frame(ReplicatedObject):
-    """The state that the commands of all kinds work on. One heap has the deadlines of all structures.
+class StructureState(ReplicatedObject):
+    """The state that the commands of all kinds work on. One heap contains the deadlines of all structures.
 
-    A subclass may have attributes and commands of its own. Its __init__ calls that of this class first.
+    A subclass may have attributes and commands of its own. Its __init__ has to call that of this class first.
     """
+
+    _geraft_date = 0.0
+    """Date and time of the last applied entry, in Unix time, from feature level 2 on."""
 
     def __init__(self) -> None:
         self._held: dict[str, Structure] = {}
         self._due: list[tuple[float, str, bytes]] = []
-        self._due_max = STALE
+        self._due_max = STALE_DEADLINES_MIN
         self._last_number = 0
         self._watched: dict[str, KeyChanges] = {}
-        """By the names of those that somebody watches. A memory of this node, and no part of the state."""
+        """The changes recorded for watches, by structure. Local to this node, and not part of the state."""
         self._sum = 0
         self._counted: dict[str, int] = {}
-        """What each structure counted when the hash was made last, and the sum of that."""
+        """The hash of each structure when the state was last hashed; _sum is their sum."""
         self._pack = new_packer()
         self._touched: set[str] | None = None
-        """Those that may have changed since; None until somebody wants the hash."""
+        """Structures that may have changed since then; None until a hash is requested."""
+        self._snapshot: ref[StructuresSnapshot] | None = None
+        """The snapshot that is being encoded; it ends when nothing refers to it."""
+        self._frozen: FrozenAttributes | None = None
+        """What the last snapshot has frozen, until all of it is merged."""
 
     @query
     def names(self, prefix: str = "", after: str = "") -> dict[str, str]:
-        """The kind of each structure by name, in the order of names. A thousand at most, those that follow `after`."""
+        """Return the kinds of the structures by name, sorted: at most a thousand, those that follow `after`."""
         found = sorted(name for name in self._held if name.startswith(prefix) and name > after)
-        return {name: self._held[name].kind for name in found[:NAMES]}
+        return {name: self._held[name].kind for name in found[:NAMES_PER_ANSWER]}
 
     @command
     def delete(self, name: str) -> bool:
-        """Drop a structure with all that it holds; whether there was one. Whoever holds a lock there has lost it."""
+        """Delete a structure with all its contents; return whether it existed. Leases on it are lost."""
         self._watched.pop(name, None)
         self._touch(name)
         return self._held.pop(name, None) is not None
 
     @classmethod
     def _geraft_keys_of(cls, method: Method[..., Any], arguments: Sequence[Any]) -> list[Key] | None:
-        """The names of structures stand for keys. What a class of the user's has of its own may be about anything."""
+        """Return the names of the structures as keys for access rules; None for commands of a user's subclass."""
         if not method.function.__module__.startswith("geraft.structures."):
             return None
         changes = method.noun == "command"
@@ -159,6 +214,9 @@ class Frame(ReplicatedObject):
                 case "dicts_change":
                     keys = [Key(guard[0]) for guard in given["guards"]]
                     keys += [Key(change[0], changes) for change in given["changes"]]
+                case "change_and_put":
+                    keys = [Key(guard[0]) for guard in given["guards"]]
+                    keys += [Key(one[0], changes) for one in [*given["changes"], *given["puts"]]]
                 case "claims_renew":
                     keys = [Key(claim[0], changes) for claim in given["claims"]]
                 case _:
@@ -167,12 +225,22 @@ class Frame(ReplicatedObject):
             return None
         return keys if all(type(key.name) is str for key in keys) else None
 
-    # For the kinds
+    def _geraft_check(self, method: Method[..., Any], arguments: Sequence[Any]) -> bool:
+        is_ours = method.function.__module__.startswith("geraft.structures.")
+        return not is_ours or check_arguments(self._held, method, arguments)
+
+    def _geraft_listen(self) -> bool:
+        """Notify waiting callers of this process of changes, if the leader runs in another process; return whether it
+        does.
+        """
+        return listen_to_leader(self)
+
+    # For the commands of subclasses
 
     def _find(self, kind: type[S], name: str) -> S | None:
-        """The structure, None if it holds nothing. Raises WrongKind."""
+        """Return the structure, None if it is empty. Raises WrongKind."""
         found = self._held.get(name)
-        if self._touched is not None:
+        if self._touched is not None or self._snapshot is not None:
             self._touch(name)
         if found is None or type(found) is kind:
             return found
@@ -180,7 +248,7 @@ class Frame(ReplicatedObject):
 
     def _find_or_add(self, kind: type[S], name: str) -> S:
         found = self._held.get(name)
-        if self._touched is not None:
+        if self._touched is not None or self._snapshot is not None:
             self._touch(name)
         if type(found) is kind:
             return found
@@ -190,7 +258,7 @@ class Frame(ReplicatedObject):
             raise Refused(f"the name of a structure must be text, not {name!r}")
         added = self._held[name] = kind()
         if name in self._watched:
-            added.watched_by(self._watched[name])
+            added.record_changes_in(self._watched[name])
         return added
 
     def _drop_if_empty(self, name: str) -> None:
@@ -198,7 +266,7 @@ class Frame(ReplicatedObject):
             del self._held[name]
 
     def _remove_all(self, kind: type[Collection], name: str, wanted: list[Any]) -> int:
-        """Remove those that are there, and say how many were."""
+        """Remove the elements that exist; return how many did."""
         held = self._find(kind, name)
         if held is None:
             return 0
@@ -209,14 +277,16 @@ class Frame(ReplicatedObject):
         return len(found)
 
     def _next_number(self) -> int:
-        """One that is above all before it, and not given again before the cluster is made anew."""
+        """Return a number higher than all before it. Numbers recur only after the cluster was restored or recovered."""
         self._last_number = max(self._last_number + 1, self.context.index)
         return self._last_number
 
     # The hash of the state
 
     def _touch(self, name: str) -> None:
-        """The structure of this name may be about to change."""
+        """Record that the structure of this name may be about to change. Call it before the change."""
+        if self._snapshot is not None and (snapshot := self._snapshot()) is not None:
+            snapshot.keep(name)
         touched = self._touched
         if touched is not None:
             touched.add(name)
@@ -224,25 +294,58 @@ class Frame(ReplicatedObject):
                 self._touched = None
 
     def state_hash(self, anew: bool) -> bytes:
-        """All structures count. It is kept while they change; what a subclass has beside them does not count."""
+        """Return the hash of all structures, updated incrementally. Attributes of a subclass are not hashed."""
+        return encode_hash(self._update_hash(anew, ()))
+
+    def _geraft_begin_hash(self, anew: bool) -> GradualStructuresHash | None:
+        if type(self).state_hash is not StructureState.state_hash:
+            return None
+        names = self._held if anew or self._touched is None else self._touched
+        found = [(name, self._held[name]) for name in names if name in self._held]
+        large = [one for name, held in found if (one := held.begin_hash(name, self._pack, anew=anew)) is not None]
+        if not large:
+            return None
+        left_out = {one.name for one in large}
+        begun = GradualStructuresHash(self._update_hash(anew, left_out), large)
+        self._touched = left_out  # the next hash includes them
+        return begun
+
+    def _update_hash(self, anew: bool, left_out: Container[str]) -> int:
+        """Return the sum of the hashes of all structures except those of these names."""
         if anew or self._touched is None:
             self._counted, self._sum = {}, 0
             self._touched = set(self._held)
         counted, held = self._counted, self._held
         for name in self._touched:
-            counts = held[name].hash_as(name, self._pack, anew=anew) if name in held else 0
+            is_hashed = name in held and name not in left_out
+            counts = held[name].structure_hash(name, self._pack, anew=anew) if is_hashed else 0
             self._sum += counts - counted.pop(name, 0)
             if counts:
                 counted[name] = counts
         self._touched = set()
-        return (self._sum % 2**64).to_bytes(8, "big")
+        return self._sum
+
+    def _check_hash(self, name: str) -> None:
+        """Have the next hash include this structure again if it has changed without a command. Ignores its items."""
+        if self._touched is not None and name not in self._touched and name in self._held:
+            counts = self._held[name].structure_hash(name, self._pack, anew=False)
+            if counts != self._counted.get(name, 0):
+                self._touched.add(name)
+
+    def _hash_anew(self, name: str) -> None:
+        """Have the next hash include all items of this structure again."""
+        found = self._held.get(name)
+        if found is not None and found._hash is not None:
+            found._hash.forget()
+            if self._touched is not None:
+                self._touched.add(name)
 
     # Deadlines
 
-    def _fall_due_in(self, name: str, what: bytes, seconds: float) -> None:
-        """Have the structure's fall_due called once so much log time has passed, and not at an earlier deadline.
+    def _set_deadline(self, name: str, what: bytes, seconds: float) -> None:
+        """Have deadline_passed called after this much log time, in place of an earlier deadline of the same key.
 
-        seconds: as check_seconds wants them.
+        seconds: as check_seconds requires.
         """
         deadline = self.context.elapsed_seconds + seconds
         self._held[name].deadlines[what] = deadline
@@ -250,13 +353,20 @@ class Frame(ReplicatedObject):
         if len(self._due) > self._due_max:
             self._due = [one for one in self._due if self._holds(*one)]
             heapify(self._due)
-            self._due_max = 2 * len(self._due) + STALE
+            self._due_max = 2 * len(self._due) + STALE_DEADLINES_MIN
 
     def _holds(self, deadline: float, name: str, what: bytes) -> bool:
         found = self._held.get(name)
         return found is not None and found.deadlines.get(what) == deadline
 
     def time_passed(self) -> None:
+        if self.context.feature_level > 1:
+            date, self._geraft_date = self._geraft_date, self.context.time.wall_seconds
+            if self._geraft_date < date or not date:  # time may have gone back with the first entry of this level
+                for name, found in list(self._held.items()):
+                    if type(found).clock_set_back is not Structure.clock_set_back:
+                        self._touch(name)
+                        found.clock_set_back(self._geraft_date)
         now = self.context.elapsed_seconds
         while self._due and self._due[0][0] <= now:
             deadline, name, what = heappop(self._due)
@@ -264,7 +374,7 @@ class Frame(ReplicatedObject):
                 self._touch(name)
                 found = self._held[name]
                 del found.deadlines[what]
-                found.fall_due(self, name, what)
+                found.deadline_passed(self, name, what)
                 if found.is_empty():
                     del self._held[name]
 
@@ -276,14 +386,33 @@ class Frame(ReplicatedObject):
     # Snapshots
 
     def snapshot(self) -> bytes:
-        return b"".join(self._pieces())
+        snapshot = self._begin_snapshot(check_hashes=False)
+        encoded = b"".join(snapshot.pieces(nullcontext()))
+        snapshot.end()
+        while not snapshot.merge(CHANGED_MAX):
+            pass
+        return encoded
 
-    def _pieces(self) -> Iterator[bytes]:
-        yield pack([FORMAT, self._last_number])
-        yield from pieces_of({key: value for key, value in vars(self).items() if key not in OF_FRAME})
-        for name, found in self._held.items():
-            yield pack([BEGIN, name, found.kind])
-            yield from pieces_of({key: value for key, value in vars(found).items() if key[0] != "_"})
+    def _geraft_begin_snapshot(self, check_hashes: bool) -> StructuresSnapshot | None:
+        return self._begin_snapshot(check_hashes) if type(self).snapshot is StructureState.snapshot else None
+
+    def _begin_snapshot(self, check_hashes: bool) -> StructuresSnapshot:
+        """Begin a snapshot of the present state. It is encoded while later commands change the state."""
+        earlier = self._snapshot() if self._snapshot is not None else None
+        if earlier is not None:
+            earlier.give_away()
+        elif self._frozen is not None:
+            while not self._frozen.merge(CHANGED_MAX):
+                pass
+        attributes = {key: value for key, value in vars(self).items() if key not in UNSAVED_ATTRIBUTES}
+        snapshot = StructuresSnapshot(self, attributes, check_hashes=check_hashes)
+        self._snapshot, self._frozen = ref(snapshot), snapshot.frozen
+        return snapshot
+
+    def _end_snapshot(self, snapshot: StructuresSnapshot) -> None:
+        """Nothing reads the snapshot any more: what it has frozen can be merged."""
+        if self._snapshot is not None and self._snapshot() is snapshot:
+            self._snapshot = None
 
     def restore(self, snapshot: bytes) -> None:
         records = unpack_stream(BytesIO(snapshot))
@@ -292,25 +421,34 @@ class Frame(ReplicatedObject):
             raise ClassMismatch(
                 f"the snapshot has form {form!r}, which this geraft doesn't know: restart with a newer one"
             )
-        attributes = vars(self)
+        attributes, owner = vars(self), None
         for record, name, value in records:
             if record == BEGIN:
                 if value not in kinds:
                     raise ClassMismatch(
                         f"{name!r} is a {value}, which this geraft doesn't know: restart with a newer one"
                     )
-                self._held[name] = kinds[value]()
-                attributes = vars(self._held[name])
+                owner = self._held[name] = kinds[value]()
+                attributes = vars(owner)
             else:
-                take_piece(attributes, record, name, value)
+                if record == ADD and owner is not None and name in owner.chosen_keys:
+                    owner.seed(name, next((key for key in value[::2] if type(key) is not str), ""))
+                apply_piece(attributes, record, name, value)
         for name, found in self._held.items():
             found.restored()
             self._due += [(deadline, name, what) for what, deadline in found.deadlines.items()]
         heapify(self._due)
-        self._due_max = 2 * len(self._due) + STALE
+        self._due_max = 2 * len(self._due) + STALE_DEADLINES_MIN
+
+
+def last_key(items: dict[Any, Any]) -> Any:
+    """Return the key that was added last. Reversed iteration would get slower with each key deleted at the end."""
+    key, value = items.popitem()
+    items[key] = value
+    return key
 
 
 def check_seconds(seconds: float) -> None:
-    """Raises Refused unless it is a time after which something can be due. Call it before you change anything."""
-    if type(seconds) not in (int, float) or not 0 <= seconds <= SECONDS_MAX:  # NaN is not, either
+    """Raises Refused unless this is a valid time to live. Call it before any change."""
+    if type(seconds) not in (int, float) or not 0 <= seconds <= SECONDS_MAX:  # also refuses NaN
         raise Refused(f"a time must be a number of seconds from 0 to {SECONDS_MAX:.0f}, not {seconds!r}")

@@ -1,4 +1,4 @@
-"""Transactions over several keys and dicts: what was read must still be so when what was written takes effect."""
+"""Transactions over several keys and dicts, with optimistic concurrency control."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ import random
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any, TypeVar
 
-from geraft.errors import Conflict
-from geraft.objects.values import Unfit, pack, unpack
-from geraft.structures.dict_state import Change, DictCommands, Guard
-from geraft.structures.handle import ask, hashed
+from geraft.errors import Conflict, Refused
+from geraft.objects.methods import command
+from geraft.objects.values import Unserializable, pack, unpack
+from geraft.structures.dict_state import DictChange, DictCommands, DictGuard
+from geraft.structures.handle import call_store, checked_key, checked_ttl
+from geraft.structures.queue_state import QueueCommands, QueueState, check_priority
+from geraft.structures.state import check_seconds
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter
 
@@ -17,48 +20,83 @@ R = TypeVar("R")
 
 PAUSE_SECONDS_MAX = 0.1
 
+Put = tuple[str, list[Any], float, float]
+"""Name of a queue, values, priority, and delay in seconds."""
+
+
+class TransactionCommands(DictCommands, QueueCommands):
+    """Commands that change several structures atomically."""
+
+    @command
+    def change_and_put(self, guards: list[DictGuard], changes: list[DictChange], puts: list[Put]) -> bool:
+        """Apply all changes of dicts and add all messages if all guards hold, else nothing; return whether they did.
+
+        The maxsize of the queues is not applied.
+        """
+        changed = {name for name, *_ in changes}
+        for name, _, priority, delay_seconds in puts:
+            if name in changed:
+                raise Refused(f"{name!r} can't be both a dict and a queue")
+            self._find(QueueState, name)
+            check_priority(priority)
+            check_seconds(delay_seconds)
+        if not self.dicts_change(guards, changes):
+            return False
+        for name, values, priority, delay_seconds in puts:
+            self.queue_put(name, values, priority, delay_seconds)
+        return True
+
 
 class Transaction:
-    """What the function of Structures.transact gets: the dicts as it reads and changes them."""
+    """The argument of a transaction's function: gives access to dicts, and adds messages to queues."""
 
-    def __init__(self, store: DictCommands) -> None:
+    def __init__(self, store: TransactionCommands) -> None:
         self._store = store
         self._dicts: dict[str, TransactionDict] = {}
+        self._puts: list[Put] = []
 
     def dict(self, name: str) -> TransactionDict:
-        """The dict of this name, for single keys."""
+        """Return the dict of this name; it supports single keys only."""
         return self._dicts.setdefault(name, TransactionDict(self._store, name))
 
+    def put(self, queue: str, value: Any, *, priority: float = 0, delay_seconds: float = 0) -> None:
+        """Add a message to the queue of this name when the transaction commits, in the same log entry."""
+        self._puts.append((queue, [value], priority, delay_seconds))
+
     def commit(self) -> bool:
-        """Make the changes, if nothing that was read is another one by now; whether they are made."""
+        """Apply the changes, unless a value that was read has changed; return whether they were applied."""
         guards = [guard for one in self._dicts.values() for guard in one.guards()]
         changes = [change for one in self._dicts.values() for change in one.changes()]
+        if self._puts:
+            return call_store(self._store.change_and_put, guards, changes, self._puts)
         if not changes and len(guards) < 2:
             return True
-        return ask(self._store.dicts_change, guards, changes)
+        return call_store(self._store.dicts_change, guards, changes)
 
 
 class TransactionDict(MutableMapping[Any, Any]):
-    """One dict within a transaction. It has keys, and neither a length nor an order: these could not be guarded.
+    """A dict inside a transaction. It has keys, but neither length nor order, as these could not be guarded.
 
-    What it gives is its own until the end, as with Python's dict: accounts["ann"].append(5) is a change.
+    Returned values belong to the transaction, as with Python's dict: accounts["ann"].append(5) is a change.
     """
 
     def __init__(self, store: DictCommands, name: str) -> None:
         self._store = store
         self._name = name
         self._read: dict[Any, bytes] = {}
-        """What was found, which the function can't change."""
+        """The values read, packed, so that the function can't change them."""
         self._given: dict[Any, list[Any]] = {}
-        """The same, as the function has it by now."""
+        """The same values as objects, which the function may have changed."""
         self._written: dict[Any, list[Any]] = {}
+        self._lasting: dict[Any, float] = {}
+        """The time to live of written keys, in seconds, where there is one."""
 
     def _look(self, key: Any) -> list[Any]:
-        """[value] or []."""
-        if hashed(key) in self._written:
+        """Return [value], or [] if the key is missing."""
+        if checked_key(key) in self._written:
             return self._written[key]
         if key not in self._read:
-            self._read[key] = pack(ask(self._store.dict_get, self._name, key))
+            self._read[key] = pack(call_store(self._store.dict_get, self._name, key))
             self._given[key] = unpack(self._read[key])
         return self._given[key]
 
@@ -69,6 +107,11 @@ class TransactionDict(MutableMapping[Any, Any]):
         return found[0]
 
     def __setitem__(self, key: Any, value: Any) -> None:
+        self.set(key, value)
+
+    def set(self, key: Any, value: Any, *, ttl_seconds: float | None = None) -> None:
+        """Set the key; it expires after ttl_seconds."""
+        self._lasting[key] = checked_ttl(ttl_seconds)
         self._written[key] = [value]
 
     def __delitem__(self, key: Any) -> None:
@@ -85,23 +128,24 @@ class TransactionDict(MutableMapping[Any, Any]):
     def __bool__(self) -> bool:
         return True
 
-    def guards(self) -> list[Guard]:
+    def guards(self) -> list[DictGuard]:
         return [(self._name, key, unpack(found)) for key, found in self._read.items()]
 
-    def changes(self) -> list[Change]:
+    def changes(self) -> list[DictChange]:
         changed = {key: value for key, value in self._given.items() if key not in self._written and self._differs(key)}
-        return [(self._name, key, value, 0) for key, value in {**changed, **self._written}.items()]
+        written = {**changed, **self._written}
+        return [(self._name, key, value, self._lasting.get(key, 0) if value else 0) for key, value in written.items()]
 
     def _differs(self, key: Any) -> bool:
-        """Whether the function has changed the value that it was given."""
+        """Return whether the function has changed the value in place."""
         try:
             return pack(self._given[key]) != self._read[key]
-        except Unfit:
-            return True  # which the call that writes it tells in words
+        except Unserializable:
+            return True  # the command that writes it raises a clear error
 
 
-def transact(store: DictCommands, change: Callable[[Transaction], R], timeout_seconds: float) -> R:
-    """Structures.transact."""
+def transact(store: TransactionCommands, change: Callable[[Transaction], R], timeout_seconds: float) -> R:
+    """Run a transaction; see Structures.transact."""
     deadline = monotonic() + timeout_seconds
     pause_seconds = 0.001
     while True:
@@ -110,6 +154,6 @@ def transact(store: DictCommands, change: Callable[[Transaction], R], timeout_se
         if transaction.commit():
             return result
         if monotonic() + pause_seconds > deadline:
-            raise Conflict("others changed what was read, each time, until the time was up")
+            raise Conflict("other callers changed the values that were read, at each attempt until the timeout")
         Waiter().wait(random.uniform(0, pause_seconds))
         pause_seconds = min(2 * pause_seconds, PAUSE_SECONDS_MAX)

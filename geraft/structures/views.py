@@ -1,4 +1,4 @@
-"""What keys(), items() and values() give of a dict or a sorted set: read in pages, where a mapping asks key by key."""
+"""The results of keys(), items() and values() of a dict or sorted set: read in pages, not key by key."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
-class View:
-    """What the views of a dict have beyond those of any mapping."""
+class PagedView:
+    """What the views of Python's dict have in addition to those of any mapping."""
 
     _mapping: Any
-    """A Dict or a SortedSet: `_pairs` gives all items in a few queries."""
+    """A Dict or SortedSet; its `_pairs` reads all items with few queries."""
 
     def __reversed__(self) -> Iterator[Any]:
         return reversed(list(self))  # type: ignore[call-overload]
@@ -24,11 +24,11 @@ class View:
         return MappingProxyType(self._mapping)
 
 
-class Keys(View, KeysView[K]):
+class PagedKeys(PagedView, KeysView[K]):
     pass
 
 
-class Items(View, ItemsView[K, V]):
+class PagedItems(PagedView, ItemsView[K, V]):
     def __contains__(self, item: object) -> bool:
         return isinstance(item, tuple) and len(item) == 2 and super().__contains__(item)
 
@@ -37,7 +37,7 @@ class Items(View, ItemsView[K, V]):
         return pairs
 
 
-class Values(View, ValuesView[V]):
+class PagedValues(PagedView, ValuesView[V]):
     def __iter__(self) -> Iterator[V]:
         return (value for _, value in self._mapping._pairs())
 

@@ -1,23 +1,23 @@
-"""Tools to test with, for geraft and for those who build on it. Import them by module: they need the extra `test`.
+"""Test tools for geraft and for applications built on it. Import them by module; they need the extra `test`.
 
-disk_apps.py        an app with a disk of its own, after a crash at any point
-storage_suite.py    StorageSuite: what every RaftStorage must do
-power_loss.py       what is left of a store when the power fails, at every point of a recorded run
-scenarios.py        stories of a cluster in text, with the effects they must have
-virtual.py          one server on virtual time, with a disk that writes when told
-simulation/         Simulation: a whole cluster on virtual time, under faults that one seed decides
-cluster.py          Cluster: real `geraft serve` processes to kill, halt and restart; LinkedCluster: to cut off, too
-fork_server.py      starts programs by forks of a process that has loaded what they need
-patched.py          patches the standard library, for those processes that must load it before the rest
-certificates.py     Certificates: credentials of members and clients, made when they are asked for
-links.py            TCP proxies between two parties, to be cut one way or both, slowed and broken
+disk_apps.py        check that an app with a disk of its own recovers from a crash at any point
+storage_suite.py    StorageSuite: the tests that every RaftStorage must pass
+power_loss.py       possible contents of a store after a power failure, at every point of a recorded run
+scenarios.py        scenarios of a cluster as text, with the effects that they must have
+virtual.py          one server on virtual time, with a disk that writes on request
+simulation/         Simulation: a whole cluster on virtual time, with faults that a single seed determines
+cluster.py          Cluster: real `geraft serve` processes to kill, pause and restart; LinkedCluster: to partition, too
+fork_server.py      starts programs by forking a process that has already loaded their modules
+patched.py          patches the standard library, for processes that must do so before other imports
+certificates.py     Certificates: credentials of members and clients, created on first use
+links.py            TCP proxies between two parties, to cut in one or both directions, to slow and to break
 namespaces.py       network namespaces, to lose packets below TCP
-ports.py            loopback addresses that nobody else is given
-chaos/              Chaos: such a cluster under load and random faults, and the verdict on what callers saw
-linearizability.py  is what callers saw linearizable? a recorder and a checker
-models.py           for it: register, key-value store, counter, lock
-determinism.py      assert_deterministic: does the same log give the same state everywhere?
-objects.py          calls of a replicated object as bytes, for the last one and for Simulation
-memory.py           MemoryCluster: a replicated object without nodes, whose time passes when a test says so
+ports.py            loopback addresses, each reserved for one test process
+chaos/              Chaos: such a cluster under load and random faults, and a check of the recorded calls
+linearizability.py  recorder of calls, and a checker whether they are linearizable
+models.py           models for the checker: register, key-value store, counter, lock and others
+determinism.py      assert_deterministic: check that the same log gives the same state everywhere
+objects.py          calls of a replicated object as bytes, for determinism.py and Simulation
+memory.py           MemoryCluster: a replicated object without nodes, on a clock that the test advances
 pytest_plugin.py    fixtures: a Cluster, and a Simulation with your app in it
 """

@@ -1,11 +1,11 @@
-"""Cluster: real `geraft serve` processes on loopback, to be killed, halted and restarted by a test.
+"""Cluster: real `geraft serve` processes on loopback, which a test can kill, pause and restart.
 
 with Cluster(tmp_path) as cluster, cluster.client() as client:
     client.apply(put("key", b"value"))
     cluster.kill(cluster.leader())
     assert decode_value(client.read(get("key"), timeout_seconds=20)) == b"value"
 
-LinkedCluster is one whose network can be cut, slowed and broken; NamespacedCluster one whose packets can be lost.
+The network of a LinkedCluster can be cut, slowed and broken; a NamespacedCluster can lose packets.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from typing import IO, Self, TypeVar
 
 import geraft
 from geraft.client import Client
+from geraft.common.platform import stands_still
 from geraft.errors import GeraftError
 from geraft.kv import put
 from geraft.runtime.status import NodeStatus
@@ -37,20 +38,21 @@ from geraft.testing.ports import free_addresses as free_addresses
 T = TypeVar("T")
 
 PATIENT = ("--set", "acceptable_pause_seconds=3")
-"""Options of nodes whose story is not about elections: a busy machine may let one of them stand still for two seconds.
+"""Options for nodes of tests that are not about elections: on a busy machine, a node may stand still for two seconds.
 
-A transfer, a change of members and a vote still go by the election timeout."""
+Leadership transfers, membership changes and votes still use the election timeout.
+"""
 
 START_TIMEOUT_SECONDS = 60.0
-STOP_TIMEOUT_SECONDS = 20.0
+STOP_TIMEOUT_SECONDS = 60.0
 STATUS_TIMEOUT_SECONDS = 2.0
-"""So long one question may take."""
+"""Timeout of one status request."""
 
 
 def wait_until(what: str, condition: Callable[[], T], timeout_seconds: float = 30.0) -> T:
-    """Block until condition() is true, and give what it gave. Raises AssertionError with `what` if the time runs out.
+    """Block until condition() is true, and return its result. Raises AssertionError with `what` on timeout.
 
-    A GeraftError of the condition counts as "not yet".
+    A GeraftError raised by the condition counts as "not yet".
     """
     deadline = time.monotonic() + timeout_seconds
     last: object = None
@@ -65,11 +67,11 @@ def wait_until(what: str, condition: Callable[[], T], timeout_seconds: float = 3
         if time.monotonic() > deadline:
             raise AssertionError(f"not within {timeout_seconds} s: {what}; at last: {last!r}")
         time.sleep(pause)
-        pause = min(2 * pause, 0.1)  # who is waited for needs the processor more
+        pause = min(2 * pause, 0.1)  # leave processor time to the process that is waited for
 
 
 def write_surely(client: Client, key: str, value: bytes, timeout_seconds: float = 30.0) -> None:
-    """Put a value, again if the outcome is unknown: the same value twice is no harm."""
+    """Put a value, and repeat that while the outcome is unknown: putting the same value twice does no harm."""
 
     def written() -> bool:
         client.apply(put(key, value), timeout_seconds=timeout_seconds)
@@ -79,11 +81,11 @@ def write_surely(client: Client, key: str, value: bytes, timeout_seconds: float 
 
 
 class DidNotStart(Exception):
-    """A node ended before it was ready; the message is what it said last."""
+    """A node ended before it was ready; the message is the last line of its log."""
 
 
 class NodeProcess:
-    """One `geraft serve`. It ends with this process at the latest: it watches its stdin."""
+    """A `geraft serve` process. It ends with the present process at the latest, as it watches its stdin."""
 
     def __init__(
         self,
@@ -94,16 +96,16 @@ class NodeProcess:
         patched: bool = False,
         prefix: Iterable[str] = (),
     ) -> None:
-        """patched: with the standard library monkey-patched by gevent, as a web server on gevent is.
+        """patched: run it with the standard library monkey-patched by gevent, as in a web server on gevent.
 
-        prefix: a command that runs the one after it in its own place.
+        prefix: a command that replaces itself with the command after it, so that the process id stays the same.
         """
         self.id = node_id
         self.log_path = log_path
         self.paused = False
         prefix = list(prefix)
         self.arguments = list(arguments)
-        """Of `geraft serve`, at the next start."""
+        """Arguments of `geraft serve` for the next start."""
         module = ["-m", "gevent.monkey", "--module", "geraft"] if patched else ["-m", "geraft"]
         self._interpreter = [*prefix, sys.executable, *module]
         self._may_be_forked = fork_server.POSSIBLE and not prefix
@@ -120,11 +122,11 @@ class NodeProcess:
         return self._process is not None and self._process.poll() is None
 
     def said(self) -> str:
-        """All that it logged so far."""
+        """Return the whole log output so far."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
     def start(self) -> None:
-        """Start it, and return at once."""
+        """Start the process and return at once."""
         assert not self.running, f"{self.id} runs already"
         source = str(Path(geraft.__file__).resolve().parent.parent)
         path = os.pathsep.join(filter(None, [source, os.environ.get("PYTHONPATH", "")]))
@@ -145,7 +147,7 @@ class NodeProcess:
                 )
 
     def wait_until_ready(self) -> None:
-        """Block until it takes part. Raises DidNotStart."""
+        """Block until the node takes part in the cluster. Raises DidNotStart."""
         assert self._process is not None and self._process.stdout is not None
         select.select([self._process.stdout], [], [], START_TIMEOUT_SECONDS)
         if self._process.poll() is not None or not self._process.stdout.readline():
@@ -154,37 +156,30 @@ class NodeProcess:
             raise DidNotStart(f"{self.id}: {lines[-1] if lines else 'it said nothing'}")
 
     def kill(self) -> None:
-        """SIGKILL, as if the machine had lost it; again is no error."""
+        """Send SIGKILL, as if the machine had failed. May be called again."""
         if self._process is not None:
             self._process.kill()
             self._end(STOP_TIMEOUT_SECONDS)
 
     def terminate(self) -> None:
-        """SIGTERM: it hands leadership over and stops. Returns at once."""
+        """Send SIGTERM: the node hands leadership over and stops. Returns at once."""
         self.resume()
         if self._process is not None and self.running:
             self._process.terminate()
 
     def wait_until_ended(self, timeout_seconds: float = STOP_TIMEOUT_SECONDS) -> int:
-        """Block until it ended, and give its exit code. Raises subprocess.TimeoutExpired."""
+        """Block until the process has ended, and return its exit code. Raises subprocess.TimeoutExpired."""
         assert self._process is not None
         return self._end(timeout_seconds)
 
     def pause(self) -> None:
-        """SIGSTOP; blocks until it stands still, as each of its threads stops when it is run next."""
+        """Send SIGSTOP and block until all threads have stopped: each stops only when it is next scheduled."""
         os.kill(self.pid, signal.SIGSTOP)
         self.paused = True
-        wait_until(f"{self.pid} stands still", self._stands_still)
-
-    def _stands_still(self) -> bool:
-        try:
-            stats = [path.read_text() for path in Path(f"/proc/{self.pid}/task").glob("*/stat")]
-        except OSError:
-            return False  # a thread has just ended
-        return all(stat.rpartition(")")[2].split()[0] in "TtZX" for stat in stats)
+        wait_until(f"{self.pid} stands still", lambda: stands_still(self.pid))
 
     def resume(self) -> None:
-        """SIGCONT, if it was paused."""
+        """Send SIGCONT if the process was paused."""
         if self.paused and self.running:
             os.kill(self.pid, signal.SIGCONT)
         self.paused = False
@@ -200,13 +195,13 @@ class NodeProcess:
 
 
 class Cluster:
-    """Key-value nodes n1, n2, ... in processes of their own; a context manager that starts and always ends them.
+    """Key-value nodes n1, n2, ... in separate processes; a context manager that starts them and always ends them.
 
-    directory: for data and logs. members: address by id, by default `size` free ones. listen: where a node listens, if
-    not at its member address (a proxy may stand between). options: more arguments of `geraft serve`, for each node;
-    options_of: for a node, those that are its own. patched: how many of the last nodes run in a process that gevent has
-    monkey-patched. prefix_of: for a node, a command that runs the one after it in its own place. certificates: makes
-    what each node and the clients show, where all is encrypted.
+    directory: for data and logs. members: address by id, by default `size` free ones. listen: the address on which a
+    node listens, if it is not the member address (with a proxy in between). options: more arguments of `geraft serve`,
+    for all nodes; options_of: returns those of a single node. patched: number of nodes, counted from the last, that run
+    in a process monkey-patched by gevent. prefix_of: returns a command for the node that replaces itself with the
+    command after it. certificates: issues the credentials of nodes and clients, and turns on TLS for all connections.
     """
 
     def __init__(
@@ -257,11 +252,11 @@ class Cluster:
             )
 
     def address(self, node: str) -> str:
-        """The address at which the node listens."""
+        """Return the address on which the node listens."""
         return self._listen.get(node, self.members[node])
 
     def data(self, node: str) -> Path:
-        """The node's data directory."""
+        """Return the node's data directory."""
         return self.directory / node
 
     def _credentials_of(self, node: str) -> list[str]:
@@ -269,7 +264,7 @@ class Cluster:
 
     @property
     def credentials(self) -> str | None:
-        """The directory of what an admin shows; None where nothing is encrypted."""
+        """Directory of an admin's credentials; None without TLS."""
         return self._certificates.client("admin") if self._certificates is not None else None
 
     # Life
@@ -277,7 +272,7 @@ class Cluster:
     def start(self, *nodes: str) -> None:
         """Start these nodes, by default all; block until each takes part. Raises DidNotStart.
 
-        If another process takes one of the free addresses before us, others are tried.
+        If another process has meanwhile taken one of the addresses found free, the first start is repeated with others.
         """
         first = not any(self.data(node).exists() for node in self.members)
         for attempt in range(5):
@@ -299,10 +294,10 @@ class Cluster:
                 return
 
     def add(self, node: str, *, join: Iterable[str] = (), address: str = "", options: Iterable[str] = ()) -> None:
-        """Start one more node, over an empty store unless it has been here before; block until it has been let in.
+        """Start one more node, with an empty store unless it ran before; block until the cluster has admitted it.
 
-        join: through which nodes, by default all that there are. options: more arguments of `geraft serve`, such as
-        --learner. Raises DidNotStart.
+        join: the nodes to join through, by default all. options: more arguments of `geraft serve`, such as --learner.
+        Raises DidNotStart.
         """
         seeds = [self.address(seed) for seed in join or self.members if seed != node]
         self.members[node] = address or self.members.get(node) or free_addresses(1)[0]
@@ -314,13 +309,13 @@ class Cluster:
         self.nodes[node].wait_until_ready()
 
     def forget(self, node: str) -> None:
-        """Kill the node and delete its data: it belongs to the cluster no more."""
+        """Kill the node, delete its data and remove it from `members`."""
         self.kill(node)
         del self.nodes[node], self.members[node]
         shutil.rmtree(self.data(node), ignore_errors=True)
 
     def stop(self) -> None:
-        """End all that runs: SIGTERM, and SIGKILL for those that do not heed it. Again is no error."""
+        """End all running nodes by SIGTERM, and by SIGKILL if they don't stop in time. May be called again."""
         running = [node for node in self.nodes.values() if node.running]
         for node in running:
             node.terminate()
@@ -346,26 +341,26 @@ class Cluster:
     ) -> None:
         self.stop()
 
-    # What may happen to a node
+    # Faults and restarts
 
     def kill(self, node: str) -> None:
-        """SIGKILL, as if the machine had lost it."""
+        """Send SIGKILL, as if the machine had failed."""
         self.nodes[node].kill()
 
     def pause(self, node: str) -> None:
-        """SIGSTOP: it stands still, with its connections open."""
+        """Send SIGSTOP: the node stands still, and its connections stay open."""
         self.nodes[node].pause()
 
     def resume(self, node: str) -> None:
         self.nodes[node].resume()
 
     def restart(self, node: str) -> None:
-        """Kill it if it runs, and start it over the data it has."""
+        """Kill the node if it runs, and start it again with its data."""
         self.kill(node)
         self.start(node)
 
     def heal(self, timeout_seconds: float = 60.0) -> str:
-        """Let every node run, and block until all hold the same log; gives the leader."""
+        """Resume or start all nodes, block until they hold the same log, and return the leader."""
         for node in self.nodes.values():
             node.resume()
         dead = [node.id for node in self.nodes.values() if not node.running]
@@ -375,7 +370,7 @@ class Cluster:
         return self.leader()
 
     def replace(self, node: str) -> None:
-        """Start it over an empty store, from which it joins the others. It must be down, and no member any more."""
+        """Start the node with an empty store, to join the others. It must be down and no longer a member."""
         process = self.nodes[node]
         assert not process.running, f"{node} runs"
         shutil.rmtree(self.data(node))
@@ -383,15 +378,17 @@ class Cluster:
         process.arguments = [*self._own_arguments[node], "--join", seeds, "--advertise", self.members[node]]
         self.start(node)
 
-    # What is asked
+    # Clients and status
 
     def client(self, timeout_seconds: float = 10.0) -> Client:
-        """A client of the cluster; the caller closes it."""
+        """Return a client of the cluster; the caller closes it."""
         return Client([self.address(node) for node in self.members], timeout_seconds, tls=self.credentials)
 
     def status(self, node: str, timeout_seconds: float = 15.0) -> NodeStatus:
-        """What the node says of itself; asked again while it runs, as a slow machine may let it stand still for a
-        while. Raises Unreachable or ReadTimeout."""
+        """Return the node's status. Raises Unreachable or ReadTimeout.
+
+        Repeats a failed request while the node runs, as a slow machine may let it stand still for a while.
+        """
         deadline = time.monotonic() + timeout_seconds
         while True:
             try:
@@ -403,7 +400,7 @@ class Cluster:
             time.sleep(0.05)
 
     def statuses(self) -> dict[str, NodeStatus]:
-        """What each node says that runs and answers."""
+        """Return the status of each running node that answers."""
         found = {}
         for node in self.nodes.values():
             if node.running and not node.paused:
@@ -419,7 +416,7 @@ class Cluster:
         return self._observer.status(self.address(node), STATUS_TIMEOUT_SECONDS)
 
     def leader(self, timeout_seconds: float = 30.0, *, other_than: str = "") -> str:
-        """The node that leads in the latest term, as soon as it answers calls; waits for one."""
+        """Block until the node that leads in the latest term answers calls, and return its id."""
 
         def leading() -> str:
             statuses = self.statuses()
@@ -430,7 +427,7 @@ class Cluster:
         return wait_until(f"a leader other than {other_than!r}", leading, timeout_seconds)
 
     def wait_until_even(self, *nodes: str, timeout_seconds: float = 60.0) -> None:
-        """Block until these nodes, by default all, have applied the same, whole log."""
+        """Block until these nodes, by default all, have applied the same log to its end."""
         names = nodes or tuple(self.members)
 
         def even() -> bool:
@@ -442,14 +439,14 @@ class Cluster:
 
 
 OUTSIDE = "outside"
-"""Whoever is no node of a LinkedCluster, as a sender or a receiver."""
+"""Stands for all clients outside of a LinkedCluster, as a sender or a receiver."""
 
 
 class LinkedCluster(Cluster):
-    """A Cluster whose every byte goes through `links`: from n1 to n2, from OUTSIDE to n1, and so on.
+    """Cluster whose traffic passes through `links`: from n1 to n2, from OUTSIDE to n1, and so on.
 
-    Each node reaches each other one by an address of its own. The addresses that members are known by are those of
-    links too, for whoever is outside; only what this object itself asks goes straight to the nodes.
+    Each node reaches each other node through a link of its own. Member addresses belong to links, too, for clients
+    outside. Only this object and the clients it makes connect to the nodes directly.
     """
 
     def __init__(
@@ -490,7 +487,7 @@ class LinkedCluster(Cluster):
 
 
 class NamespacedCluster(Cluster):
-    """A Cluster each of whose nodes is in a network namespace of its own; `links` cuts them off each other and OUTSIDE.
+    """Cluster with a network namespace for each node; `links` cuts connections between nodes, or to OUTSIDE.
 
     This process must be alone in its namespace (`unshare --net`). Raises NamespacesUnavailable.
     """

@@ -1,12 +1,12 @@
-"""Does the same log lead to the same state on every node? assert_deterministic tries what differs between nodes.
+"""Check that the same log leads to the same state on every node: assert_deterministic varies what differs between them.
 
-The commands are replayed in processes of their own, each with something changed: the seed of Python's hashes (the order
-of sets), clock and time zone, random numbers; again in a process that has applied them before; and over snapshots saved
-and installed between any two entries, both those the app makes itself (copy) and those made from the log (fold); and
-once on a disk that is full whenever a command is first tried, so that a node would have to ask the app again. Every
-reply, and the state wherever the app can show it, must be those of the first replay.
+The commands are replayed in separate processes, each with one change: the seed of Python's hashes (the order of sets),
+clock and time zone, or random numbers. They are replayed again in a process that has applied them before, and with
+snapshots saved and installed between entries, both those that the app makes itself (copy) and those made from the log
+(fold). One more replay has a full disk at the first attempt of each command, so that a node would have to repeat it.
+Every reply, and the state wherever the app can show it, must equal those of the first replay.
 
-Run as a program (python -m geraft.testing.determinism JOB RESULT), it is one of those processes.
+Run as a program (python -m geraft.testing.determinism JOB RESULT), this module is one of those processes.
 """
 
 from __future__ import annotations
@@ -29,10 +29,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from geraft.app import DiskRaftApp, LogTime, MakeSnapshot, RaftApp, hears_time
+from geraft.app import DiskRaftApp, LogTime, MakeSnapshot, RaftApp, needs_copied_snapshots, overrides_time_passed
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import ConfigError, Refused, StorageFailed
-from geraft.objects.calls import in_words
-from geraft.objects.factory import app_of, open_anew
+from geraft.objects.calls import describe_call
+from geraft.objects.factory import app_from_factory, open_empty
 from geraft.objects.replicated import ReplicatedObject
 from geraft.simple import MemoryRepository, SimpleRaftApp, to_raft_app
 from geraft.testing.fork_server import run_program
@@ -41,24 +42,26 @@ AppFactory = Callable[[], RaftApp | SimpleRaftApp | ReplicatedObject]
 ItemsOf = Callable[[bytes], Mapping[Any, Any]]
 
 CHECKPOINTS_MAX = 200
-"""After so many entries at most, spread evenly, state and answers are compared and snapshots restored."""
+"""Maximum number of entries, spread evenly, after which state and answers are compared and snapshots restored."""
 SHOWN_MAX = 5
-"""So many differences are printed."""
+"""Maximum number of differences printed."""
 TIME_ZERO = 1_800_000_000.0
-"""Unix time of the log before its first entry, for apps that hear the time."""
+"""Unix time of the log before its first entry, for apps that use the log's time."""
 RESTORES_ONCE_MAX = 16
-"""So many replays at most restore one snapshot and then go on to the end."""
+"""Maximum number of replays that restore a single snapshot and then continue to the end."""
 LOADED_BEFORE = ("geraft.objects.replicated", "geraft.objects.factory", "geraft.simple", "geraft.testing.fork_server")
-"""What each of the processes needs, and nothing of the app's: that is to see their clock from its first line on."""
+"""Modules that each process needs, but none of the app's: the app must see the replaced clock from its first line on.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Difference:
-    """The place where a replay parted from the first one.
+    """The first difference between a replay and the first one.
 
-    entry: counted from 1; command: that of the entry. changed: what was changed in this replay. what: "reply", "state",
-    "snapshot" (the app raised), or "answer to query 1". key: the first one that differs, if states can be compared by
-    key. expected: what the first replay had, actual: what this one had, both ready to print.
+    entry: its number, from 1; command: that of the entry. changed: the change made for this replay. what: "reply",
+    "state", "snapshot" (the app raised an exception), or "answer to query 1". key: the first key that differs, if
+    states can be compared by key. expected: the value in the first replay, actual: the value in this one, both ready to
+    print.
     """
 
     entry: int
@@ -79,9 +82,9 @@ class Difference:
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """What check_determinism found, and what it could compare.
+    """Result of check_determinism, and how much it could compare.
 
-    states: how many entries were followed by a comparison of states. copies, folds: how many snapshots of each way were
+    states: number of entries after which states were compared. copies, folds: number of copied and folded snapshots
     installed. note: what could not be tried, and why.
     """
 
@@ -114,7 +117,7 @@ def assert_deterministic(
     items_of: ItemsOf | None = None,
     timeout_seconds: float = 60.0,
 ) -> Outcome:
-    """check_determinism(), but raises AssertionError if any replay differs."""
+    """Run check_determinism(). Raises AssertionError if any replay differs."""
     outcome = check_determinism(
         app_factory, commands, queries=queries, items_of=items_of, timeout_seconds=timeout_seconds
     )
@@ -131,16 +134,17 @@ def check_determinism(
     items_of: ItemsOf | None = None,
     timeout_seconds: float = 60.0,
 ) -> Outcome:
-    """Replay the commands with all that may differ between nodes, and tell for each replay where it first differs.
+    """Replay the commands under all conditions that may differ between nodes; report the first difference of each
+    replay.
 
     app_factory: makes an app that shares nothing with others (no file, no global); called often, in other processes
-    too. So it must be a class or function of a module, or a string "module:name". queries: for process_read, whose
-    answers are compared as well. items_of: gives the state by key out of a snapshot, for comparison without regard to
-    order; by default that of a ReplicatedObject, a KeyValueApp and a JSON object is known, other snapshots must be
-    equal to the byte.
+    too. So it must be a class or function of a module, or a string "module:name". queries: passed to process_read; the
+    answers are compared as well. items_of: returns the state by key from a snapshot, to compare it without regard to
+    order. By default the snapshots of a ReplicatedObject, a KeyValueApp and JSON objects are read by key; others must
+    be equal byte by byte.
 
-    Blocks until all is done, a few seconds; each process may take timeout_seconds. Raises ConfigError if the app can't
-    be made in another process, TimeoutError if one takes too long.
+    Blocks until all replays are done, a few seconds; each process may take timeout_seconds. Raises ConfigError if the
+    app can't be made in another process, TimeoutError if a process takes too long.
     """
     log = [bytes(command) for command in commands]
     if not log:
@@ -158,7 +162,7 @@ def check_determinism(
     first = answers[0]
     items_of = items_of or _ITEMS_OF.get(first["state_of"])
     reference = first["replays"][0]
-    # What tells the most comes first: an app that reads the clock differs over a snapshot too.
+    # The replays that show a cause best come first: an app that reads the clock also differs after a snapshot.
     replays = [*first["replays"][:2], *(answer["replays"][0] for answer in answers[1:]), *first["replays"][2:]]
     found = (_compare(reference, replay, log, items_of) for replay in replays)
     return Outcome(
@@ -176,7 +180,7 @@ def check_determinism(
 
 @dataclass(frozen=True, kw_only=True)
 class Surroundings:
-    """What a process is given. The clock is one of ours, so that nothing but what is meant to differ does."""
+    """Conditions of a process. Its clock is replaced, so that only the intended conditions differ."""
 
     changed: str
     hash_seed: int = 0
@@ -184,7 +188,7 @@ class Surroundings:
     time_zone: str = "UTC"
     random_seed: int = 0
     draws: int = 0
-    """How many random numbers somebody else takes between two entries."""
+    """How many random numbers are drawn between two entries, as if by other code in the process."""
 
 
 SURROUNDINGS = (
@@ -197,7 +201,7 @@ SURROUNDINGS = (
 
 
 def _ask(job: dict[str, Any], surroundings: Surroundings, timeout_seconds: float) -> dict[str, Any]:
-    """Run the job in a process with these surroundings."""
+    """Run the job in a process with these conditions."""
     with tempfile.TemporaryDirectory(prefix="geraft-check-") as directory:
         job_path, result_path = Path(directory, "job"), Path(directory, "result")
         job_path.write_text(json.dumps({**job, "surroundings": vars(surroundings)}))
@@ -222,7 +226,7 @@ def _ask(job: dict[str, Any], surroundings: Surroundings, timeout_seconds: float
 
 
 def _locate(app_factory: AppFactory | str) -> dict[str, str]:
-    """The place where another process finds the factory."""
+    """Return where another process finds the factory."""
     if isinstance(app_factory, str):
         module, colon, name = app_factory.partition(":")
         if not colon or not module or not name:
@@ -239,9 +243,9 @@ def _locate(app_factory: AppFactory | str) -> dict[str, str]:
 
 
 def _find(factory: Mapping[str, str]) -> AppFactory:
-    """The inverse of _locate, in the other process."""
+    """Load the factory that _locate described, in the other process."""
     module = None
-    if factory["module"] != "__main__":  # which is another module here
+    if factory["module"] != "__main__":  # in this process, __main__ is another module
         try:
             module = importlib.import_module(factory["module"])
         except ModuleNotFoundError:
@@ -262,7 +266,7 @@ def _find(factory: Mapping[str, str]) -> AppFactory:
 
 
 class _Clock:
-    """A wall clock that starts when told, and moves on by a millisecond whenever it is read."""
+    """A wall clock with a given start that advances by a millisecond at each reading."""
 
     def __init__(self, start: float) -> None:
         self._start = start
@@ -276,14 +280,14 @@ class _Clock:
         return self._start + self._readings / 1000
 
     def install(self) -> None:
-        """Be what time and datetime show to modules that are imported from now on."""
+        """Replace the clock of `time` and `datetime` for modules that are imported from now on."""
         import datetime
 
         clock = self
         localtime, gmtime, ctime, strftime = time.localtime, time.gmtime, time.ctime, time.strftime
 
         class SameKind(type):
-            """Objects that C code made are instances as well."""
+            """Accept objects of the original class as instances, too, since C code creates those."""
 
             def __instancecheck__(cls, instance: object) -> bool:
                 return isinstance(instance, cls.__mro__[1])
@@ -324,10 +328,10 @@ class _Clock:
 
 
 class _Replica:
-    """One app that applies the log, and what it had to say."""
+    """One app that applies the log, with its replies as text."""
 
     def __init__(self, factory: AppFactory) -> None:
-        made: Any = app_of(factory)
+        made: Any = app_from_factory(factory)
         self.simple = made if isinstance(made, SimpleRaftApp) else None
         if isinstance(made, SimpleRaftApp):
             self._repository = MemoryRepository()
@@ -338,19 +342,20 @@ class _Replica:
             raise ConfigError(
                 f"the factory gave a {type(made).__name__}, no ReplicatedObject, SimpleRaftApp or RaftApp"
             )
-        self.hears_time = hears_time(self.app)
+        self.hears_time = overrides_time_passed(self.app)
         self._on_disk = self.app if isinstance(self.app, DiskRaftApp) else None
-        open_anew(self.app)  # its process ends soon
-        self.app.install_snapshot(None)  # as a node does when it starts
+        open_empty(self.app)  # never closed, as this process ends soon
+        self.app.install_snapshot(None)  # as a node does at its start
+        self.app.feature_level_raised(FEATURE_LEVEL)  # the level of a cluster founded by this release
         self._copied = 0
 
     def pass_time(self, entry: int) -> None:
-        """A second passes with each entry."""
+        """Advance the log's time, by one second for each entry."""
         if self.hears_time:
             self.app.time_passed(LogTime(float(entry), TIME_ZERO + entry), entry)
 
     def write(self, command: bytes, entry: int) -> str:
-        """The reply as text, or what it raised."""
+        """Return the reply, or the exception, as text."""
         try:
             reply, snapshot_request = self.app.process_write(command, entry)
             if not isinstance(reply, bytes):
@@ -364,7 +369,7 @@ class _Replica:
         return _encode(reply)
 
     def write_on_a_full_disk(self, command: bytes, entry: int) -> str:
-        """As a node writes: what raises is asked again. By then there is room."""
+        """Apply the command with a full disk; if the app raises, repeat it with free space, as a node does."""
         with _full_disk():
             reply = self.write(command, entry)
             with suppress(Exception):
@@ -372,7 +377,7 @@ class _Replica:
         return self.write(command, entry) if reply.startswith("raised") else reply
 
     def commit(self, entry: int) -> None:
-        """For an app that has its state on a disk of its own."""
+        """Commit the state of an app that keeps it on a disk of its own; other apps need no commit."""
         if self._on_disk is not None:
             self._on_disk.commit({"entry": b"%d" % entry}, entry)
 
@@ -383,7 +388,7 @@ class _Replica:
             return f"raised {error!r}"
 
     def copy(self, entry: int) -> list[bytes] | None:
-        """The snapshot that the app makes itself, which is its state now; None if it made none at this entry."""
+        """Return a snapshot of the present state made by the app itself; None if it made none at this entry."""
         if self.simple is not None:
             self._repository.save(entry, [self.simple.snapshot()])
         elif self._on_disk is not None:
@@ -396,14 +401,15 @@ class _Replica:
         return list(self.app.open_snapshot(entry))
 
     def install(self, chunks: Iterable[bytes], entry: int) -> None:
-        """As if the snapshot had come from another node: cut in other places."""
+        """Install the snapshot as if another node had sent it: in chunks of other sizes."""
         snapshot = b"".join(chunks)
         size = len(snapshot) // 3 + 1
         self.app.save_snapshot((snapshot[start : start + size] for start in range(0, len(snapshot), size)), entry)
         self.app.install_snapshot(entry)
+        self.app.feature_level_raised(FEATURE_LEVEL)
 
     def cannot_fold(self) -> str:
-        """Why the app, as it is, can't fold; "" if it can."""
+        """Return the reason why the app can't fold snapshots; "" if it can."""
         if self.simple is not None and type(self.simple).fold is SimpleRaftApp.fold:
             try:
                 type(self.simple)()
@@ -414,7 +420,7 @@ class _Replica:
 
 @contextmanager
 def _full_disk() -> Iterator[None]:
-    """Whoever writes to a file is told that it may not grow, and whoever keeps a snapshot in memory that it can't."""
+    """Simulate a full disk: writing to files fails, and so does saving a snapshot in memory."""
 
     def fail(*_: object) -> None:
         raise StorageFailed("no space left for a snapshot")
@@ -430,7 +436,7 @@ def _full_disk() -> Iterator[None]:
 
 
 class _Replayer:
-    """Replays the log in one process, in several ways."""
+    """Replays the log in one process under several conditions."""
 
     def __init__(self, job: dict[str, Any]) -> None:
         self.commands = _from_text(job["commands"])
@@ -470,7 +476,7 @@ class _Replayer:
 
     @contextmanager
     def _replay(self, changed: str) -> Iterator[dict[str, Any]]:
-        """What is taken down within; an exception of the app ends it and is taken down too."""
+        """Yield the record of a replay, for the block to fill. An exception of the app ends it and is recorded."""
         self._clock.reset()
         random.seed(self.surroundings.random_seed)
         replay: dict[str, Any] = {"changed": changed, "entry": 1, "replies": {}, "states": {}, "answers": {}}
@@ -487,7 +493,7 @@ class _Replayer:
         last: int | None = None,
         write: Callable[[_Replica, bytes, int], str] = _Replica.write,
     ) -> Iterator[int]:
-        """Apply the log, or [first, last] of it, to the replica; stop after each entry."""
+        """Apply the log, or its entries [first, last], to the replica; yield after each entry."""
         for entry in range(first, (last or len(self.commands)) + 1):
             for _ in range(self.surroundings.draws):
                 random.random()
@@ -503,7 +509,7 @@ class _Replayer:
             yield entry
 
     def _look(self, replica: _Replica, entry: int, replay: dict[str, Any]) -> None:
-        """Take down the state, if the app can show it now, and the answers to the queries."""
+        """Record the answers to the queries, and the state if the app can show it now."""
         copy = replica.copy(entry)
         if copy is not None:
             replay["states"][entry] = _encode(b"".join(copy))
@@ -526,7 +532,9 @@ class _Replayer:
         return replay
 
     def without_refused(self, first: dict[str, Any]) -> list[dict[str, Any]]:
-        """What the app refuses must not change its state: without those commands it comes to the same."""
+        """Replay without the commands that the app refused: as they must not change its state, the result must be the
+        same.
+        """
         self._left_out = {entry for entry, reply in first["replies"].items() if reply.startswith("refused")}
         replays = [self.plain("without the commands that it refused")] if self._left_out else []
         self._left_out = set()
@@ -564,9 +572,11 @@ class _Replayer:
         return replay
 
     def folded(self, first: _Replica) -> list[dict[str, Any]]:
-        """Each snapshot folded from the one before and the log since; and the last one from nothing but the log."""
-        if first.hears_time:
-            return []  # as nodes, which copy it
+        """Replay with each snapshot folded from the previous one and the log since, and with one folded from the whole
+        log.
+        """
+        if needs_copied_snapshots(first.app):
+            return []  # nodes copy the state of such an app instead
         self.note = first.cannot_fold()
         if self.note:
             return []
@@ -576,7 +586,7 @@ class _Replayer:
             self.note = f"the app does not fold: {error!r}"
             return []
         except Exception:
-            pass  # shows again below
+            pass  # the replay below raises and records it
         with self._replay("with each folded snapshot installed in a new app") as each:
             replica, folder, before = self._new(), self._new(), 0
             for entry in sorted(self.checkpoints):
@@ -627,7 +637,7 @@ def _compare(
 def _compare_entry(
     reference: dict[str, Any], replay: dict[str, Any], entry: str, items_of: ItemsOf | None
 ) -> tuple[str, Any, str, str] | None:
-    """(what, key, expected, actual) of the first thing at the entry that is not as it was."""
+    """Return (what, key, expected, actual) of the first difference from the reference at the entry."""
     expected, actual = reference["replies"].get(entry), replay["replies"].get(entry)
     if actual is not None and expected is not None:
         if actual.startswith("raised") and replay is reference:
@@ -649,7 +659,7 @@ def _compare_entry(
 
 
 def compare_states(expected: bytes, actual: bytes, items_of: ItemsOf | None) -> tuple[Any, str, str] | None:
-    """(key, expected, actual) of the first difference of two snapshots, None if they are alike by key."""
+    """Return (key, expected, actual) of the first difference between two snapshots; None if they are equal by key."""
     by_key = [_items(snapshot, items_of) for snapshot in (expected, actual)]
     if by_key[0] is None or by_key[1] is None:
         offset = next(
@@ -699,7 +709,7 @@ _ITEMS_OF: dict[str, ItemsOf] = {
     "geraft.kv.app.KeyValueApp": _key_value_items,
     "geraft.objects.app.ObjectApp": _object_items,
 }
-"""What reads states by key, by the name of the app's class, as the other process tells it."""
+"""Functions that read states by key, by the name of the app's class as the other process reports it."""
 
 
 def _known_kind(app: object) -> str:
@@ -709,7 +719,7 @@ def _known_kind(app: object) -> str:
 
 
 def reader_of_states(app: object) -> ItemsOf | None:
-    """What gives the state of such an app by key, None if nobody knows how."""
+    """Return the function that reads the state of such an app by key; None if there is none."""
     return _ITEMS_OF.get(_known_kind(app))
 
 
@@ -718,8 +728,8 @@ def _shown(value: Any) -> str:
 
 
 def _shown_command(command: bytes) -> str:
-    """A call of a replicated object as one writes it, other commands as they are."""
-    return _shortened(in_words(command) or repr(command))
+    """Format a call of a replicated object as in Python, and other commands as they are."""
+    return _shortened(describe_call(command) or repr(command))
 
 
 def _shortened(text: str) -> str:
@@ -747,7 +757,7 @@ def _from_text(texts: Iterable[str]) -> list[bytes]:
 
 
 def _spread(count: int, at_most: int) -> list[int]:
-    """Numbers from 1 to count, all of them or as many as allowed, the last one included."""
+    """Return numbers from 1 to count: all of them, or at most at_most, including the last."""
     if count <= at_most:
         return list(range(1, count + 1))
     return sorted({count - count * step // at_most for step in range(at_most)})

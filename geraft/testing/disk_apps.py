@@ -1,12 +1,12 @@
-"""Does an app that keeps its state on a disk of its own go on from there after a crash at any point?
+"""Check that an app that keeps its state on a disk of its own recovers from a crash at any point.
 
     def test_it_survives_crashes(tmp_path):
         assert_survives_crashes(lambda directory: Ledger(directory / "ledger.db"), tmp_path, commands, queries=[b"sum"])
 
-The commands are applied as a node does it, in groups of random size, and snapshots are made. At any step the process or
-the power is lost, and a new app is made over what the disk has then. Its records must be those of a commit, no older
-than the newest snapshot, and its answers those of that moment. The rest of the commands must lead to the same replies
-and answers as without a crash.
+The commands are applied as by a node, in groups of random size, and snapshots are made. At any step the process or the
+power fails, and a new app is made over the contents of the disk at that moment. Its records must be those of a single
+commit, no older than the newest snapshot, and its answers must be those after that commit. The remaining commands must
+then give the same replies and answers as without a crash.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from geraft.app import DiskRaftApp, LogTime, hears_time
+from geraft.app import DiskRaftApp, LogTime, overrides_time_passed
+from geraft.common.platform import path_of
 from geraft.errors import Refused
-from geraft.testing.power_loss import Disk, PowerLoss
+from geraft.testing.power_loss import Disk, PowerLoss, replaced_syncs
 
 RECORD = "test/entry"
 OTHER = "test/other"
@@ -36,7 +37,7 @@ LosePower = Callable[[Path, random.Random, Mapping[str, int]], None]
 
 @dataclass(frozen=True, kw_only=True)
 class Survived:
-    """How much was tried. older: on so many of the disks the state was an older one than that of the last commit."""
+    """How much was tried. older: number of disks on which the state was older than the last commit."""
 
     commits: int
     disks: int
@@ -44,40 +45,34 @@ class Survived:
 
 
 def cut_wal(directory: Path, rng: random.Random, synced: Mapping[str, int]) -> None:
-    """What a loss of power does to a SQLite database in WAL mode with synchronous=NORMAL: a part of the WAL is gone.
+    """Remove a random part of the WAL, as a power loss may do to a SQLite database in WAL mode with synchronous=NORMAL.
 
-    For runs that are short enough to come to no checkpoint, so less than 1000 pages. synced: as LosePower gets it, by
-    path below the directory: so many bytes of the file had been synced with os.fsync, and stay.
+    Only for runs too short for a checkpoint, so with less than 1000 pages. synced: the argument that LosePower gets: by
+    path below the directory, how many bytes of the file were synced with os.fsync or os.fdatasync. Those bytes stay.
     """
     for wal in directory.rglob("*-wal"):
         size_bytes = wal.stat().st_size
         os.truncate(wal, rng.randint(min(synced.get(str(wal.relative_to(directory)), 0), size_bytes), size_bytes))
     for index in directory.rglob("*-shm"):
-        index.unlink()  # it is memory, and made anew of the WAL
+        index.unlink()  # shared memory, which SQLite rebuilds from the WAL
 
 
 @contextmanager
 def _noting_syncs(directory: Path) -> Iterator[dict[str, int]]:
-    """How much of each file below the directory this process has synced, as far as the functions of os tell."""
+    """Yield how many bytes of each file below the directory this process has synced through the functions of os."""
     synced: dict[str, int] = {}
-    originals = {name: getattr(os, name) for name in ("fsync", "fdatasync")}
 
     def noting(original: Callable[[int], None]) -> Callable[[int], None]:
         def call(descriptor: int) -> None:
             original(descriptor)
-            path = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
+            path = Path(path_of(descriptor))
             if path.is_relative_to(directory):
                 synced[str(path.relative_to(directory))] = os.fstat(descriptor).st_size
 
         return call
 
-    for name, original in originals.items():
-        setattr(os, name, noting(original))
-    try:
+    with replaced_syncs(noting):
         yield synced
-    finally:
-        for name, original in originals.items():
-            setattr(os, name, original)
 
 
 def assert_survives_crashes(
@@ -90,13 +85,13 @@ def assert_survives_crashes(
     disks_max: int = 60,
     seed: int = 1,
 ) -> Survived:
-    """Apply the commands, and find the app fit to go on from each disk that a crash could have left meanwhile.
+    """Apply the commands, and check that the app recovers from each disk that a crash could have left meanwhile.
 
-    make_app: gives an app, not open, that keeps what it stores in the directory. directory: empty, for the run and the
-    disks. queries: for process_read; what they answer must show the state. lose_power: for files that are written by a
-    library in C, as SQLite's are: does to a copy of them, taken at any moment, what a loss of power may do. For SQLite
-    in WAL mode that is cut_wal. Without it the app must write with the functions of `os`, as geraft.testing.power_loss
-    tells. Raises AssertionError, with the moment and the disk, which then is left in the directory.
+    make_app: returns an app, not open, that stores its data in the directory. directory: empty, for the run and the
+    disks. queries: passed to process_read; the answers must show the state. lose_power: needed if a C library such as
+    SQLite writes the files. It changes a copy of them, taken at any moment, as a power loss may do; for SQLite in WAL
+    mode pass cut_wal. Without it the app must write with the functions of `os`, as geraft.testing.power_loss describes.
+    Raises AssertionError with the moment and the disk, which is then left in the directory.
     """
     rng = random.Random(seed)
     run = _Run(commands, queries)
@@ -133,14 +128,14 @@ def assert_survives_crashes(
 
 
 class _Step(NamedTuple):
-    """What was done last, and of which entry there was a snapshot by then."""
+    """The last action of the run, and the entry of the newest snapshot at that time."""
 
     what: str
     snapshot_index: int
 
 
 class _Moment(NamedTuple):
-    """A disk to be tried. write_to: makes it, in a directory that is not there yet."""
+    """A disk to be tried. write_to: writes its contents to a directory that does not exist yet."""
 
     where: str
     snapshot_index: int
@@ -148,7 +143,7 @@ class _Moment(NamedTuple):
 
 
 class _Run:
-    """What came of the commands without a crash: the replies, and the answers after each commit."""
+    """Results of the commands without a crash: the replies, and the answers after each commit."""
 
     def __init__(self, commands: Sequence[bytes], queries: Sequence[bytes]) -> None:
         self._commands = commands
@@ -158,13 +153,13 @@ class _Run:
         self._steps: list[_Step] = []
 
     def left_by(self, disk: Disk) -> _Moment:
-        """What a recorded loss of power has left; each step had a mark."""
+        """Convert a disk recorded by PowerLoss. Each step of the run has set one mark."""
         snapshot_index = self._steps[disk.marks - 1].snapshot_index if disk.marks else 0
         where = f"the power failed after {disk.point} changes; on the disk: {disk.what}"
         return _Moment(where, snapshot_index, disk.write_to)
 
     def steps(self, app: DiskRaftApp, rng: random.Random) -> Iterator[_Step]:
-        """Apply all, and stop between any two calls of the app; tells what was done last."""
+        """Apply all commands. Yields the last action between any two calls of the app."""
         assert not app.open(), "an app over an empty directory has no records"
         app.install_snapshot(None)
         self._commit(app, 0)
@@ -188,7 +183,7 @@ class _Run:
                     yield done(f"after the snapshot of entry {index}")
 
     def _write(self, app: DiskRaftApp, index: int) -> bytes | str:
-        if hears_time(app):
+        if overrides_time_passed(app):
             app.time_passed(LogTime(float(index), TIME_ZERO + index), index)
         try:
             return app.process_write(self._commands[index - 1], index)[0]
@@ -227,9 +222,9 @@ class _Run:
         return Survived(commits=len(self._answers), disks=count, older=older)
 
     def _check(self, app: DiskRaftApp, where: str, disk: Path) -> int:
-        """Whether it goes on from there; gives the entry up to which its state reached."""
+        """Check that the app continues correctly from the disk; return the entry that its state had reached."""
         records = app.open()
-        if not records:  # nothing had reached the disk: a node gives it a snapshot, or the empty state
+        if not records:  # nothing had reached the disk: a node then installs a snapshot, or the empty state
             app.install_snapshot(None)
         reached = int(records.get(RECORD, b"0"))
         assert reached in self._answers, f"{where}. The records are those of entry {reached}, of no commit; see {disk}"

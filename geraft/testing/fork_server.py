@@ -1,10 +1,11 @@
-"""Programs without the start of an interpreter: a process that has loaded what they need, and forks.
+"""Start Python programs quickly, by forking a process that has already loaded their modules.
 
-start_forked runs `python -m geraft` or another program so, in tenths of the time. Two such processes take turns: as
-the processes of a real cluster, the nodes of a test have hash seeds of their own, which tell the order of sets.
-run_program runs a program to its end, with a hash seed that the caller names, and run_script a text.
+start_forked runs `python -m geraft` or another program in a tenth of the usual time. Two fork servers take turns, so
+that the nodes of a test have different hash seeds, which determine the order of sets, like the processes of a real
+cluster. run_program runs a program to its end, with a hash seed chosen by the caller; run_script does so for a script
+in a string.
 
-Run as a program (python -m geraft.testing.fork_server DESCRIPTOR MODULE ...), it is one of those that fork.
+Run as a program (python -m geraft.testing.fork_server DESCRIPTOR MODULE ...), this module is a fork server.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
-from os import fork  # what forks may be patched by gevent, and would make a hub that all its children have
+from os import fork  # unpatched: gevent's fork would create a hub, which all children would inherit
 from pathlib import Path
 from select import select as wait_for_any
 from typing import IO
@@ -33,24 +34,24 @@ from typing import IO
 MODULES = (
     *("geraft.cli.serve", "geraft.node.raft_node", "geraft.kv.app", "geraft.objects"),
     *("geraft.storage.sqlite", "geraft.storage.file", "geraft.storage.memory"),
-    *("grpc._server", "sqlite_utils", "encodings.idna"),  # what they load late
+    *("grpc._server", "sqlite_utils", "encodings.idna"),  # modules that those above import late
 )
-"""What `geraft serve` needs."""
+"""Modules that `geraft serve` needs."""
 PATCHED = ("geraft.testing.patched", *MODULES)
-"""The same, of a process that gevent patches first of all."""
+"""The same for a process that gevent patches before all other imports."""
 REQUEST_BYTES_MAX = 1 << 17
 HASH_SEEDS = 2
-"""So many processes that have loaded MODULES fork, in turn. Of others there is one each, as that costs a second."""
+"""Number of fork servers for MODULES, which take turns. Other modules get one server, as a start takes a second."""
 
 POSSIBLE = hasattr(os, "pidfd_open")
-"""Whether this system has what it takes."""
+"""Whether this system supports fork servers."""
 
 
 class ForkedProcess:
-    """What subprocess.Popen is for a process of one's own, as far as it is used for nodes."""
+    """The part of subprocess.Popen's interface that nodes need, for a process that a fork server started."""
 
     def __init__(self, pid: int, stdin: IO[str], stdout: IO[str], ended: int) -> None:
-        """ended: a pipe that tells the exit code."""
+        """ended: a pipe from which the exit code can be read."""
         self.pid = pid
         self.stdin = stdin
         self.stdout = stdout
@@ -74,13 +75,13 @@ class ForkedProcess:
                 poll.register(self._ended, select.POLLIN)
                 if poll.poll(None if timeout is None else 1000 * timeout):
                     told = os.read(self._ended, 100)
-                    self.returncode = int(told or b"-9")  # it says nothing if the one that forked it was killed
+                    self.returncode = int(told or b"-9")  # the pipe is empty if the fork server was killed
                     os.close(self._ended)
             return self.returncode
 
     def send_signal(self, number: int) -> None:
         if self.poll() is None:
-            with suppress(ProcessLookupError):  # it has ended just now
+            with suppress(ProcessLookupError):  # the process has just ended
                 os.kill(self.pid, number)
 
     def terminate(self) -> None:
@@ -91,9 +92,9 @@ class ForkedProcess:
 
 
 class ForkServer:
-    """One process that forks. It ends with this one.
+    """A process that forks programs on request. It ends with the present process.
 
-    modules: what it has loaded by then. hash_seed: of all forks; drawn by default.
+    modules: loaded before the first fork. hash_seed: that of all forks; random by default.
     """
 
     def __init__(self, python_path: str, modules: Iterable[str] = MODULES, hash_seed: int | None = None) -> None:
@@ -119,7 +120,7 @@ class ForkServer:
         output: int | None = None,
         new_session: bool = False,
     ) -> ForkedProcess:
-        """Start a module, or a file whose path ends in .py; for the rest see start_forked."""
+        """Start a module, or a file whose path ends in .py; start_forked describes the other arguments."""
         stdin, to_stdin = os.pipe()
         from_stdout, stdout = os.pipe()
         ended, tells_end = os.pipe()
@@ -137,7 +138,7 @@ class ForkServer:
 
     @property
     def ended(self) -> bool:
-        """Whether somebody has killed it, so that another one is needed."""
+        """Whether the fork server was killed, so that a new one is needed."""
         return self._process.poll() is not None
 
     def close(self) -> None:
@@ -164,10 +165,11 @@ def start_forked(
 ) -> ForkedProcess:
     """Run `python -m geraft ARGUMENTS` with pipes to its stdin and from its stdout. stderr: a descriptor.
 
-    program: another module, or the path of a file that ends in .py. directory: where it runs; by default here. modules:
-    what may be loaded before it has its environment; PATCHED for a program that gevent patches, as what should be
-    patched is loaded by then. hash_seed: by default one of a few. output: a descriptor in place of the pipe from its
-    stdout. new_session: whether it leads a session of its own, as with subprocess.Popen.
+    program: another module, or the path of a file that ends in .py. directory: the working directory, by default the
+    present one. modules: those that may be loaded before the program has its environment; PATCHED for a program that
+    gevent patches, as the modules to patch are loaded by then. hash_seed: by default that of one of a few servers.
+    output: a descriptor in place of the pipe from its stdout. new_session: run the program in a session of its own, as
+    with subprocess.Popen.
     """
     with _lock:
         drawn = next(_turn) % HASH_SEEDS if modules == MODULES else 0
@@ -187,10 +189,10 @@ def run_program(
     stdin: str = "",
     timeout_seconds: float = 60.0,
 ) -> subprocess.CompletedProcess[str]:
-    """What `python -m geraft ARGUMENTS` says, and its exit code; for the others see start_forked.
+    """Run `python -m geraft ARGUMENTS`; return its output and exit code. start_forked describes the other arguments.
 
-    Starts an interpreter where this system can't fork as it must. Blocks until the program ends; kills it and raises
-    subprocess.TimeoutExpired if that takes too long.
+    Starts a new interpreter on systems without fork servers. Blocks until the program ends; after timeout_seconds,
+    kills it and raises subprocess.TimeoutExpired.
     """
     if not POSSIBLE:
         seed = {} if hash_seed is None else {"PYTHONHASHSEED": str(hash_seed)}
@@ -238,9 +240,10 @@ def run_script(
     patched: bool = False,
     timeout_seconds: float = 60.0,
 ) -> subprocess.CompletedProcess[str]:
-    """What `python -c SCRIPT ARGUMENTS` says, and its exit code, as run_program does.
+    """Run `python -c SCRIPT ARGUMENTS`; return its output and exit code, as run_program does.
 
-    python_path: where it finds modules, beside what this process was told. patched: it patches itself at its beginning.
+    python_path: directories to import from, in addition to this process's PYTHONPATH. patched: the script patches
+    itself with gevent at its beginning.
     """
     path = os.pathsep.join([*filter(None, [os.environ.get("PYTHONPATH")]), *map(str, python_path)])
     with tempfile.TemporaryDirectory() as directory:
@@ -255,13 +258,15 @@ def run_script(
         )
 
 
-# The process that forks
+# Code that runs in the fork server
 
 
 def _fork_for(control: socket.socket) -> list[str] | None:
-    """Fork at each request until nobody asks any more; gives None then, and in each child what it is to run: the
-    program and its arguments."""
-    children: dict[int, tuple[int, int]] = {}  # by a descriptor that tells of the end: the process, and whom to tell
+    """Fork at each request until the control socket is closed, then return None.
+
+    Returns in each child, too: with the program to run and its arguments.
+    """
+    children: dict[int, tuple[int, int]] = {}  # by pidfd: the process id, and the pipe for the exit code
     while True:
         ready, _, _ = wait_for_any([control.fileno(), *children], [], [])
         for descriptor in children.keys() & set(ready):
@@ -270,7 +275,7 @@ def _fork_for(control: socket.socket) -> list[str] | None:
             try:
                 os.write(tells_end, b"%d" % code)
             except BrokenPipeError:
-                pass  # nobody waits for it
+                pass  # the requesting process no longer waits for the exit code
             os.close(tells_end)
             os.close(descriptor)
         if control.fileno() not in ready:
@@ -295,7 +300,7 @@ def _fork_for(control: socket.socket) -> list[str] | None:
 
 
 def _become(program: str, environment: dict[str, str], directory: str, descriptors: list[int]) -> None:
-    """Be as if the program had been started there, with these descriptors as the standard ones."""
+    """Set up this process as if the program had been started there, with the descriptors as standard streams."""
     os.close(descriptors.pop())
     for number, descriptor in enumerate(descriptors):
         os.dup2(descriptor, number)
@@ -310,10 +315,10 @@ def _become(program: str, environment: dict[str, str], directory: str, descripto
 
 
 def _main(descriptor: int, modules: Iterable[str]) -> None:
-    control = socket.socket(fileno=descriptor)  # before anything is patched
+    control = socket.socket(fileno=descriptor)  # before gevent patches the socket module
     for module in modules:
         import_module(module)
-    gc.freeze()  # or each child would look through all that, and copy it
+    gc.freeze()  # keeps the garbage collector of each child from touching, and so copying, all loaded objects
     command = _fork_for(control)
     if command is not None:
         sys.argv = command

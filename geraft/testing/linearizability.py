@@ -1,4 +1,4 @@
-"""Is what callers saw linearizable: does each call look as if it took effect at one moment between its start and end?
+"""Check that a history is linearizable: that each call seems to take effect at one moment between its start and end.
 
     recorder = Recorder()
     ...                                              # in many threads:
@@ -7,9 +7,9 @@
     assert_linearizable(recorder.history(), KeyValue())
 
 Method: the search of Wing and Gong ("Testing and verifying concurrent objects", 1993) with the cache of Lowe ("Testing
-for linearizability", 2017): an order of the calls is built one by one, and no pair of (calls ordered so far, state) is
-tried twice. Keys that don't depend on each other are checked one by one (locality: Herlihy and Wing, 1990).
-geraft.testing.models has models, the programs that say what a call would answer if it were alone.
+for linearizability", 2017). The search orders the calls one by one and tries no pair of (calls ordered so far, state)
+twice. Keys that don't depend on each other are checked separately (locality: Herlihy and Wing, 1990).
+geraft.testing.models has models: sequential specifications, which compute the answer of a call without concurrency.
 """
 
 from __future__ import annotations
@@ -26,33 +26,36 @@ from gevent import monkey
 
 from geraft.errors import NothingHappened, Rejected
 
-# Callers may be threads and greenlets of many hubs, in a patched process too; nothing waits while holding it.
+# A native lock, as callers may be threads and greenlets of many hubs, in a patched process too. Its holder never waits.
 _native_lock = monkey.get_original("_thread", "allocate_lock")
 
 
 class Model(Protocol):
-    """What a system of one caller would do. States must be hashable, and may never be changed in place."""
+    """Sequential specification of the system under test. States must be hashable and are never changed in place."""
 
     def initial(self, key: Hashable) -> Hashable:
         """The state before the first operation on key."""
 
     def step(self, state: Any, input: Any) -> tuple[Hashable, Any]:
-        """The state after the operation, and what it answers; depends on nothing but its arguments."""
+        """Return the state after the operation, and its answer. Must depend on nothing but the arguments."""
 
     def key_of(self, input: Any) -> Hashable:
-        """What the operation is about. Operations of two keys must not depend on each other; None if all do."""
+        """Return the operation's key, or None for all if they depend on each other.
+
+        Operations on different keys must be independent.
+        """
 
     def is_read(self, input: Any) -> bool:
-        """Whether the operation changes no state whatsoever; False is always right, and slow."""
+        """Whether the operation never changes the state. False is always correct, but makes the check slower."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
     """One call as its caller saw it.
 
-    called, returned: moments of one clock, in any unit. returned None: the outcome is unknown, so the call may have
-    taken effect at any time after its start, or may yet, or never will; output says nothing then. Calls that are known
-    not to have happened don't belong into a history.
+    called, returned: times of one clock, in any unit. returned is None if the outcome is unknown: the call may have
+    taken effect at any time after its start, may still do so, or never will; output has no meaning then. Leave calls
+    that are known to have had no effect out of the history.
     """
 
     client: str
@@ -66,22 +69,22 @@ class Operation:
 
 
 class Verdict(Enum):
-    """What a check came to."""
+    """Result of a check."""
 
     OK = "ok"
     ILLEGAL = "illegal"
     UNKNOWN = "unknown"
-    """The limit was reached first."""
+    """The time or memory limit was reached before a result."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Report:
-    """What check() found.
+    """Result of check(), with a short counterexample if the history is illegal.
 
-    part: if illegal, the few operations that show it, in the order of their calls; all are about `key`. No order of
-    them explains their answers, and none of those left out that were called before the failing one was answered could
-    change that, whenever it took effect. failing: the one of them after which no order was left. configurations: how
-    many pairs of (operations ordered, state) were tried.
+    part: the operations of the counterexample, in the order of their calls; all use `key`. No order of them explains
+    their answers. No single omitted operation that was called before the failing one returned could change that,
+    whenever it took effect. failing: the operation of `part` after which no order was left. configurations: number of
+    pairs (operations ordered, state) that were tried.
     """
 
     verdict: Verdict
@@ -108,21 +111,21 @@ class Report:
 
 
 CONFIGURATIONS_MAX = 2_000_000
-"""How many configurations of one key are remembered, about 200 bytes each, before the verdict is "unknown"."""
+"""Maximum number of configurations of a key held in memory, about 200 bytes each; then the verdict is "unknown"."""
 SHRINK_SECONDS = 10.0
-"""What making an illegal history small may take, beside the time limit."""
+"""Time for reducing an illegal history to a counterexample, in addition to the time limit."""
 SHRINK_CONFIGURATIONS_MAX = 20_000
-"""An operation stays in if it takes more to find out whether it may be left out."""
+"""An operation stays in the counterexample if checking whether it can be omitted takes more configurations."""
 
 CHAIN_STATES_MAX = 2_000
-"""So many states of a key are looked at for a chain of operations that leads to an answer."""
+"""Maximum number of states of a key searched for a chain of operations that leads to an answer."""
 
 
 def check(history: Iterable[Operation], model: Model, *, time_limit_seconds: float = 60.0) -> Report:
-    """Say whether some order of the operations, each at a moment between its call and its return, explains all answers.
+    """Check whether an order of the operations, each at a moment between its call and its return, explains all answers.
 
-    A return and a call at the same moment are taken as overlapping. Blocks for at most about time_limit_seconds, and in
-    addition SHRINK_SECONDS if the history is illegal.
+    Operations overlap if one returns at the moment at which the other is called. Blocks for at most about
+    time_limit_seconds, plus SHRINK_SECONDS if the history is illegal.
     """
     started = time.monotonic()
     deadline = started + time_limit_seconds
@@ -134,7 +137,8 @@ def check(history: Iterable[Operation], model: Model, *, time_limit_seconds: flo
     operations = sum(map(len, parts.values()))
     tried = 0
     undecided: list[Hashable] = []
-    for key, part in sorted(parts.items(), key=lambda item: len(item[1])):  # the easy ones are decided in any case
+    # short parts first: a verdict before time runs out
+    for key, part in sorted(parts.items(), key=lambda item: len(item[1])):
         part.sort(key=lambda operation: operation.called)
         search = _Search(part, model, model.initial(key), deadline, CONFIGURATIONS_MAX)
         verdict = search.run()
@@ -162,7 +166,7 @@ def check(history: Iterable[Operation], model: Model, *, time_limit_seconds: flo
 
 
 def assert_linearizable(history: Iterable[Operation], model: Model, *, time_limit_seconds: float = 60.0) -> Report:
-    """check(), but raises AssertionError with a picture unless the history is linearizable."""
+    """Run check(). Raises AssertionError with a picture of the operations unless the history is linearizable."""
     report = check(history, model, time_limit_seconds=time_limit_seconds)
     if report.verdict is not Verdict.OK:
         raise AssertionError(str(report))
@@ -173,13 +177,13 @@ def assert_linearizable(history: Iterable[Operation], model: Model, *, time_limi
 
 
 class _Search:
-    """Looks for an order of the operations, which are sorted by their calls.
+    """Search for an order of the operations, which are sorted by their calls.
 
-    The events (call or return) of operations that are not yet in the order form a linked list, sorted by time; those
-    before its first return are the operations that may come next. Two rules keep the search small. A read that may come
-    next and answers as it did is put next at once: whatever order there is, it can be moved to the front of it. And an
-    operation of unknown outcome is tried only after all others, only if it changes something, and of several equal ones
-    the earliest only.
+    The events (call or return) of operations that are not yet ordered form a linked list, sorted by time. The
+    operations called before the first return in the list may come next. Two rules keep the search small. A read that
+    may come next and whose recorded answer fits the state is placed next at once: in any valid order of the rest, it
+    could be moved to the front. An operation of unknown outcome is tried only after all others and only if it changes
+    the state; of several with equal input, only the earliest is tried.
     """
 
     def __init__(
@@ -188,9 +192,9 @@ class _Search:
         self.operations = operations
         self.seen: set[tuple[int, Hashable]] = set()
         self.final_state: Hashable = None
-        """If there is an order: the state after it."""
+        """The state after the order that was found."""
         self.furthest = -1
-        """The operation whose return no order got past, after the latest moment that any order got to."""
+        """Number of the operation at whose return the search got stuck, in the order that reached the latest time."""
         self._step = model.step
         self._state = state
         self._deadline = deadline
@@ -217,7 +221,7 @@ class _Search:
         self._twin = self._find_twins()
 
     def _find_twins(self) -> dict[int, int]:
-        """For each operation of unknown outcome, the one before it with equal input."""
+        """Return, for each operation of unknown outcome, the previous such operation with equal input."""
         latest: dict[Any, int] = {}
         twins: dict[int, int] = {}
         for number in self._unknown:
@@ -226,7 +230,7 @@ class _Search:
                 if input in latest:
                     twins[number] = latest[input]
                 latest[input] = number
-            except TypeError:  # not hashable: it is compared with none
+            except TypeError:  # an unhashable input is treated as unequal to all others
                 continue
         return twins
 
@@ -261,7 +265,7 @@ class _Search:
         return Verdict.OK
 
     def _choices(self, ordered: int, state: Hashable) -> Iterator[tuple[int, Hashable]]:
-        """What may come next, with the state after it."""
+        """Yield each operation that may come next, with the state after it."""
         operations, step, following = self.operations, self._step, self._next
         choices = []
         event = following[0]
@@ -303,21 +307,22 @@ class _Search:
 
     def _put_back(self, number: int) -> None:
         if self._known[number]:
-            for event in (self._return_event[number], self._call_event[number]):  # the other way round
+            for event in (self._return_event[number], self._call_event[number]):  # in reverse order of the removal
                 self._next[self._previous[event]] = event
                 self._previous[self._next[event]] = event
 
 
-# The small part that shows it ----------------------------------------------------------------------------------------
+# The counterexample --------------------------------------------------------------------------------------------------
 
 
 class _Shrinker:
-    """Finds the few operations that show that no order explains them all.
+    """Reduce an illegal history to a small counterexample.
 
-    What makes the history small must not make it wrong: without its write, any read is a riddle. So a set of operations
-    shows it only if it is illegal, and stays so with any one of those left out taking effect at any time or never; and
-    if it would be legal, had the failing operation not been answered. Several of those left out may explain it only
-    together: of those, one shortest chain is kept too, such as the compare-and-sets that led to the value that is read.
+    An omitted operation must not be the cause of the violation: any read looks wrong without the write of its value. So
+    a set of operations is a counterexample only if it is illegal, stays illegal when any single omitted operation is
+    added at any time, and would be legal if the failing operation had not been answered. Several omitted operations may
+    explain the answer only together. A shortest chain of such operations is then included too, for example the
+    compare-and-sets that led to the value read.
     """
 
     def __init__(self, operations: Sequence[Operation], furthest: int, model: Model, state: Hashable) -> None:
@@ -328,7 +333,7 @@ class _Shrinker:
         self._deadline = time.monotonic() + SHRINK_SECONDS
         end = operations[furthest].returned
         assert end is not None
-        # No order got past the failing operation's return, so what was called later, or answered later, plays no part.
+        # No order got past the failing operation's return, so later calls and later answers don't matter.
         self._part: dict[int, Operation] = {}
         for number, operation in enumerate(operations):
             if operation.called <= end:
@@ -338,7 +343,7 @@ class _Shrinker:
 
     def run(self) -> tuple[list[Operation], Operation]:
         chosen = self._drop(self._grow())
-        # Shown as they were: with the answers that came later they are no less illegal.
+        # Return the original operations: the later answers, which the search ignored, can't make the set legal.
         return [self._operations[number] for number in sorted(chosen)], self._operations[self._failing]
 
     def _verdict(self, chosen: Iterable[int], *, failing_answered: bool = True, anytime: Iterable[int] = ()) -> Verdict:
@@ -351,11 +356,11 @@ class _Shrinker:
         return _Search(ordered, self._model, self._state, self._deadline, SHRINK_CONFIGURATIONS_MAX).run()
 
     def _is_riddle(self, chosen: Iterable[int]) -> bool:
-        """Whether it lacks something even if the failing operation is not asked about."""
+        """Whether the chosen operations have no valid order even if the failing operation's answer is ignored."""
         return self._verdict(chosen, failing_answered=False) is not Verdict.OK
 
     def _saviours(self, chosen: set[int], *, failing_answered: bool = True) -> Iterator[int]:
-        """Those not chosen with which, at any time, there might be an order; the latest first."""
+        """Yield each other operation that might make an order possible if it took effect at any time; latest first."""
         for number in reversed(self._changing):
             if number not in chosen:
                 verdict = self._verdict(chosen, failing_answered=failing_answered, anytime=(number,))
@@ -363,9 +368,8 @@ class _Shrinker:
                     yield number
 
     def _saviours_together(self, chosen: set[int]) -> set[int]:
-        """A shortest chain of others that could follow on those chosen and explain what the failing one answered.
-
-        None if there would be no order with them either, whenever they took effect.
+        """Return a shortest chain of other operations that could follow the chosen ones and explain the failing answer;
+        an empty set if none is found.
         """
         part = [self._part[number] for number in sorted(chosen - {self._failing})]
         search = _Search(part, self._model, self._state, self._deadline, SHRINK_CONFIGURATIONS_MAX)
@@ -378,7 +382,7 @@ class _Shrinker:
         model, failing = self._model, self._operations[self._failing]
         paths: dict[Hashable, tuple[int, ...]] = {first: ()}
         states = [first]
-        for state in states:  # grows meanwhile: the states that are reached by ever more operations
+        for state in states:  # a breadth-first search: the loop appends to `states`
             if model.step(state, failing.input)[1] == failing.output:
                 return set(paths[state])
             for number in self._changing:
@@ -390,7 +394,10 @@ class _Shrinker:
         return set()
 
     def _grow(self) -> set[int]:
-        """From the failing operation alone: add what was missing until the set shows it. All, if time runs out."""
+        """Start with the failing operation and add others until the set is a counterexample.
+
+        Returns all operations if time runs out.
+        """
         chosen = {self._failing}
         while time.monotonic() < self._deadline - SHRINK_SECONDS / 2 and len(chosen) < len(self._part):
             others = [number for number in reversed(self._part) if number not in chosen]
@@ -410,7 +417,7 @@ class _Shrinker:
         return set(self._part)
 
     def _drop(self, chosen: set[int]) -> set[int]:
-        """Leave out, one by one, what is not needed, the oldest first."""
+        """Remove the operations that the counterexample does not need, one by one, oldest first."""
         changed = True
         while changed:
             changed = False
@@ -429,7 +436,10 @@ def _not_answered(operation: Operation) -> Operation:
 
 
 def picture(operations: Sequence[Operation], failing: Operation | None = None) -> str:
-    """The operations as bars over the order of their calls and returns; an open bar has an unknown outcome."""
+    """Draw each operation as a bar from its call to its return; an open bar has an unknown outcome.
+
+    The horizontal axis is the order of calls and returns, not time.
+    """
     moments = sorted(
         {(operation.called, 0) for operation in operations}
         | {(operation.returned, 1) for operation in operations if operation.returned is not None}
@@ -452,7 +462,7 @@ def picture(operations: Sequence[Operation], failing: Operation | None = None) -
 
 @dataclass(eq=False, slots=True)
 class Call:
-    """An operation that is under way. Whoever makes the call sets output before leaving the `with`."""
+    """An operation that is under way. The caller sets `output` before the `with` block ends."""
 
     client: str
     input: Any
@@ -461,9 +471,9 @@ class Call:
 
 
 class Recorder:
-    """Takes down the calls of many threads or greenlets; the clock is the machine's monotonic one, in nanoseconds.
+    """Record the calls of many threads or greenlets, with times of the machine's monotonic clock in nanoseconds.
 
-    Histories of several processes of one machine can be put together: they share that clock.
+    The processes of a machine share that clock, so their histories can be merged.
     """
 
     def __init__(self) -> None:
@@ -473,10 +483,10 @@ class Recorder:
 
     @contextmanager
     def operation(self, client: str, input: Any) -> Iterator[Call]:
-        """Record what is done within as one call.
+        """Record the `with` block as one call.
 
-        An exception that says that nothing happened (NothingHappened, Rejected) drops the call, any other leaves its
-        outcome unknown; both are passed on.
+        An exception that excludes any effect (NothingHappened, Rejected) removes the call from the history. After any
+        other exception its outcome is unknown. Both are raised again.
         """
         call = Call(client, input, time.monotonic_ns())
         with self._lock:

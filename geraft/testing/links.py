@@ -1,13 +1,13 @@
-"""Links: TCP proxies between those who dial and those who listen, one for each pair, to be cut, slowed and broken.
+"""Links: TCP proxies, one for each pair of dialler and listener, that can be cut, slowed and broken.
 
 with Links() as links:
-    address = links.add("n1", "n2", "127.0.0.1:7002")  # what n1 dials to reach n2
-    with links.cut([("n1", "n2")]):                    # nothing that n1 says reaches n2; the other way it does
+    address = links.add("n1", "n2", "127.0.0.1:7002")  # the address that n1 dials to reach n2
+    with links.cut([("n1", "n2")]):                    # bytes from n1 to n2 are held back; those from n2 to n1 pass
         ...
 
-What a pair (sender, receiver) suffers befalls all bytes that go that way, over the connections that either of them
-dialled. Cut means what it means to TCP: nothing arrives as long as it lasts, neither bytes nor the end of a connection;
-what was sent meanwhile comes late, if the connection lives that long. One thread serves all of them.
+A fault of a pair (sender, receiver) affects all bytes in that direction, whichever of the two opened the connection. A
+cut acts as on a TCP network: while it lasts, neither bytes nor the end of a connection arrive; bytes sent meanwhile
+arrive late, if the connection lives that long. One thread serves all proxies.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from types import TracebackType
 from typing import Self
 
 Pair = tuple[str, str]
-"""(sender, receiver): a direction in which bytes go."""
+"""(sender, receiver): a direction in which bytes flow."""
 
 CHUNK_BYTES = 64 * 1024
 WAITING_BYTES_MAX = 1024 * 1024
-"""What a direction holds of what it read and can't pass on; then the sender's own buffers fill."""
+"""Maximum number of bytes buffered for a direction that can't pass them on; then the sender's own buffers fill."""
 _ABORT = struct.pack("ii", 1, 0)  # SO_LINGER: closing sends a reset
 
 
 class _End:
-    """One of the two sockets of a connection, and what was read from it for the other one."""
+    """One of the two sockets of a connection, with the bytes read from it for the other socket."""
 
     __slots__ = (
         "closed",
@@ -57,22 +57,22 @@ class _End:
         self.owner = owner
         self.socket = sock
         self.pair = pair
-        """From whom what is read here comes, and to whom it goes."""
+        """(sender, receiver) of the bytes read from this socket."""
         self.other: _End
         self.events = 0
         self.connecting = False
         self.closed = False
         self.finished = False
-        """Its sender has said all."""
+        """The sender has closed its direction of the connection."""
         self.shut = False
-        """The other end was told so."""
+        """That end of the stream was passed on to the other socket."""
         self.waiting: deque[tuple[float, bytes]] = deque()
         self.waiting_bytes = 0
         self.last_due = 0.0
 
 
 class _Connection:
-    """A connection that was dialled, and the one to the listener behind; either may be gone for its peer alone."""
+    """A dialled connection and the one from the proxy to the listener; either can stay open alone."""
 
     __slots__ = ("far", "hanging", "near", "owed", "target")
 
@@ -80,11 +80,11 @@ class _Connection:
         self.target = target
         self.near = _End(self, near, (dialler, listener))
         self.far: _End | None = None
-        """None until the connection to the listener is begun, for which neither direction may be cut."""
+        """None until the proxy connects to the listener, which it does only while neither direction is cut."""
         self.hanging = False
-        """Half open: one end is gone, and the other was not told. It may say what it likes."""
+        """Half open: one socket is closed and the other peer does not know. Bytes from that peer are discarded."""
         self.owed: Pair | None = None
-        """The direction in which it will be told as soon as it is not cut any more."""
+        """The direction in which a reset is due as soon as it is no longer cut."""
 
     @property
     def ends(self) -> list[_End]:
@@ -92,7 +92,7 @@ class _Connection:
 
 
 class Links:
-    """The proxies, and what befalls them. For any thread; a context manager that ends them all."""
+    """The proxies and their present faults. Thread-safe; a context manager that closes all proxies."""
 
     def __init__(self, seed: int = 0) -> None:
         self._rng = random.Random(seed)
@@ -113,12 +113,12 @@ class Links:
         self._thread = threading.Thread(target=self._run, name="geraft links", daemon=True)
         self._thread.start()
 
-    # What links there are
+    # Adding and closing links
 
     def add(self, dialler: str, listener: str, target: str) -> str:
-        """Listen on a free address of 127.0.0.1 for those that `dialler` stands for; gives it.
+        """Listen on a free address of 127.0.0.1 for connections from `dialler`; return the address.
 
-        target: "host:port" of the listener; nobody need listen there yet.
+        target: "host:port" of the listener, which need not listen yet.
         """
         host, _, port = target.rpartition(":")
         accepting = socket.create_server(("127.0.0.1", 0), backlog=128)
@@ -129,7 +129,7 @@ class Links:
         return f"127.0.0.1:{accepting.getsockname()[1]}"
 
     def close(self) -> None:
-        """End every connection and every proxy. Again is no error."""
+        """Close all connections and proxies. May be called again."""
         if not self._closed:
             self._closed = True
             self._wake()
@@ -143,11 +143,11 @@ class Links:
     ) -> None:
         self.close()
 
-    # What may befall them
+    # Faults
 
     @contextmanager
     def cut(self, pairs: Iterable[Pair]) -> Iterator[None]:
-        """Nothing that one of a (sender, receiver) pair sends reaches the other meanwhile."""
+        """Hold back all bytes from sender to receiver, for each (sender, receiver) pair, until the block ends."""
         pairs = set(pairs)
         with self._lock:
             self._cut.update(pairs)
@@ -161,7 +161,7 @@ class Links:
 
     @contextmanager
     def slow(self, pairs: Iterable[Pair], least_seconds: float, most_seconds: float) -> Iterator[None]:
-        """What is sent meanwhile arrives that much later, in order."""
+        """Delay bytes sent in these directions during the block by a random time between the bounds; keep the order."""
         pairs = set(pairs)
         with self._lock:
             for pair in pairs:
@@ -178,14 +178,15 @@ class Links:
                         del self._slowed[pair]
 
     def reset(self, one: str, another: str) -> int:
-        """Break every connection between the two, for both of them at once; gives how many there were."""
+        """Reset all connections between the two, for both ends at once; return their number."""
         return self._ask(lambda: self._break({one, another}, left_hanging=""))
 
     def half_open(self, left_hanging: str, gone: str) -> int:
-        """Break the end of `gone` of every connection between the two, and tell the other one nothing.
+        """Close the end of `gone` of every connection between the two, without any sign to `left_hanging`.
 
-        As if the machine of `gone` had started anew while its network was down: what `left_hanging` sends over those
-        connections is lost, and nothing comes back. New connections are none the worse. Gives how many there were.
+        This is what happens if the machine of `gone` restarts while its network is down: bytes that `left_hanging`
+        sends over those connections are lost, and nothing comes back. New connections are not affected. Returns the
+        number of connections.
         """
         return self._ask(lambda: self._break({left_hanging, gone}, left_hanging))
 
@@ -210,7 +211,7 @@ class Links:
     def _wake(self) -> None:
         try:
             self._waker.send(b"\0")
-        except OSError:  # full, so it wakes in any case; or closed
+        except OSError:  # the buffer is full, so the thread wakes anyway; or the socket is closed
             pass
 
     # In the thread of the proxies
@@ -263,11 +264,11 @@ class Links:
     def _serve(self, end: _End, ready: int) -> None:
         connection = end.owner
         if connection not in self._connections:
-            return  # ended since select() saw it
+            return  # closed since select() returned
         if ready & selectors.EVENT_WRITE and end.connecting:
             end.connecting = False
             if end.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-                self._abort(connection)  # nobody listens there: who dialled learns it
+                self._abort(connection)  # the listener can't be reached: reset the dialler's connection
                 return
         if ready & selectors.EVENT_READ and not end.connecting:
             self._read(end)
@@ -302,7 +303,7 @@ class Links:
             return self._rng.uniform(min(bounds), max(bounds)) if bounds else 0.0
 
     def _lost(self, end: _End) -> None:
-        """The socket is dead. The other one learns it by a reset, unless that is lost on the way."""
+        """Close the dead socket and reset the other one; if that direction is cut, only after the cut."""
         self._close(end)
         if not self._is_cut(end.pair):
             self._abort(end.owner)
@@ -311,7 +312,7 @@ class Links:
             end.owner.owed = end.pair
 
     def _settle(self, connection: _Connection) -> None:
-        """Pass on what may be passed on, and wait for what may come next."""
+        """Forward all bytes that may pass now, and select the events to wait for."""
         if connection not in self._connections:
             return
         if connection.far is None:
@@ -350,10 +351,10 @@ class Links:
         far = connection.far = _End(connection, sock, (near.pair[1], near.pair[0]))
         near.other, far.other = far, near
         far.connecting = True
-        sock.connect_ex(connection.target)  # what comes of it select() tells
+        sock.connect_ex(connection.target)  # select() reports the outcome
 
     def _pass_on(self, end: _End) -> None:
-        """What was read from this end, to the other."""
+        """Forward the bytes read from this socket to the other one."""
         sink = end.other
         while self._may_pass(end):
             due, data = end.waiting[0]
@@ -377,7 +378,7 @@ class Links:
                 self._lost(sink)
 
     def _may_pass(self, end: _End) -> bool:
-        """Whether something waits for the other end whose time has come."""
+        """Whether bytes for the other socket are waiting and may be sent now."""
         return (
             bool(end.waiting)
             and not end.other.connecting
@@ -409,7 +410,7 @@ class Links:
         return len(found)
 
     def _abort(self, connection: _Connection) -> None:
-        """A reset for whoever is left."""
+        """Reset the sockets that are still open."""
         for end in connection.ends:
             self._close(end)
         self._connections.discard(connection)
@@ -428,7 +429,7 @@ class Links:
     def _wait_for(self, end: _End, events: int) -> None:
         if end.events == events:
             return
-        if not events:  # not even its end is to be seen
+        if not events:  # select() would otherwise still report the end of the connection
             self._selector.unregister(end.socket)
         elif end.events:
             self._selector.modify(end.socket, events, end)

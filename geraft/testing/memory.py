@@ -1,4 +1,4 @@
-"""MemoryCluster: a replicated object as callers have it, without nodes, disks and waiting.
+"""MemoryCluster: a replicated object with the behaviour of a cluster, but without nodes, disks and waiting.
 
 cluster = MemoryCluster(Bank)
 bank = cluster.object()
@@ -23,14 +23,15 @@ from geraft.runtime.status import NodeStatus
 Object = TypeVar("Object", bound=ReplicatedObject)
 
 BEGAN_AT = 1_800_000_000.0
-"""What time it is at first, in Unix time."""
+"""Unix time at the start."""
 
 
 class MemoryCluster(Generic[Object]):
-    """Holds the object in this process, and takes calls as a cluster does, from any thread: arguments and answers go
-    through bytes, what can't be sent is refused, and what a method half did before it raised is undone.
+    """Hold a replicated object in this process and treat calls as a cluster does. Thread-safe.
 
-    make: the class, or a function that makes the object. Time stands still unless pass_time lets it pass, or run_by.
+    Arguments and answers are converted to bytes and back, values that can't be sent are refused, and the changes of a
+    method that raises are undone. make: the class, or a function that makes the object. Time stands still except
+    through pass_time and run_by.
     """
 
     def __init__(self, make: Callable[[], Object]) -> None:
@@ -38,19 +39,19 @@ class MemoryCluster(Generic[Object]):
         self.index = 0
         self.seconds = 0.0
         self.wall_clock: Callable[[], float] | None = None
-        """Tells the time of day with each command, if it is to go on by itself."""
+        """Returns the time of day for each command, if it should advance by itself."""
         self.unreachable: Exception | None = None
-        """What each call raises instead, for tests of what happens then."""
+        """Exception that each call raises instead, to test the behaviour without a cluster."""
         self._lock = threading.Lock()
         self._clock: Callable[[], float] | None = None
         self._clock_read_at = 0.0
 
     def object(self) -> Object:
-        """The object, as another process has it: nothing is shared with those that were given before."""
+        """Return the object as another process would get it: it shares nothing with those returned before."""
         return cast(Object, self.app.kind.over(self))
 
     def pass_time(self, seconds: float) -> None:
-        """Let so much time pass, and expire what is due."""
+        """Advance the time by so many seconds, and expire what is due."""
         with self._lock:
             self.index += 1
             self.seconds += seconds
@@ -58,7 +59,7 @@ class MemoryCluster(Generic[Object]):
             self.app.time_passed(LogTime(self.seconds, wall_seconds, 1), self.index)
 
     def run_by(self, clock: Callable[[], float] = time.monotonic) -> None:
-        """From now on time passes by itself, as the clock tells in seconds: for tests that sleep."""
+        """Let time advance from now on with the clock, which returns seconds: for tests that sleep."""
         self._clock, self._clock_read_at = clock, clock()
 
     def _keep_time(self) -> None:
@@ -71,8 +72,7 @@ class MemoryCluster(Generic[Object]):
 
     @contextmanager
     def rolled_back(self) -> Iterator[None]:
-        """At the end of the block the object is again what it was at the beginning, it is as late as then, and the
-        cluster as reachable."""
+        """Restore the object, the time and the reachability of the cluster at the end of the block."""
         before, seconds, unreachable = self.app.snapshot(), self.seconds, self.unreachable
         try:
             yield
@@ -94,21 +94,21 @@ class MemoryCluster(Generic[Object]):
             try:
                 return self.app.process_write(command, self.index)
             except Refused as refused:
-                raise Refused(str(refused)) from None  # as it comes out of a node
+                raise Refused(str(refused)) from None  # only the message, as from a node
 
     def commit(self, command: bytes, timeout_seconds: float = 0.0) -> int:
         self.apply(command)
         return self.index
 
     def session(self) -> Self:
-        """Nothing gets lost on the way, so each write is applied once in any case."""
+        """Return this cluster: no call gets lost here, so each write is applied once even without a session."""
         return self
 
     def close(self) -> None:
-        """As a session is closed."""
+        """Do nothing; sessions have this method."""
 
     def status(self) -> NodeStatus:
-        """That of a node which is alone, and has no leader while the cluster is unreachable."""
+        """Return the status of a single node, which has no leader while the cluster is unreachable."""
         leads = self.unreachable is None
         return NodeStatus(
             id="n1",

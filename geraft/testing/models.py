@@ -1,6 +1,6 @@
-"""Models for geraft.testing.linearizability: what registers, key-value stores, locks, queues and others answer.
+"""Models for geraft.testing.linearizability: registers, key-value stores, locks, queues and others.
 
-Each input says what it asks for, and what a call answers stands beside it. To write a model of your own, see
+Each input class is an operation, and its docstring describes the answer. To write a model of your own, see
 linearizability.Model and docs/testing.md.
 """
 
@@ -73,7 +73,7 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class CompareAndSet:
-    """Answers whether the value was the expected one, and so was set. expected None: the key must not exist."""
+    """Answers whether the value was the expected one and was replaced. expected is None if the key must not exist."""
 
     key: str
     expected: bytes | None
@@ -85,7 +85,7 @@ KeyValueInput = Get | Put | Delete | CompareAndSet
 
 @dataclass(frozen=True, slots=True)
 class KeyValue:
-    """What geraft.kv promises. The state is that of one key: bytes, or None if it does not exist."""
+    """Model of geraft.kv. The state is that of one key: bytes, or None if it does not exist."""
 
     def initial(self, key: Hashable) -> bytes | None:
         return None
@@ -117,7 +117,7 @@ class Caller(Protocol):
 
 
 def call_key_value(caller: Caller, input: KeyValueInput) -> Any:
-    """Do it on a cluster that runs geraft.kv, and give the answer as the model KeyValue words it."""
+    """Make the call on a cluster that runs geraft.kv; return the answer in the form that the model KeyValue uses."""
     match input:
         case Get():
             return kv.decode_value(caller.read(kv.get(input.key)))
@@ -135,14 +135,14 @@ def call_key_value(caller: Caller, input: KeyValueInput) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Add:
-    """Answers the sum after it."""
+    """Answers the sum after the addition."""
 
     amount: int = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Counter:
-    """A number that is added to; Read answers it."""
+    """A number that Add changes and Read returns."""
 
     initial_value: int = 0
 
@@ -181,7 +181,7 @@ class Release:
 
 @dataclass(frozen=True, slots=True)
 class Lock:
-    """Locks by name, each held by one owner at most, who can't take it twice. The state is the owner, "" for none."""
+    """Locks by name, each held by at most one owner, and not reentrant. The state is the owner, "" for none."""
 
     def initial(self, key: Hashable) -> str:
         return ""
@@ -205,7 +205,7 @@ class Lock:
 class Hold:
     """Answers whether the lock was free and is now the owner's; never waits.
 
-    token: what the owner was given, set on the recorded call once he knows it. A later holder must get a higher one.
+    token: the owner's fencing token, set on the recorded call once it is known. A later holder must get a higher one.
     """
 
     lock: str
@@ -215,7 +215,9 @@ class Hold:
 
 @dataclass(frozen=True, slots=True)
 class FencedLock:
-    """Locks by name whose tokens only rise. The state is the owner, "" for none, and the highest token so far."""
+    """Locks by name with fencing tokens that only rise. The state is the owner, "" for none, and the highest token so
+    far.
+    """
 
     def initial(self, key: Hashable) -> tuple[str, Any]:
         return "", None
@@ -248,14 +250,14 @@ class Enqueue:
 
 @dataclass(frozen=True, slots=True)
 class Dequeue:
-    """Answers the first value, which is gone then; None if there is none."""
+    """Answers the first value and removes it; None if the queue is empty."""
 
     queue: str
 
 
 @dataclass(frozen=True, slots=True)
 class Queue:
-    """Queues by name: first in, first out. The state is what waits."""
+    """Queues by name: first in, first out. The state is the values in the queue."""
 
     def initial(self, key: Hashable) -> tuple[Hashable, ...]:
         return ()
@@ -277,14 +279,14 @@ class Queue:
 
 @dataclass(frozen=True, slots=True)
 class Spend:
-    """Answers whether so much was still allowed, and is spent now."""
+    """Answers whether the amount was still allowed; if so, it is spent."""
 
     amount: int = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Allowance:
-    """What a rate limiter allows in a time in which nothing comes back. The state is what was spent."""
+    """Model of a rate limiter during a period in which no allowance is refilled. The state is the amount spent."""
 
     limit: int
 

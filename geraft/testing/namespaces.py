@@ -1,10 +1,11 @@
-"""Namespaces: nodes in network namespaces of their own, on a bridge that leads nowhere else.
+"""Namespaces: nodes in separate network namespaces, on a bridge that has no other connection.
 
-What is cut is lost below TCP, as on a real network: the kernel sends again, and gives up in its own time. Links, the
-proxies, need no rights and can do more; this shows that nothing depends on how they do it.
+A cut loses packets below TCP, as on a real network: the kernel retransmits them, and gives up after its own timeout.
+Links, the proxies, need no privileges and support more faults; tests with namespaces show that results don't depend on
+how the proxies work.
 
-Needs root, `ip`, `nsenter` and a kernel with veth and bridge, and a process that is alone in its network namespace:
-run it by `unshare --net`. All addresses are of 127.77.0.0/24.
+Needs root, `ip`, `nsenter`, a kernel with veth and bridge, and a process that is alone in its network namespace: start
+it with `unshare --net`. All addresses are in 127.77.0.0/24.
 """
 
 from __future__ import annotations
@@ -24,17 +25,17 @@ from geraft.testing.links import Pair
 
 PORT = 7001
 NOWHERE = "02:00:00:00:00:fe"
-"""A hardware address that nobody has."""
+"""A hardware address that no device has."""
 _BRIDGE = "geraft"
 _OUTSIDE_NUMBER = 254
 
 
 class NamespacesUnavailable(Exception):
-    """This machine or this user can't make network namespaces; the message is what was said."""
+    """This machine or user can't make network namespaces; the message gives the reason."""
 
 
 def unavailable() -> str:
-    """Why there can be no namespaces here; "" if there can."""
+    """Return the reason why namespaces can't be used here; "" if they can."""
     missing = [tool for tool in ("ip", "nsenter", "unshare") if shutil.which(tool) is None]
     if missing:
         return f"{', '.join(missing)} can't be found"
@@ -46,13 +47,16 @@ def unavailable() -> str:
 
 
 def inside_own_namespace() -> bool:
-    """Whether this process sees no network but a loopback device, and may thus change what it likes."""
-    lines = Path("/proc/self/net/dev").read_text().splitlines()[2:]
+    """Whether this process sees only a loopback device, so that it can change the network without harm to others."""
+    try:
+        lines = Path("/proc/self/net/dev").read_text().splitlines()[2:]
+    except FileNotFoundError:  # only Linux has namespaces
+        return False
     return {line.partition(":")[0].strip() for line in lines} <= {"lo"}
 
 
 class Namespaces:
-    """A namespace for each node, and one, this process's own, for whoever is outside. A context manager."""
+    """A network namespace for each node; clients outside use that of this process. A context manager."""
 
     def __init__(self, nodes: Sequence[str], outside: str) -> None:
         if not inside_own_namespace():
@@ -70,14 +74,14 @@ class Namespaces:
             raise
 
     def _make(self, nodes: Sequence[str]) -> None:
-        # 127.0.0.0/8 is a network like any other here, but for 127.0.0.1.
+        # In these namespaces, 127.0.0.0/8 is routed like any other network, except for 127.0.0.1.
         prepare = "ip link set lo up; ip route del local 127.0.0.0/8 dev lo table local"
         routable = "echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet; echo 0 > /proc/sys/net/ipv4/conf/all/rp_filter"
         own = f"ip addr add 127.77.0.{_OUTSIDE_NUMBER}/24 dev {_BRIDGE}"
         self._run("", f"{prepare}; {routable}; ip link add {_BRIDGE} type bridge; ip link set {_BRIDGE} up; {own}")
         for node in nodes:
             number = self._numbers[node]
-            # The namespace lives as long as this process, which ends with ours at the latest: its stdin closes.
+            # This process keeps the namespace alive. It ends with ours at the latest, as its stdin then closes.
             holder = self._holders[node] = subprocess.Popen(
                 ["unshare", "--net", "sh", "-c", "echo; exec cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
             )
@@ -88,16 +92,16 @@ class Namespaces:
             self._run(node, f"{prepare}; {routable}; ip addr add 127.77.0.{number}/24 dev eth0; ip link set eth0 up")
 
     def address(self, node: str) -> str:
-        """host:port for the node to listen on."""
+        """Return host:port for the node to listen on."""
         return f"127.77.0.{self._numbers[node]}:{PORT}"
 
     def prefix(self, node: str) -> list[str]:
-        """What to put before a command so that it runs in the node's namespace, as the same process."""
+        """Return the prefix that makes a command run in the node's namespace, with the same process id."""
         return ["nsenter", f"--net=/proc/{self._holders[node].pid}/ns/net", "--"]
 
     @contextmanager
     def cut(self, pairs: Iterable[Pair]) -> Iterator[None]:
-        """No packet that one of a (sender, receiver) pair sends reaches the other meanwhile."""
+        """Lose all packets from sender to receiver, for each (sender, receiver) pair, until the block ends."""
         pairs = set(pairs)
         with self._lock:
             for pair in pairs:
@@ -114,7 +118,7 @@ class Namespaces:
                         self._neighbour(pair, "del {}")
 
     def close(self) -> None:
-        """End the namespaces; what runs in them keeps them alive. Again is no error."""
+        """Release the namespaces; processes that still run in one keep it alive. May be called again."""
         for holder in self._holders.values():
             holder.kill()
             holder.communicate()
@@ -129,7 +133,7 @@ class Namespaces:
         self.close()
 
     def _neighbour(self, pair: Pair, what: str) -> None:
-        """Change where the sender's frames for the receiver go."""
+        """Change the hardware address to which the sender's frames for the receiver go."""
         sender, receiver = pair
         node, device = ("", _BRIDGE) if sender == self._outside else (sender, "eth0")
         self._run(node, f"ip neigh {what.format(f'127.77.0.{self._numbers[receiver]}')} dev {device}")

@@ -1,4 +1,4 @@
-"""Calls of a replicated object as bytes, for what replays and simulates: recorded, read from text, or made up."""
+"""Calls of a replicated object as bytes, for replays and simulations: recorded, read from text, or generated."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from uuid import UUID
 
 from geraft.errors import ArgumentRefused, ConfigError, GeraftError
 from geraft.objects.app import ObjectApp
-from geraft.objects.calls import WHAT_IS_KNOWN, read_call
+from geraft.objects.calls import CHECK_METHODS, read_call
 from geraft.objects.replicated import ReplicatedObject
 
 Object = TypeVar("Object", bound=ReplicatedObject)
 
 MADE_UP = 100
-"""So many commands, or a few of each if there are many."""
+"""Minimum number of generated commands; an object with many commands gets five calls of each."""
 QUERIES = 3
-"""So many of each."""
+"""Number of generated calls of each query."""
 
 
 class Calls(NamedTuple):
-    """What a node would get: commands in its log, and requests to read."""
+    """Calls as a node gets them: commands in its log, and read requests."""
 
     commands: list[bytes]
     queries: list[bytes]
 
 
 class _Recorder:
-    """A cluster of one object, in this process, which remembers what it was asked."""
+    """A cluster of one object in this process, which records the calls."""
 
     def __init__(self, factory: Callable[[], Any]) -> None:
         self.app = ObjectApp(factory)
@@ -50,13 +50,13 @@ class _Recorder:
         return len(self.calls.commands)
 
     def read(self, request: bytes, consistency: str = "", timeout_seconds: float = 0.0) -> bytes:
-        if read_call(request)[0] != WHAT_IS_KNOWN:
+        if read_call(request)[0] != CHECK_METHODS:
             self.calls.queries.append(request)
         return self.app.process_read(request)
 
 
 def record(factory: Callable[[], Object], story: Callable[[Object], object]) -> Calls:
-    """The calls that the story makes of the object it is given, which answers as one in a cluster does.
+    """Return the calls that the story makes of the object passed to it, which answers as in a cluster.
 
     def story(bank: Bank) -> None:
         bank.deposit("ann", 500)
@@ -72,9 +72,9 @@ def record(factory: Callable[[], Object], story: Callable[[Object], object]) -> 
 
 
 def read_calls(factory: Callable[[], Any], lines: Iterable[str]) -> Calls:
-    """Calls written as in Python, one a line: deposit("ann", 500). The arguments are literals.
+    """Read calls written as in Python, one on each line: deposit("ann", 500). The arguments are literals.
 
-    Raises ConfigError for a line that is none.
+    Raises ConfigError for a line that is not such a call.
     """
 
     def story(target: Any) -> None:
@@ -102,7 +102,9 @@ def _parse(number: int, line: str, target: Any) -> tuple[str, list[Any], dict[st
 
 
 def _call(method: Callable[..., object], *args: Any, **kwargs: Any) -> None:
-    """Whatever comes of it: what is refused belongs to the story, too."""
+    """Make the call and ignore errors, as refused calls belong to the story, too. Invalid arguments raise
+    ArgumentRefused.
+    """
     try:
         method(*args, **kwargs)
     except ArgumentRefused:
@@ -111,13 +113,13 @@ def _call(method: Callable[..., object], *args: Any, **kwargs: Any) -> None:
         pass
 
 
-# Made up -------------------------------------------------------------------------------------------------------------
+# Generated calls -----------------------------------------------------------------------------------------------------
 
 
 def make_up(factory: Callable[[], Any]) -> Calls:
-    """Calls of every command and query, with arguments that fit their annotations; the same each time.
+    """Generate calls of every command and query, with arguments that match their annotations; the same calls each time.
 
-    Raises ConfigError, which names a parameter whose annotation says too little.
+    Raises ConfigError, which names the method and the cause, if annotations say too little.
     """
 
     def story(target: Any) -> None:
@@ -164,7 +166,7 @@ _PLAIN: dict[Any, Callable[[random.Random], Any]] = {
 
 
 def _value(hint: Any, rng: random.Random) -> Any:
-    """One that fits the annotation. Raises TypeError."""
+    """Return a random value that matches the annotation. Raises TypeError if none can be made."""
     if hint in _PLAIN:
         return _PLAIN[hint](rng)
     origin, parts = typing.get_origin(hint), typing.get_args(hint)

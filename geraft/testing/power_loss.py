@@ -1,22 +1,24 @@
-"""What is left of a store when the power fails, at every point of a run that was recorded.
+"""Possible contents of a store after a power failure, at every point of a recorded run.
 
     def test_it_survives_a_power_loss(tmp_path):
         assert_survives_power_loss(lambda directory: MyStorage(directory / "log"), tmp_path, calls)
 
-calls: functions that are given the store in turn, such as `lambda storage: storage.write(Ballot(2), [])`. What the
-store does to its files meanwhile is recorded: for this it must use the functions of `os` (os.open, os.pwrite,
-os.fdatasync, os.replace and so on), and no file object in between. Then the disk is made up as a failure of the power
-could have left it, after each single write, sync and change of a name, and the store is opened on it: whatever a call
-that had returned stored must be there, and nothing else but the whole of the call that was under way.
+calls: functions that get the store in turn, such as `lambda storage: storage.write(Ballot(2), [])`. All changes that
+the store makes to its files are recorded. For this the store must use the functions of `os` (os.open, os.pwrite,
+os.fdatasync, os.replace and so on), without file objects. Then, for each single write, sync and change of a name, disks
+are made up as a power failure at that point could have left them, and the store is opened on each. It must hold all
+that finished calls have stored and, beyond that, either nothing or the whole of the call that was under way.
 
-What was synced is there. Of the rest, per file the writes since its last sync, and per directory the names made,
-changed or removed since its last sync: nothing, all, or a random part in any order, single writes torn at the borders
-of sectors and within one. `PowerLoss` records other things than stores, and `Recording.disks` gives the disks.
+Synced data is always on the disk. Of each file's writes since its last sync, and of each directory's names created,
+changed or removed since its last sync, the disk holds none, all, or a random part in any order; single writes may be
+torn at sector boundaries and within a sector. `PowerLoss` records other code than stores, too, and `Recording.disks`
+returns the disks.
 """
 
 from __future__ import annotations
 
 import builtins
+import fcntl
 import gc
 import hashlib
 import io
@@ -32,6 +34,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Literal, Self
 
+from geraft.common.platform import FULL_SYNC
 from geraft.core.entries import EntryKind
 from geraft.core.membership import Configuration
 from geraft.storage.base import RaftStorage, StoredState
@@ -44,19 +47,19 @@ Call = Callable[[RaftStorage], object]
 
 
 class Killed(BaseException):
-    """Stands for the end of the process: it comes out of a function of os, behind what that did."""
+    """Simulates the end of the process: a function of os raises it after its change has taken effect."""
 
 
 class NotRecorded(AssertionError):
-    """The code changed a file in a way that is not seen here, so nothing could be said about it."""
+    """The code changed a file in a way that PowerLoss does not record, so no result is possible."""
 
 
-# What was done --------------------------------------------------------------------------------------------------------
+# Recorded changes -----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Bytes put into a file."""
+    """Bytes written to a file."""
 
     inode: int
     offset: int
@@ -65,7 +68,7 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class Truncate:
-    """A file cut, or filled up with zeros, to a size."""
+    """A file truncated, or extended with zeros, to a size."""
 
     inode: int
     size_bytes: int
@@ -73,7 +76,7 @@ class Truncate:
 
 @dataclass(frozen=True, slots=True)
 class Rename:
-    """Names of one directory that changed in one step: what each stands for now, None for nothing.
+    """Names of a directory that changed in one atomic step, each with its new inode, or None if it was removed.
 
     made_directory: the name stands for a new directory.
     """
@@ -85,7 +88,7 @@ class Rename:
 
 @dataclass(frozen=True, slots=True)
 class Sync:
-    """A file, or the names of a directory, brought to the disk."""
+    """A sync of a file, or of the names of a directory."""
 
     inode: int
 
@@ -95,7 +98,7 @@ Change = Write | Truncate | Rename | Sync
 
 @dataclass(slots=True)
 class File:
-    """A file that may lose what was not synced. durable: as of the last sync. pending: what was done since."""
+    """A file that may lose changes made since its last sync (pending). durable: its content at that sync."""
 
     durable: bytearray = field(default_factory=bytearray)
     pending: list[Write | Truncate] = field(default_factory=list)
@@ -103,9 +106,9 @@ class File:
 
 @dataclass(slots=True)
 class Directory:
-    """A directory that may lose what was not synced.
+    """A directory that may lose changes made since its last sync (pending).
 
-    durable: names as of the last sync. pending: what was done since.
+    durable: its names at that sync.
     """
 
     durable: dict[str, int] = field(default_factory=dict)
@@ -121,9 +124,9 @@ ROOT: Final = 0
 
 @dataclass(frozen=True, slots=True)
 class Disk:
-    """A directory as a failure of the power could have left it.
+    """Contents of a directory that a power failure could have left.
 
-    point: after so many changes. marks: how many had been told until then.
+    point: number of changes before the failure. marks: number of marks set by then.
     """
 
     point: int
@@ -132,7 +135,7 @@ class Disk:
     files: dict[str, bytes | None]
 
     def digest(self) -> bytes:
-        """The same for the same files with the same bytes."""
+        """Return a hash that is equal for the same files with the same bytes."""
         whole = hashlib.sha256()
         for name, content in sorted(self.files.items()):
             whole.update(f"{len(name)} {name} {'directory' if content is None else len(content)} ".encode())
@@ -140,7 +143,7 @@ class Disk:
         return whole.digest()
 
     def write_to(self, directory: Path) -> None:
-        """Make the directory, which must not exist, and all that is in it. A None in files is a directory."""
+        """Create the directory, which must not exist, with all files. None in `files` stands for a directory."""
         directory.mkdir(parents=True)
         for name, content in sorted(self.files.items()):
             if content is None:
@@ -151,16 +154,17 @@ class Disk:
 
 @dataclass(frozen=True)
 class Recording:
-    """What was done to the files of a directory, in order. before: what it held at first, all of it durable."""
+    """Changes to the files of a directory, in order. before: the initial contents, all of them durable."""
 
     before: Inodes
     changes: tuple[Change, ...]
     marks: tuple[int, ...]
 
     def disks(self, rng: random.Random, *, random_disks: int = 3) -> Iterator[Disk]:
-        """For the point before the first change and after each: nothing, all, and random parts of what was not synced.
+        """Yield disks for the point before the first change and for the point after each change.
 
-        Points between which nothing happened but marks give one disk more for each of them.
+        Of the data not synced at that point, one disk holds nothing, one everything, and random_disks hold random
+        parts. Marks set at a point count as set before the failure.
         """
         inodes = _copy(self.before)
         for point in range(len(self.changes) + 1):
@@ -231,7 +235,7 @@ How = Literal["nothing", "everything", "a part"]
 
 
 def _files_of(inodes: Inodes, how: How, rng: random.Random) -> dict[str, bytes | None]:
-    """The files that are left, by their path below the root."""
+    """Return the files left on the disk, by path below the root; None stands for a directory."""
     files: dict[str, bytes | None] = {}
 
     def walk(number: int, path: str) -> None:
@@ -245,7 +249,7 @@ def _files_of(inodes: Inodes, how: How, rng: random.Random) -> dict[str, bytes |
         if how == "nothing":
             pending = []
         elif how == "a part":
-            # A journal keeps the order, so often it is the first ones that are there.
+            # A journal keeps the order of changes, so often only the first ones reached the disk.
             first = pending[: rng.randint(0, len(pending))]
             pending = first if rng.random() < 0.5 else [change for change in pending if rng.random() < 0.5]
         for name, below in sorted(_renamed(inode.durable, pending).items()):
@@ -272,7 +276,7 @@ def _content_of(file: File, how: How, rng: random.Random) -> bytes:
 
 
 def _torn(write: Write, rng: random.Random) -> Iterator[Write]:
-    """The sectors that got to the disk: the first ones, or any of them; of one of them its first bytes only."""
+    """Yield the sectors that reached the disk: the first ones, or a random choice; one of them may be incomplete."""
     first, end = write.offset, write.offset + len(write.content)
     borders = [first, *range((first // SECTOR_BYTES + 1) * SECTOR_BYTES, end, SECTOR_BYTES), end]
     sectors = list(pairwise(borders))
@@ -294,15 +298,16 @@ _active = threading.Lock()
 
 
 class PowerLoss:
-    """While the context is entered: records what this process does to files below a directory, from any thread.
+    """Record what this process does to files below a directory, from any thread, while the context is entered.
 
     with PowerLoss(directory) as power:
         ...
-        power.mark()  # told someone that it is done
+        power.mark()  # the work so far was acknowledged
     for disk in power.recording.disks(random.Random(1)):
         ...
 
-    Raises NotRecorded for what it can't follow; one at a time in a process. It replaces functions of the module `os`.
+    Replaces functions of the module `os`, so a process can have only one active recording. Raises NotRecorded for
+    changes that it can't record.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -315,14 +320,14 @@ class PowerLoss:
         self._originals: list[tuple[Any, str, Any]] = []
         self._before: Inodes = {}
         self.changes_until_kill: int | None = None
-        """After so many more changes Killed is raised, once."""
+        """Number of further changes after which Killed is raised, once."""
 
     @property
     def recording(self) -> Recording:
         return Recording(before=self._before, changes=tuple(self._changes), marks=tuple(self._marks))
 
     def mark(self) -> None:
-        """What has been done up to here is acknowledged."""
+        """Record that all changes so far were acknowledged."""
         self._marks.append(len(self._changes))
 
     def __enter__(self) -> Self:
@@ -334,9 +339,14 @@ class PowerLoss:
             *("open", "close", "write", "writev", "pwrite", "pwritev", "ftruncate", "truncate", "fsync", "fdatasync"),
             *("rename", "replace", "unlink", "remove", "mkdir", "rmdir", "posix_fallocate"),
         ):
-            original = getattr(os, name)
-            self._originals.append((os, name, original))
-            setattr(os, name, self._recorded(original, getattr(self, f"_{name}")))
+            original = getattr(os, name, None)
+            if original is not None:  # macOS lacks the last one of each row
+                self._originals.append((os, name, original))
+                setattr(os, name, self._recorded(original, getattr(self, f"_{name}")))
+        if FULL_SYNC is not None:
+            control: Any = fcntl.fcntl
+            self._originals.append((fcntl, "fcntl", control))
+            fcntl.fcntl = with_sync(control, self._recorded(lambda file: control(file, FULL_SYNC), self._fsync))
         for module, name in ((builtins, "open"), (io, "open")):
             original = getattr(module, name)
             self._originals.append((module, name, original))
@@ -364,7 +374,7 @@ class PowerLoss:
                 self._inodes[below] = File(bytearray(Path(entry.path).read_bytes()))
 
     def _compare(self) -> None:
-        """Raises NotRecorded unless the directory holds what the recording says."""
+        """Compare the directory with the recording. Raises NotRecorded if they differ."""
         recorded = _files_of(self._inodes, "everything", random.Random(0))
         found: dict[str, bytes | None] = {}
         for path in Path(self._root).rglob("*"):
@@ -384,7 +394,7 @@ class PowerLoss:
                     result = original(*arguments, **named)
                     record(result, offset, *arguments)
                 elif record in (self._fsync, self._fdatasync) and arguments[0] in self._descriptors:
-                    record(None, *arguments)  # nothing is really at stake, so the disk is not waited for
+                    record(None, *arguments)  # the power failure is only simulated, so no real sync is needed
                     result = None
                 else:
                     result = original(*arguments, **named)
@@ -401,10 +411,10 @@ class PowerLoss:
 
         return call
 
-    # Where things are
+    # Paths and inodes
 
     def _place(self, path: Any) -> tuple[int, str] | None:
-        """Inode of the directory that the path lies in, and its name there; None if it is not below the root."""
+        """Return the inode of the path's directory and the name in it; None if the path is not below the root."""
         if isinstance(path, int):
             return None
         full = os.path.abspath(os.fsdecode(path))
@@ -441,7 +451,7 @@ class PowerLoss:
     def _position(self, descriptor: int) -> int:
         return os.lseek(descriptor, 0, os.SEEK_CUR) if descriptor in self._descriptors else 0
 
-    # One for each function of os: called behind it, with its result.
+    # One recorder for each function of os, called after that function and with its result.
 
     def _open(self, result: int, path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
         self._descriptors.pop(result, None)
@@ -532,9 +542,10 @@ Content = tuple[StoredState, list[Entry]]
 class Survived:
     """How much was tried.
 
-    points: moments of the run. disks: those made up. under_way: on so many of them the call that was under way was
-    found, whole. in_recovery: of the disks, those that a second failure left, while the store was being opened. kills:
-    calls during which the process was killed and started again.
+    points: points of the run at which the power failed. disks: number of disks on which the store was opened.
+    under_way: number of disks that held the whole call that was under way. in_recovery: number of disks left by a
+    second failure, while the store was being opened. kills: number of calls during which the process was killed and
+    restarted.
     """
 
     calls: int
@@ -546,7 +557,7 @@ class Survived:
 
 
 def content_of(storage: RaftStorage) -> Content:
-    """Open the store and give all that it holds: its state, and of each entry index, term, kind, command, members."""
+    """Open the store; return its state, and the index, term, kind, command and members of each entry."""
     state = storage.open()
     entries = [
         (index, batch.term, batch.kind, command, batch.configuration)
@@ -566,13 +577,14 @@ def assert_survives_power_loss(
     second_losses: float = 0.02,
     kills: float = 0.1,
 ) -> Survived:
-    """Make the calls, and find the store whole on each disk that a failure of the power could have left meanwhile.
+    """Make the calls, and check the store on each disk that a power failure could have left meanwhile.
 
-    make_storage: gives a store, not open, that keeps what it stores in the directory. directory: empty, for the run and
-    the disks. second_losses: the share of the disks on which the power fails again while the store is opened. kills:
-    the share of the calls during which the process is killed, whereupon another one opens the store, which finds what
-    the system's memory has, synced or not: what it finds must stay.
-    Raises AssertionError, with the point and the disk, which then is left in the directory; NotRecorded if the store
+    make_storage: returns a store, not open, that keeps its data in the directory. directory: empty, for the run and the
+    disks. second_losses: share of the disks on which the power fails again while the store is opened. kills: share of
+    the calls during which the process is killed. A new process then opens the store and finds all writes, synced or
+    not, in the memory of the operating system; whatever it finds must stay.
+
+    Raises AssertionError with the point and the disk, which is then left in the directory; NotRecorded if the store
     does not use the functions of os.
     """
     rng = random.Random(seed)
@@ -592,7 +604,7 @@ def assert_survives_power_loss(
             if not _done_or_killed(call, storage):
                 kill_count += 1
                 del storage
-                gc.collect()  # its lock goes with it
+                gc.collect()  # releases the store's lock
                 storage = make_storage(directory / "run")
                 where = f"the process was killed during call {number}"
                 try:
@@ -624,7 +636,7 @@ def assert_survives_power_loss(
 
 
 def _done_or_killed(call: Call, storage: RaftStorage) -> bool:
-    """Whether the call returned. After Killed nobody but the caller refers to the store any more."""
+    """Make the call; return False if it was killed. After a kill, only the caller still refers to the store."""
     try:
         call(storage)
     except Killed:
@@ -642,7 +654,7 @@ def _lose_power_while_opening(check: _Check, disk: Disk, allowed: Sequence[Conte
     shutil.rmtree(check.place)
     count = 0
     for second in power.recording.disks(rng, random_disks=1):
-        # What was found once, and may have been acted upon, stays.
+        # Content that the store has returned once must stay, as the node may have acted on it.
         what = f"{disk.what}; then after {second.point} changes while it was opened: {second.what}"
         again = replace(second, point=disk.point, what=what)
         check(again, [found] if second.marks else allowed)
@@ -651,9 +663,9 @@ def _lose_power_while_opening(check: _Check, disk: Disk, allowed: Sequence[Conte
 
 
 class _Check:
-    """Opens the store on disks, and looks whether it holds what it may.
+    """Opens the store on disks, and checks that its content is allowed.
 
-    Many moments leave the same bytes. A store that was whole on them once is so again, and is not opened anew.
+    Disks of many points have equal bytes. The content found on the first of them is reused for the others.
     """
 
     def __init__(self, make_storage: Callable[[Path], RaftStorage], place: Path) -> None:
@@ -662,7 +674,7 @@ class _Check:
         self._whole: dict[bytes, Content] = {}
 
     def __call__(self, disk: Disk, allowed: Sequence[Content]) -> bool:
-        """Whether the disk holds the call that was under way. Raises AssertionError for what is not allowed."""
+        """Whether the disk holds the call that was under way. Raises AssertionError for content that is not allowed."""
         digest = disk.digest()
         found = self._whole.get(digest)
         if found not in allowed:
@@ -672,17 +684,37 @@ class _Check:
         return found != allowed[0]
 
 
+def with_sync(control: Any, sync: Callable[[int], object]) -> Any:
+    """Return fcntl.fcntl with another function for the sync of macOS, which is one of its commands."""
+
+    def call(descriptor: int, command: int, *argument: Any) -> Any:
+        return sync(descriptor) if command == FULL_SYNC else control(descriptor, command, *argument)
+
+    return call
+
+
 @contextmanager
-def _without_syncs() -> Iterator[None]:
-    """Nothing is really at stake, and a disk that must be waited for takes most of the time."""
-    fsync, fdatasync = os.fsync, os.fdatasync
-    for name in ("fsync", "fdatasync"):
-        setattr(os, name, os.fstat)  # raises for what is no descriptor, as they do
+def replaced_syncs(replacement: Callable[[Callable[[int], None]], Callable[[int], object]]) -> Iterator[None]:
+    """Replace the functions that sync a file. replacement: gets each of them, and returns what is called instead."""
+    originals = [(os, name, getattr(os, name)) for name in ("fsync", "fdatasync") if hasattr(os, name)]
+    replaced = [replacement(original) for _, _, original in originals]
+    if FULL_SYNC is not None:
+        originals.append((fcntl, "fcntl", fcntl.fcntl))
+        replaced.append(with_sync(fcntl.fcntl, replaced[0]))
     try:
+        for (module, name, _), function in zip(originals, replaced, strict=True):
+            setattr(module, name, function)
         yield
     finally:
-        for name, original in (("fsync", fsync), ("fdatasync", fdatasync)):
-            setattr(os, name, original)
+        for module, name, original in originals:
+            setattr(module, name, original)
+
+
+@contextmanager
+def _without_syncs() -> Iterator[None]:
+    """Skip syncs: the power failure is only simulated, and waiting for the disk would take most of the time."""
+    with replaced_syncs(lambda original: os.fstat):  # raises for an invalid descriptor, as they do
+        yield
 
 
 def _content_on(
@@ -695,7 +727,7 @@ def _content_on(
         assert found in allowed, (
             f"{where}. Found {_shown(found)}, and not {' or '.join(map(_shown, allowed))}; see {place}"
         )
-        # It goes on from there.
+        # The store must still accept writes.
         ballot = found[0].ballot._replace(term=found[0].ballot.term + 1)
         storage.write(ballot, [])
         storage.close()

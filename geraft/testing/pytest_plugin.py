@@ -1,7 +1,8 @@
 """The pytest plugin of geraft: fixtures raft_cluster (real processes) and simulated_cluster (virtual time).
 
-pytest loads it in every run where geraft is installed. So it imports what it needs when a test asks for a fixture, and
-after a conftest.py has patched or set what must come first. docs/testing.md shows how to use it.
+pytest loads this module in every run where geraft is installed. So the module defers its imports until a test requests
+a fixture, when each conftest.py has already patched or set what must come first. docs/testing.md shows how to use the
+fixtures.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
     from geraft.testing.simulation import Faults
 
     class SimulatedCluster(Protocol):
-        """What the fixture simulated_cluster gives."""
+        """The function that the fixture simulated_cluster returns."""
 
         def __call__(
             self,
@@ -52,9 +53,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def raft_cluster(request: pytest.FixtureRequest, tmp_path: Any) -> Iterator[Cluster]:
-    """A Cluster of `geraft serve` processes on loopback, running; @pytest.mark.raft_cluster(size=5) for another size.
+    """A running Cluster of `geraft serve` processes on loopback; @pytest.mark.raft_cluster(size=5) for another size.
 
-    Its data and logs lie below tmp_path, which pytest keeps for a while. All of it ends with the test.
+    Data and logs are below tmp_path, which pytest keeps for a while. The processes end with the test.
     """
     from geraft.testing.cluster import Cluster, LinkedCluster
 
@@ -71,10 +72,11 @@ def raft_cluster(request: pytest.FixtureRequest, tmp_path: Any) -> Iterator[Clus
 
 @pytest.fixture
 def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedCluster:
-    """Plays a cluster on virtual time under each of `seeds`, with your app in it; raises SimulationFailed.
+    """Simulate a cluster with your app on virtual time, once for each of `seeds`. Raises SimulationFailed.
 
-    simulated_cluster(app_factory, commands): app_factory makes a SimpleRaftApp, commands are those that callers choose
-    from, or a function from a random.Random to one. Gives how often each rare situation was met.
+    simulated_cluster(app_factory, commands): app_factory makes a SimpleRaftApp. commands: a sequence from which
+    simulated callers choose, or a function that makes a command from a random.Random. Returns how often each rare
+    situation occurred.
     """
     from geraft.testing.simulation import Simulation
 

@@ -1,9 +1,10 @@
-"""Scenario files: stories of a cluster in text, with the effects that they must have printed beside them.
+"""Scenario files: the history of a cluster as text, with the expected effects printed beside each command.
 
-A file is a row of blocks, a blank line between two. A block holds comment lines (#), then command lines, then `----`
-and what the commands print. `replay` carries out the commands on real Raft servers, in virtual time, over a network
-that does only what the story says, and gives the text back with what they print now; a test compares, or rewrites it.
-After every step the invariants of core/invariants.py are checked. Commands are the methods `do_*` of Story.
+A file is a sequence of blocks, separated by blank lines. A block holds comment lines (#), then command lines, then
+`----` and the output of the commands. `replay` carries out the commands on real Raft servers, in virtual time, over a
+network that does only what the scenario says, and returns the text with the present output. A test compares the two
+texts, or rewrites the file. After every step the invariants of core/invariants.py are checked. Commands are the methods
+`do_*` of Story.
 """
 
 from __future__ import annotations
@@ -30,36 +31,37 @@ from geraft.core.effects import (
     LeaderConfirmed,
     LeaderLost,
     LoadEntries,
+    LogTruncated,
     PeersChanged,
     Persist,
     ProposalAccepted,
     ProposalRefused,
+    ProposalsOutcomeUnknown,
     ReadConfirmed,
     ReadRefused,
     RecordSnapshot,
-    Removed,
+    RemovedFromCluster,
     Role,
     RoleChanged,
     Send,
     TransferEnded,
-    TruncatedTo,
-    WaitersOutcomeUnknown,
 )
-from geraft.core.entries import ZERO, Ballot, EntryBatch, EntryId, EntryKind
+from geraft.core.entries import NO_ENTRY, Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.events import (
     Applied,
+    AppStateDiverged,
     ChangeMembership,
-    Circumstances,
     Event,
     PeerConnected,
     PeerDisconnected,
-    PeerGone,
+    PeerExited,
+    ProcessHealth,
     Propose,
     ReadRequested,
+    SnapshotCreated,
     SnapshotDamaged,
     SnapshotFetched,
     SnapshotFetchFailed,
-    SnapshotMade,
     Tick,
     TransferRequested,
 )
@@ -92,11 +94,11 @@ from geraft.testing.virtual import VirtualServer, bootstrap_batch, configuration
 
 TICK_SECONDS = 0.05
 DELIVERIES_MAX = 5000
-"""In one command; more means that two servers never stop answering each other."""
+"""Maximum number of deliveries in one command; more means that two servers answer each other endlessly."""
 
 
 class ScenarioError(Exception):
-    """The story asks for something that does not exist, such as an unknown command."""
+    """The scenario uses something that does not exist, such as an unknown command."""
 
 
 @dataclass(slots=True)
@@ -133,7 +135,10 @@ def render(blocks: Iterable[Block]) -> str:
 
 
 def replay(text: str) -> str:
-    """The text with what its commands print now. Raises ScenarioError, and InvariantBroken if the story breaks Raft."""
+    """Carry out the scenario; return its text with the present output of the commands.
+
+    Raises ScenarioError, and InvariantBroken if the servers violate an invariant of Raft.
+    """
     story = Story()
     blocks = parse(text)
     for block in blocks:
@@ -142,7 +147,7 @@ def replay(text: str) -> str:
 
 
 class FixedChance(random.Random):
-    """Chance that always falls the same way: `fraction` of what is asked for."""
+    """Random source that always returns the same point of a range: `fraction` of the way from its lower end."""
 
     fraction = 0.0
 
@@ -162,7 +167,7 @@ class InFlight:
 
 
 class Story:
-    """A cluster, and the commands that a scenario may give it. Servers are called 1, 2, 3, ..."""
+    """A cluster, and the commands that a scenario can use. Servers are called 1, 2, 3, ..."""
 
     def __init__(self) -> None:
         self.settings = Settings()
@@ -181,7 +186,7 @@ class Story:
         self.lines: list[str] = []
 
     def tell(self, commands: Iterable[str]) -> list[str]:
-        """Carry out the commands of one block; what they print, "ok" if nothing."""
+        """Carry out the commands of one block; return the lines that they print, "ok" if none."""
         self.lines = []
         for line in commands:
             try:
@@ -209,7 +214,7 @@ class Story:
     # Commands ---------------------------------------------------------------------------------------------------------
 
     def do_cluster(self, count: str, stores: str = "known") -> None:
-        """cluster N [stores=unknown]: N servers with the same first entry, which names their stores, or not."""
+        """cluster N [stores=unknown]: N servers with the same first entry, which names their stores unless unknown."""
         if self.servers:
             raise ScenarioError("a story is one of a single cluster")
         names = [str(number) for number in range(1, int(count) + 1)]
@@ -222,7 +227,7 @@ class Story:
             self._start(id)
 
     def do_settings(self, *changes: str) -> None:
-        """settings NAME=VALUE ...: of core.settings.Settings; before `cluster`."""
+        """settings NAME=VALUE ...: set fields of core.settings.Settings; only before `cluster`."""
         values: dict[str, Any] = {}
         for change in changes:
             name, value = change.split("=")
@@ -230,11 +235,11 @@ class Story:
         self.settings = Settings(**values)
 
     def do_chance(self, id: str, fraction: str) -> None:
-        """chance ID FRACTION: where in their range this server's random pauses fall from now on, 0 to 1."""
+        """chance ID FRACTION: where in their range this server's random delays lie from now on, 0 to 1."""
         self.chance[id].fraction = float(fraction)
 
     def do_disk(self, id: str, verb: str, *words: str) -> None:
-        """disk ID stalls | resumes: hold back what it writes, or finish all of it.
+        """disk ID stalls | resumes: hold back the server's writes, or finish all of them.
 
         disk ID holds TERM... [ballot=TERM[:ID]]: start the server on a store with entries of these terms after the
         first one. TERM+ID is a configuration entry that adds a voter.
@@ -252,7 +257,7 @@ class Story:
             raise ScenarioError(f"a disk stalls, resumes or holds, it can't {verb!r}")
 
     def do_tick(self, ids: str, duration: str) -> None:
-        """tick ID[,ID...]|all DURATION: only these servers' clocks move on, and no message is delivered.
+        """tick ID[,ID...]|all DURATION: advance only these servers' clocks, and deliver no message.
 
         DURATION: such as 0.3s, or heartbeat, or election_timeout.
         """
@@ -261,14 +266,14 @@ class Story:
                 self._tick(id)
 
     def do_run(self, duration: str) -> None:
-        """run DURATION: time passes for everybody, and messages are delivered as they are sent."""
+        """run DURATION: advance the clocks of all servers, and deliver messages as they are sent."""
         for _ in self._moments(duration):
             for id in self._ids("all"):
                 self._tick(id)
             self._deliver_all()
 
     def do_elect(self, id: str) -> None:
-        """elect ID: time passes until this server leads; its pauses are the shortest, the others' the longest."""
+        """elect ID: let time pass until this server leads; its random delays are shortest, the others' longest."""
         for other, chance in self.chance.items():
             chance.fraction = 0.0 if other == id else 1.0
         for _ in range(400):
@@ -280,9 +285,9 @@ class Story:
         raise ScenarioError(f"{id} does not win an election within 20 s")
 
     def do_deliver(self, link: str = "all", kind: str = "", count: str = "") -> None:
-        """deliver: everything, and what comes of it, until it is quiet.
+        """deliver: deliver all messages, and those sent in response, until none is left.
 
-        deliver A->B [KIND [COUNT]]: only what waits there, or the oldest COUNT of that.
+        deliver A->B [KIND [COUNT]]: deliver only the messages that wait on this link, or the oldest COUNT of them.
         """
         if link == "all":
             self._deliver_all()
@@ -292,16 +297,16 @@ class Story:
             self._arrive(packet)
 
     def do_duplicate(self, link: str, kind: str = "") -> None:
-        """duplicate A->B [KIND]: what waits there will arrive twice."""
+        """duplicate A->B [KIND]: messages that wait on this link will arrive twice."""
         self.network.extend(self._select(link, kind))
 
     def do_drop(self, link: str, kind: str = "") -> None:
-        """drop A->B [KIND]: what waits there is lost."""
+        """drop A->B [KIND]: messages that wait on this link are lost."""
         for packet in self._select(link, kind):
             self.network.remove(packet)
 
     def do_forge(self, link: str, kind: str, *fields: str) -> None:
-        """forge A->B KIND FIELD=VALUE ...: such a message reaches B, though no server sent it; A may be nobody.
+        """forge A->B KIND FIELD=VALUE ...: B receives such a message, though no server sent it; A need not exist.
 
         KIND: Heartbeat, AppendEntries, OfferSnapshot or RequestVote. FIELD: term, and prev, entries, snapshot or
         last_entry as they are printed; entries=T.A..B is one batch of commands.
@@ -336,7 +341,7 @@ class Story:
         self.held.difference_update(map(_link, links))
 
     def do_partition(self, *ids: str) -> None:
-        """partition ID...: these servers reach each other, and nobody else; messages across are lost."""
+        """partition ID...: these servers reach only each other; messages between them and the others are lost."""
         inside = set(ids)
         for one in self.servers:
             for other in self.servers:
@@ -359,10 +364,10 @@ class Story:
     def do_gone(self, peer: str, *ids: str) -> None:
         """gone PEER ID...: these servers find out that the process of the peer has ended."""
         for id in ids:
-            self._step(id, PeerGone(peer=peer))
+            self._step(id, PeerExited(peer=peer))
 
     def do_propose(self, id: str, *commands: str) -> None:
-        """propose ID COMMAND...: as one batch."""
+        """propose ID COMMAND...: propose the commands to this server as one batch."""
         self._step(id, Propose(token=self._token(), commands=tuple(command.encode() for command in commands)))
 
     def do_read(self, id: str, lease: str = "") -> None:
@@ -374,7 +379,7 @@ class Story:
         self._step(id, TransferRequested(token=self._token(), target=target))
 
     def do_server(self, id: str) -> None:
-        """server ID: one more, with an empty store; nobody knows it yet."""
+        """server ID: start one more server with an empty store; no other server knows it yet."""
         if id in self.servers:
             raise ScenarioError(f"there is a server {id} already")
         self.servers[id] = VirtualServer(id, f"store{id}", [])
@@ -383,7 +388,7 @@ class Story:
         self._start(id)
 
     def do_add(self, id: str, server: str, learner: str = "") -> None:
-        """add ID SERVER [learner]: ask server ID to let another one in."""
+        """add ID SERVER [learner]: ask server ID to add SERVER to the cluster."""
         self._change(id, AddServer(id=server, address=f"{server}.test:1", learner=learner == "learner"))
 
     def do_remove(self, id: str, server: str) -> None:
@@ -411,24 +416,24 @@ class Story:
         self._step(id, ChangeMembership(token=self._token(), change=change, timeout_seconds=30.0))
 
     def do_snapshot(self, id: str, index: str = "") -> None:
-        """snapshot ID [INDEX]: its app has made a snapshot, by default of all that it has applied."""
+        """snapshot ID [INDEX]: the server's app has made a snapshot, by default of all entries that it has applied."""
         made = int(index) if index else self._raft(id).last_applied
-        self._step(id, SnapshotMade(index=made, size_bytes=100, checksum=made))
+        self._step(id, SnapshotCreated(index=made, size_bytes=100, checksum=made))
 
     def do_damage(self, id: str, entry: str) -> None:
-        """damage ID TERM.INDEX: it finds that it can't read this snapshot of its own any more."""
+        """damage ID TERM.INDEX: the server finds that it can no longer read this snapshot of its own."""
         term, _, index = entry.partition(".")
         self._step(id, SnapshotDamaged(last_entry=EntryId(int(term), int(index))))
 
     def do_fetch(self, id: str, outcome: str = "done") -> None:
-        """fetch ID [fails]: the bytes of the snapshot that it fetches are all there, or can't be had."""
+        """fetch ID [fails]: the server has received all bytes of the snapshot that it fetches, or can't get them."""
         fetch = self._raft(id).fetching
         if fetch is None:
             raise ScenarioError(f"{id} fetches no snapshot")
         self.do_fetched(id, fetch.leader, f"{fetch.last_entry.term}.{fetch.last_entry.index}", outcome)
 
     def do_fetched(self, id: str, leader: str, entry: str, outcome: str = "done") -> None:
-        """fetched ID LEADER TERM.INDEX [fails]: the same, of a fetch that may have been given up meanwhile."""
+        """fetched ID LEADER TERM.INDEX [fails]: the same for this fetch, which the server may have abandoned."""
         term, _, index = entry.partition(".")
         last_entry = EntryId(int(term), int(index))
         if outcome == "fails":
@@ -437,7 +442,7 @@ class Story:
             self._step(id, SnapshotFetched(leader=leader, snapshot=self.servers[leader].catalogue[last_entry]))
 
     def do_app(self, id: str, verb: str) -> None:
-        """app ID stalls | resumes: it applies nothing, or all that it was handed."""
+        """app ID stalls | resumes: the server's app applies no entries, or all that it was given."""
         if verb == "stalls":
             self.stalled_apps.add(id)
             return
@@ -446,7 +451,7 @@ class Story:
             self._step(id, Applied(index=index))
 
     def do_crash(self, *ids: str) -> None:
-        """crash ID...: memory is lost, and what the disk has not written."""
+        """crash ID...: the servers lose their memory, and all data that their disks have not written."""
         for id in ids:
             self.servers[id].crash()
             self.stalled_disks.discard(id)
@@ -454,40 +459,49 @@ class Story:
             self.unapplied.pop(id, None)
 
     def do_restart(self, *ids: str) -> None:
-        """restart ID...: from what the disk holds."""
+        """restart ID...: start the servers from the contents of their disks."""
         for id in ids:
             self._start(id)
 
     def do_wipe(self, id: str) -> None:
-        """wipe ID: its store is lost, and it is started on a new one, bootstrapped like the first."""
+        """wipe ID: the server loses its store, and starts on a new one that is bootstrapped like the first."""
         server = self.servers[id]
         server.crash()
         first = bootstrap_batch(configuration_of(dict.fromkeys(self.servers, "")))
         self.servers[id] = VirtualServer(id, f"store{id}-new", [first])
         self.servers[id].clock_seconds = server.clock_seconds
-        self.history = ClusterHistory()  # its votes and term are lost too: that is the point
+        # forget the recorded votes and terms: the wiped server has lost its own, and would contradict them
+        self.history = ClusterHistory()
         self._start(id)
 
     def do_copy(self, id: str) -> None:
-        """copy ID: somebody keeps an image of its disk."""
+        """copy ID: save an image of the server's disk."""
         self.images[id] = self.servers[id].storage.image()
 
     def do_return(self, id: str) -> None:
-        """return ID: it is started over the image of its disk, as if it had done nothing since."""
+        """return ID: start the server from the saved image of its disk, which lacks all later changes."""
         self.do_crash(id)
         self.servers[id].put_back(self.images[id])
         self._start(id)
 
+    def do_health(self, id: str, *known: str) -> None:
+        """health ID [starved] [needs_exclusive_lease]: state of the server's process from now on."""
+        self._step(id, ProcessHealth(**dict.fromkeys(known, True)))
+
     def do_circumstances(self, id: str, *known: str) -> None:
-        """circumstances ID [starved] [leader_works]: how things stand in its process from now on."""
-        self._step(id, Circumstances(**dict.fromkeys(known, True)))
+        """circumstances ID [starved] [leader_works]: the earlier form of `health`, for scenarios that use it."""
+        self.do_health(id, *("needs_exclusive_lease" if one == "leader_works" else one for one in known))
+
+    def do_quarantine(self, id: str) -> None:
+        """quarantine ID: the server's app finds that its state differs from that of a majority."""
+        self._step(id, AppStateDiverged(index=self._raft(id).last_applied))
 
     def do_show(self, what: str) -> None:
-        """show heartbeats | sole_leader: the second is whether a leader is sure to be the only one."""
+        """show heartbeats | sole_leader: print heartbeats, or whether a leader is certain to be the only one."""
         self.shown.add(_hidden(what))
 
     def do_hide(self, what: str) -> None:
-        """hide heartbeats | sole_leader: they are there all the same. So it is at first."""
+        """hide heartbeats | sole_leader: stop printing them, without any other effect. Both are hidden at first."""
         self.shown.discard(_hidden(what))
 
     def do_status(self, ids: str = "all") -> None:
@@ -500,7 +514,7 @@ class Story:
             )
 
     def do_progress(self, id: str) -> None:
-        """progress ID: what this leader knows of its followers."""
+        """progress ID: print the replication state of each follower, as this leader knows it."""
         leader = self._raft(id).leadership
         for peer, progress in leader.progress.items() if leader is not None else ():
             self.lines.append(
@@ -655,7 +669,7 @@ class Story:
 
 
 def _hidden(what: str) -> str:
-    """What a story prints only if it is told to."""
+    """Check the name of an output that is hidden by default. Raises KeyError for any other."""
     return {"heartbeats": "heartbeats", "sole_leader": "sole_leader"}[what]
 
 
@@ -684,7 +698,7 @@ def _kind(message: PeerMessage) -> str:
 
 
 def show_message(message: PeerMessage) -> str:
-    """One line, without the sender."""
+    """Format the message in one line, without the sender."""
     head = f"{_kind(message)} term={message.term}"
     match message:
         case RequestVote():
@@ -730,7 +744,7 @@ def show_effect(effect: Effect) -> str:
             return f"takes #{effect.token} as {effect.term}.{_range(effect.first_index, last_index)}"
         case ProposalRefused():
             return f"refuses #{effect.token}: {effect.reason.value}"
-        case WaitersOutcomeUnknown():
+        case ProposalsOutcomeUnknown():
             return f"ends what waits of term {effect.term}: outcome unknown"
         case ReadConfirmed():
             return f"confirms read {_tokens(effect.tokens)} at {effect.read_index}"
@@ -745,7 +759,7 @@ def show_effect(effect: Effect) -> str:
         case ChangeEnded():
             because = f": {effect.sentence}" if effect.sentence else ""
             return f"change #{effect.token} {effect.outcome.value}{because}"
-        case Removed():
+        case RemovedFromCluster():
             return f"is no member as of {effect.index}"
         case TransferEnded():
             name = f"transfer #{effect.token}" if effect.token else f"transfer to {effect.target}"
@@ -754,7 +768,7 @@ def show_effect(effect: Effect) -> str:
             return f"is the only leader, in term {effect.term}"
         case LeaderLost():
             return f"may soon not be the only leader: {effect.seconds_left:.2f} s are left"
-        case TruncatedTo():
+        case LogTruncated():
             return f"truncates its log to {_show(effect.last)}"
         case RecordSnapshot():
             return f"records snapshot {_show(effect.snapshot.last_entry)}"
@@ -792,7 +806,7 @@ def _tokens(tokens: Iterable[int]) -> str:
 
 
 def _show(entry: EntryId) -> str:
-    return "-" if entry == ZERO else f"{entry.term}.{entry.index}"
+    return "-" if entry == NO_ENTRY else f"{entry.term}.{entry.index}"
 
 
 def _range(first_index: int, last_index: int) -> str:
@@ -806,4 +820,4 @@ def _show_batches(batches: Iterable[EntryBatch]) -> str:
 def _show_terms(raft: Raft) -> str:
     log = raft.log
     entries = [f"{log.term_at(index)}.{index}" for index in range(log.base.index + 1, log.last_entry.index + 1)]
-    return ",".join([f"[{_show(log.base)}]", *entries] if log.base != ZERO else entries)
+    return ",".join([f"[{_show(log.base)}]", *entries] if log.base != NO_ENTRY else entries)

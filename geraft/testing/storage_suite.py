@@ -22,7 +22,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_state_machine_as_test
 
-from geraft.core.entries import NO_VOTE, ZERO, Ballot, EntryBatch, EntryId, EntryKind
+from geraft.core.entries import NO_ENTRY, VOTING_DISABLED, Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.membership import Configuration, Member, initial_configuration
 from geraft.core.snapshots import Snapshot
 from geraft.errors import BootstrapRefused, CompactionRefused, LogGap, StorageFailed, StorageLocked
@@ -34,7 +34,7 @@ MEMBERS = initial_configuration({"n1": "127.0.0.1:7001", "n2": "127.0.0.1:7002"}
 
 
 def commands(term: int, first_index: int, last_index: int, command_bytes: int = 0) -> EntryBatch:
-    """A batch of commands each of which tells its own term and index, filled up to command_bytes."""
+    """Return a batch of commands. Each contains its term and index, and is padded to command_bytes."""
     return EntryBatch(
         term=term,
         first_index=first_index,
@@ -62,7 +62,7 @@ def membership(term: int, index: int, configuration: Configuration = MEMBERS) ->
 
 
 def snapshot_of(term: int, index: int, configuration: Configuration = MEMBERS, sessions: bytes = b"") -> Snapshot:
-    """The record of a snapshot whose numbers all differ."""
+    """Return the record of a snapshot in which all numbers differ."""
     return Snapshot(
         last_entry=EntryId(term, index),
         configuration=configuration,
@@ -74,7 +74,7 @@ def snapshot_of(term: int, index: int, configuration: Configuration = MEMBERS, s
 
 
 Entry = tuple[int, int, EntryKind, bytes, Configuration | None]
-"""Index, term, kind, command, configuration: what a batch holds, one entry at a time."""
+"""Index, term, kind, command and configuration of a single entry of a batch."""
 
 
 def entries_of(batches: Sequence[EntryBatch]) -> list[Entry]:
@@ -90,16 +90,16 @@ def entry_ids(batches: Sequence[EntryBatch]) -> list[EntryId]:
 
 
 class StorageSuite:
-    """Subclass it under a name that begins with Test, and give make_storage.
+    """Base class for the tests of a store. The subclass needs a name that begins with Test, and make_storage.
 
-    persistent: whether what is stored outlives the object, so that a second object made for the same directory finds
-    it. If not, one object keeps its data over close() and open().
+    persistent: whether stored data outlives the object, so that a second object made for the same directory finds it.
+    If not, one object keeps its data over close() and open().
     """
 
     persistent = True
 
     def make_storage(self, directory: Path) -> RaftStorage:
-        """A store, not open, that keeps what it stores in the directory; called again for the same one."""
+        """Return a store, not open, that keeps its data in the directory; called again for the same directory."""
         raise NotImplementedError
 
     def reopen(self, storage: RaftStorage, directory: Path) -> tuple[RaftStorage, StoredState]:
@@ -122,7 +122,7 @@ class StorageSuite:
     def test_a_new_store_is_empty(self, tmp_path: Path) -> None:
         storage = self.make_storage(tmp_path)
         assert storage.open() == StoredState(
-            identity=None, ballot=Ballot(0), first_index=1, last_entry=ZERO, terms=(), configurations=()
+            identity=None, ballot=Ballot(0), first_index=1, last_entry=NO_ENTRY, terms=(), configurations=()
         )
         assert storage.read(1, 10, UNLIMITED) == []
         storage.close()
@@ -157,7 +157,7 @@ class StorageSuite:
     def test_a_store_may_be_initialised_without_entries(self, storage: RaftStorage, tmp_path: Path) -> None:
         storage.initialise(IDENTITY, [])
         storage, state = self.reopen(storage, tmp_path)
-        assert (state.identity, state.last_entry) == (IDENTITY, ZERO)
+        assert (state.identity, state.last_entry) == (IDENTITY, NO_ENTRY)
         storage.close()
 
     def test_an_open_store_is_locked(self, storage: RaftStorage, tmp_path: Path) -> None:
@@ -165,7 +165,7 @@ class StorageSuite:
         other = self.make_storage(tmp_path) if self.persistent else storage
         with pytest.raises(StorageLocked):
             other.open()
-        storage.write(None, [commands(1, 4, 5)])  # the holder goes on
+        storage.write(None, [commands(1, 4, 5)])  # the store that holds the lock still works
         storage.close()
         assert other.open().last_entry == EntryId(1, 5)
         other.close()
@@ -191,19 +191,19 @@ class StorageSuite:
     # Writing ---------------------------------------------------------------------------------------------------------
 
     def test_a_store_that_lost_what_it_promised_remembers_that(self, storage: RaftStorage, tmp_path: Path) -> None:
-        """Its node may never vote again, so the ballot that says so must come back as it was written."""
+        """The node may never vote again, so the ballot that records this must be read back as it was written."""
         storage.write(Ballot(3, "n2"), [commands(3, 1, 4)])
-        storage.write(Ballot(3, NO_VOTE), [])
-        storage.write(Ballot(4, NO_VOTE), [commands(4, 5, 5)])
+        storage.write(Ballot(3, VOTING_DISABLED), [])
+        storage.write(Ballot(4, VOTING_DISABLED), [commands(4, 5, 5)])
         storage, state = self.reopen(storage, tmp_path)
-        assert (state.ballot, state.last_entry) == (Ballot(4, NO_VOTE), EntryId(4, 5))
+        assert (state.ballot, state.last_entry) == (Ballot(4, VOTING_DISABLED), EntryId(4, 5))
         storage.close()
 
     def test_a_ballot_alone(self, storage: RaftStorage, tmp_path: Path) -> None:
         storage.write(Ballot(2**63 - 1, "n2", 0.1), [])
         storage, state = self.reopen(storage, tmp_path)
         assert state.ballot == Ballot(2**63 - 1, "n2", 0.1)
-        storage.write(None, [commands(3, 1, 1)])  # None leaves it as it is
+        storage.write(None, [commands(3, 1, 1)])  # None keeps the ballot
         storage, state = self.reopen(storage, tmp_path)
         assert state.ballot == Ballot(2**63 - 1, "n2", 0.1)
         storage.close()
@@ -229,7 +229,8 @@ class StorageSuite:
         for held, last_index in ((IDENTITY, 5), (other, 6)):
             storage, state = self.reopen(storage, tmp_path)
             assert (state.identity, state.last_entry.index) == (held, last_index)
-            storage.recover(other, Ballot(4), [membership(4, 6, alone)])  # the second time in place of the first
+            # the second recovery replaces the entry that the first one wrote
+            storage.recover(other, Ballot(4), [membership(4, 6, alone)])
         storage, state = self.reopen(storage, tmp_path)
         assert (state.identity, state.ballot, state.last_entry) == (other, Ballot(4), EntryId(4, 6))
         assert state.configurations == ((1, MEMBERS), (6, alone))
@@ -242,7 +243,7 @@ class StorageSuite:
         with pytest.raises(LogGap):
             storage.write(Ballot(2, "n2"), [commands(2, 3, 3), commands(2, first_index, first_index)])
         assert entry_ids(storage.read(1, 9, UNLIMITED)) == [EntryId(1, index) for index in range(1, 6)]
-        storage.write(None, [commands(1, 6, 6)])  # and the store goes on
+        storage.write(None, [commands(1, 6, 6)])  # the store still accepts writes
         assert entry_ids(storage.read(6, 9, UNLIMITED)) == [EntryId(1, 6)]
 
     def test_a_log_starts_at_one(self, storage: RaftStorage) -> None:
@@ -294,7 +295,7 @@ class StorageSuite:
         storage.write(None, [commands(1, 2, 4), membership(1, 5, three), commands(1, 6, 6)])
         storage, state = self.reopen(storage, tmp_path)
         assert state.configurations == ((1, MEMBERS), (5, three))
-        storage.write(None, [noop(2, 6)])  # behind it: it stays
+        storage.write(None, [noop(2, 6)])  # after the configuration, which therefore stays
         storage, state = self.reopen(storage, tmp_path)
         assert state.configurations == ((1, MEMBERS), (5, three))
         storage.write(None, [noop(3, 5)])
@@ -343,7 +344,7 @@ class StorageSuite:
         def read(reader: int) -> None:
             rng = random.Random(reader)
             try:
-                while not written.wait(0.001) or reads[reader] < 20:  # leaves turns to the writer
+                while not written.wait(0.001) or reads[reader] < 20:  # the wait lets the writer run
                     first_index = rng.randint(1, 250)
                     found = entries_of(storage.read(first_index, first_index + rng.randint(0, 100), 10_000))
                     for (index, term, _, command, _), expected in zip(
@@ -384,7 +385,7 @@ class StorageSuite:
         storage.record_snapshot(replacing)
         storage, state = self.reopen(storage, tmp_path)
         assert state.snapshots == (replacing, snapshot_of(1, 20, sessions=b"\0sessions\xff" * 1000))
-        assert (state.base, state.last_entry, state.ballot) == (ZERO, EntryId(1, 30), Ballot(2))  # the log stays
+        assert (state.base, state.last_entry, state.ballot) == (NO_ENTRY, EntryId(1, 30), Ballot(2))  # the log stays
         storage.forget_snapshot(20)
         storage.forget_snapshot(20)
         storage.forget_snapshot(7)
@@ -520,7 +521,7 @@ class StorageSuite:
         def read(reader: int) -> None:
             rng = random.Random(reader)
             try:
-                while not cut.wait(0.001):  # leaves turns to who cuts
+                while not cut.wait(0.001):  # the wait lets the other thread cut the log
                     first_index = rng.randint(1, 2000)
                     found = entries_of(storage.read(first_index, first_index + 50, 10_000))
                     assert [index for index, *_ in found] == [*range(first_index, first_index + len(found))]
@@ -545,12 +546,12 @@ class StorageSuite:
     # Everything at once ----------------------------------------------------------------------------------------------
 
     def test_any_sequence_of_calls_agrees_with_a_list_of_entries(self) -> None:
-        """Hypothesis writes, cuts, reads and reopens as it likes, beside a model that is a plain list."""
+        """Compare random writes, cuts, reads and reopenings, made by Hypothesis, with a model that is a plain list."""
         check_any_sequence_of_calls(self)
 
 
 def check_any_sequence_of_calls(*of: StorageSuite) -> None:
-    """Give the stores of these suites the same calls, made up by Hypothesis; each must agree with a list of entries."""
+    """Make the same calls, generated by Hypothesis, on these suites' stores; each must agree with a list of entries."""
 
     class Machine(StorageMachine):
         suites = of
@@ -591,10 +592,10 @@ class _Checked:
         self.storage.open()
         self.identity: Identity | None = None
         self.ballot = Ballot(0)
-        self.base = ZERO
+        self.base = NO_ENTRY
         self.base_configurations: list[tuple[int, Configuration]] = []  # the one in force at base, if any
         self.snapshots: dict[int, Snapshot] = {}
-        self.entries: list[Entry] = []  # those after base
+        self.entries: list[Entry] = []  # the entries after base
 
     @property
     def last_entry(self) -> EntryId:
@@ -686,7 +687,7 @@ class _Checked:
     def _batches(
         self, parts: list[tuple[int, int, list[bytes] | EntryKind | Configuration]]
     ) -> tuple[list[EntryBatch], list[Entry]]:
-        """The batches that the parts make, each starting somewhat before the end, and the entries after writing."""
+        """Return the parts as batches, each starting shortly before the end of the log, and the log after the write."""
         batches, entries = [], list(self.entries)
         for back, term, piece in parts:
             first_index = self.base.index + max(1, len(entries) + 1 - back)
@@ -726,7 +727,7 @@ class StorageMachine(RuleBasedStateMachine):
         for store in self.stores:
             store.write_with_a_gap(parts, gap)
 
-    @precondition(lambda self: self.stores[0].identity is None and self.stores[0].last_entry == ZERO)
+    @precondition(lambda self: self.stores[0].identity is None and self.stores[0].last_entry == NO_ENTRY)
     @rule()
     def initialise(self) -> None:
         for store in self.stores:

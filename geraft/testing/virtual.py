@@ -1,4 +1,4 @@
-"""One server on virtual time: a real Raft, a real store, and a disk that writes when it is told to."""
+"""One server on virtual time: a real Raft instance and a real store, with a disk that writes on request."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from geraft.storage.memory import Image, MemoryStorage
 
 
 def configuration_of(stores: Mapping[str, str]) -> Configuration:
-    """Voters by id with the stores they are known to have ("" for not known yet)."""
+    """Return a configuration of voters from their ids and known stores ("" for a store not known yet)."""
     return Configuration(voters=tuple(Member(id, f"{id}.test:1", stores[id]) for id in sorted(stores)))
 
 
@@ -29,10 +29,11 @@ def bootstrap_batch(configuration: Configuration) -> EntryBatch:
 
 
 class VirtualServer:
-    """raft is None while the server is down; its store survives a crash, what waits for the disk does not.
+    """A server whose clock and disk are controlled by its owner: a scenario or a simulation.
 
-    clock_seconds: the server's own; the owner moves it on and tells Tick. starts: how often it was started, so that the
-    owner can tell what belongs to an earlier life. ballot, catalogue: what the disk holds.
+    raft: None while the server is down. A crash leaves the store as it is, and drops writes that wait for the disk.
+    clock_seconds: the server's own clock; the owner advances it and sends Tick. starts: number of starts, by which the
+    owner recognises events of an earlier run. ballot, catalogue: contents of the disk.
     """
 
     def __init__(self, id: str, store_id: str, batches: Sequence[EntryBatch]) -> None:
@@ -50,7 +51,7 @@ class VirtualServer:
         self.storage.close()
 
     def write(self, ballot: Ballot | None, batches: Sequence[EntryBatch]) -> None:
-        """Change what the store of a server that is down holds."""
+        """Write to the store of a server that is down."""
         assert self.raft is None, "a running server writes for itself"
         self.storage.open()
         self.storage.write(ballot, batches)
@@ -58,7 +59,7 @@ class VirtualServer:
         self.ballot = ballot or self.ballot
 
     def start(self, settings: Settings, rng: random.Random) -> Raft:
-        """Read the store and begin, as a node does."""
+        """Read the store and create the Raft instance, as a node does at its start."""
         assert self.raft is None, "it runs already"
         state = self.storage.open()
         self.catalogue = {snapshot.last_entry: snapshot for snapshot in state.snapshots}
@@ -70,20 +71,23 @@ class VirtualServer:
         return self.raft
 
     def put_back(self, image: Image) -> None:
-        """An older copy of its store takes the place of what the server, which is down, held last."""
-        assert self.raft is None, "nobody changes the store of a running server"
+        """Replace the store of a server that is down by an older copy."""
+        assert self.raft is None, "the store of a running server can't be changed"
         self.storage.put_back(image)
         self.ballot = self.storage.state.ballot
 
     def crash(self) -> None:
-        """Power off: memory and what the disk has not written are gone."""
+        """Cut the power: memory, and data that the disk has not written, are lost."""
         if self.raft is not None:
             self.raft = None
             self.for_disk.clear()
             self.storage.close()
 
     def write_next(self) -> tuple[tuple[Send, ...], list[Event]]:
-        """The disk finishes the oldest of what it was given: what may be sent now, and what to tell Raft after that."""
+        """Finish the oldest operation of the disk.
+
+        Returns the messages that may be sent now, and the events to pass to Raft after that.
+        """
         work = self.for_disk.popleft()
         if isinstance(work, CompactLog):
             return (), [LogCompacted(base=self.storage.compact(work.index, work.bytes_max))]
@@ -100,11 +104,11 @@ class VirtualServer:
 
     @property
     def base_index(self) -> int:
-        """The index of the entry before the log of its store, which is open."""
+        """Index of the entry before the log. The store must be open."""
         return self.storage.state.base.index
 
     def _recorded(self, snapshot: Snapshot) -> SnapshotRecorded:
-        """The two newest stay in the catalogue."""
+        """Add the snapshot to the catalogue, which keeps the two newest."""
         self.catalogue[snapshot.last_entry] = snapshot
         for outdated in sorted(self.catalogue.values(), key=lambda each: each.index)[:-2]:
             self.storage.forget_snapshot(outdated.index)

@@ -1,32 +1,29 @@
-"""How threads meet: native ones, and greenlets of any hub.
+"""Hubs, queues and wake-ups between native threads and greenlets.
 
-Callers come from any native thread or any greenlet of any hub. What they ask goes in by an inbox, the answers come out
-by waiters, both woken once per batch. A foreign thread never touches a loop but by `async_watcher.send()`, the one
-libev call that is safe there: run_callback_threadsafe loses updates of the loop's count and ends, at random, in a dead
-hub.
+A node and a client run in gevent hubs of their own, each on a native thread. Their callers are native threads, or
+greenlets of any hub. A call enters by an Inbox or by HubCallbacks, its answer leaves by a Waiter; each wakes the other
+side once per batch. In a monkey-patched process user code runs in the user hub, the hub of the program itself.
 
-native    threads, locks and the clock of the system's, whatever the host has patched; the count of forks
-mailbox   runs functions in a hub, handed in from any thread
-waiters   one answer, given by any thread, awaited by whoever asked
-single_flight  has one caller do what several want at once
-inbox     what a loop on a hub has to do
-user_hub  the host's own hub in a patched process
-hub       the native thread with the node's hub
-stalls    notices from outside that a hub, or the interpreter, stands still
-queues    a queue and a lock that block only who waits
-backends  native threads, and greenlets of the host's hub in their place, which run the code of users
-uwsgi     says how uWSGI must be started, so that threads and forks work
-yield_timer lets the greenlets beside one that works for long go on
-signal_handlers tells whether a signal handler of the host raised what hit our work
-worker    a thread with a queue: the frame of most of what a node runs
-pool      threads that the workers of many nodes share
-
-Also: per_process.
+native.py           native threads, locks and the monotonic clock; the fork counter
+waiters.py          answers of other threads, and functions posted to a hub
+inbox.py            the input queue of a loop in a hub
+queues.py           a queue and a lock for threads and greenlets
+single_flight.py    one execution for concurrent callers
+hub.py              starts, shares and stops the hubs of nodes and clients
+user_hub.py         the user hub: calls and log records that must run there
+backends.py         native threads or greenlets of the user hub, for user code
+worker.py           a thread with a queue: the base of most parts of a node
+pool.py             a thread pool that many nodes share
+yield_timer.py      yielding to other greenlets during long work
+stalls.py           detects hubs and processes that make no progress
+signal_handlers.py  recognises exceptions raised by signal handlers
+per_process.py      an object that each process creates for itself
+uwsgi.py            checks and workarounds for uWSGI
 """
 
 from geraft import files
 from geraft.common import logs
-from geraft.threads.user_hub import log_in_host, natively
+from geraft.threads.user_hub import log_in_user_hub, run_off_hub
 
-files.call_natively = natively
-logs.hand_over = log_in_host
+files.call_natively = run_off_hub
+logs.defer_write = log_in_user_hub

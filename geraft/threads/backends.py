@@ -1,8 +1,8 @@
-"""Native threads, and greenlets of the host's hub: two ways to carry out the same work.
+"""Thread backends: what runs the blocking work of a node, native threads or greenlets of the user hub.
 
-In an unpatched process all blocking work runs on native threads. In a monkey-patched one the code of users runs as
-greenlets of the hub in which the host works: gevent's locks, those of `logging` among them, lose wake-ups between a hub
-and native threads (gevent issue 2013), and a gevent user expects his code to run there anyway.
+In an unpatched process all blocking work runs on native threads. In a monkey-patched process user code (the app, a
+snapshot repository, receivers of signals) runs as greenlets of the user hub. Users of gevent expect that, and gevent's
+locks, including those of `logging`, lose wake-ups between a hub and native threads (gevent issue 2013).
 """
 
 from __future__ import annotations
@@ -13,54 +13,53 @@ from typing import Any, Protocol
 
 import gevent
 from gevent import monkey
-from gevent._hub_local import get_hub_if_exists
 
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError
-from geraft.threads.mailbox import Mailbox
-from geraft.threads.native import fork_generation, start_native_thread
-from geraft.threads.queues import Queue
-from geraft.threads.user_hub import host_mailbox
+from geraft.threads.native import existing_hub, fork_generation, start_native_thread
+from geraft.threads.queues import CooperativeQueue
+from geraft.threads.user_hub import user_hub_callbacks
+from geraft.threads.waiters import HubCallbacks
 
 log = Logger(__name__)
 
 
-class Threads(Protocol):
-    """What carries out blocking work."""
+class ThreadBackend(Protocol):
+    """Starts threads or greenlets for blocking work, and knows whether they can run."""
 
-    def queue(self) -> SimpleQueue[Any] | Queue:
-        """A queue for such threads to take from."""
+    def queue(self) -> SimpleQueue[Any] | CooperativeQueue:
+        """Return a queue that these threads can take from."""
 
     def start(self, run: Callable[[], None], *, name: str) -> None:
-        """Run it on a thread of its own, which keeps no interpreter from ending. Any thread; never blocks."""
+        """Run the function on a new thread that does not keep the interpreter alive. Any thread; never blocks."""
 
     @property
-    def held_up(self) -> bool:
-        """Whether none of them can go on before the caller returns."""
+    def blocked_by_caller(self) -> bool:
+        """Whether none of these threads can run before the caller returns."""
 
     @property
-    def why_silent(self) -> str:
-        """What keeps all of them from their work just now, if that can be told; else "". Any thread."""
+    def stall_reason(self) -> str:
+        """Why none of these threads runs at the moment, as a sentence; "" if they run or it is unknown. Any thread."""
 
     @property
-    def hold_caller(self) -> bool:
-        """Whether the caller himself could be one of them: then he may do such work at once, in their place."""
+    def includes_caller(self) -> bool:
+        """Whether the calling thread belongs to this backend, so that it can do the work itself."""
 
     @property
     def ident(self) -> int:
-        """The number of the native thread that they share; 0 if they share none."""
+        """Threading ident of the native thread that all of them share; 0 if they share none."""
 
     @property
     def silent_seconds(self) -> float:
-        """For how long all of them have not come to what they were given. Any thread."""
+        """Time for which none of these threads has started posted work. Any thread."""
 
 
 class NativeThreads:
-    """Threads of the operating system's, which it switches by itself."""
+    """Native threads, which the operating system switches."""
 
-    held_up = False
-    hold_caller = True
-    why_silent = ""
+    blocked_by_caller = False
+    includes_caller = True
+    stall_reason = ""
     ident = 0
     silent_seconds = 0.0
 
@@ -71,30 +70,30 @@ class NativeThreads:
         start_native_thread(run, name=name)
 
 
-NATIVE = NativeThreads()
+NATIVE_THREADS = NativeThreads()
 
-HUB_SILENT_SECONDS = 1.0
-"""For so long a hub may be busy before it is said to stand still."""
+HUB_STALLED_SECONDS = 1.0
+"""Time without progress after which a hub counts as stalled."""
 
 
-class HostGreenlets:
-    """Greenlets of the hub that the mailbox belongs to.
+class UserHubGreenlets:
+    """Greenlets of the user hub.
 
-    They are raw ones: who kills all of gevent's Greenlets at the end of a program does not mean these.
+    They are raw greenlets, because programs kill all `gevent.Greenlet` objects at their end.
     """
 
-    def __init__(self, mailbox: Mailbox) -> None:
+    def __init__(self, mailbox: HubCallbacks) -> None:
         self._mailbox = mailbox
 
-    def queue(self) -> Queue:
-        return Queue(fork_generation())
+    def queue(self) -> CooperativeQueue:
+        return CooperativeQueue(fork_generation())
 
     def start(self, run: Callable[[], None], *, name: str) -> None:
         generation = fork_generation()
 
         def guarded() -> None:
             if generation != fork_generation():
-                return  # a forked child has a copy of what waited in this hub
+                return  # a forked child inherits copies of the functions posted to this hub
             try:
                 run()
             except gevent.GreenletExit:
@@ -105,13 +104,13 @@ class HostGreenlets:
         self._mailbox.post(lambda: gevent.spawn_raw(guarded))
 
     @property
-    def held_up(self) -> bool:
+    def blocked_by_caller(self) -> bool:
         return gevent.getcurrent() is self._mailbox.hub
 
     @property
-    def hold_caller(self) -> bool:
+    def includes_caller(self) -> bool:
         hub = self._mailbox.hub
-        return get_hub_if_exists() is hub and gevent.getcurrent() is not hub
+        return existing_hub() is hub and gevent.getcurrent() is not hub
 
     @property
     def ident(self) -> int:
@@ -122,29 +121,30 @@ class HostGreenlets:
         return self._mailbox.silent_seconds
 
     @property
-    def why_silent(self) -> str:
-        if self._mailbox.silent_seconds < HUB_SILENT_SECONDS:
+    def stall_reason(self) -> str:
+        if self._mailbox.silent_seconds < HUB_STALLED_SECONDS:
             return ""
         return (
             "the hub in which the node was started stands still: a greenlet there computes or blocks, or it has ended"
         )
 
 
-def threads_of_users() -> Threads:
-    """The threads on which the code of users is to run: an app, a repository, a receiver of signals.
+def user_code_backend() -> ThreadBackend:
+    """Return the backend for user code: an app, a snapshot repository, a receiver of signals.
 
-    Raises ConfigError for a caller in a patched process on whose behalf no greenlet could run.
+    In a monkey-patched process the calling greenlet's hub becomes the user hub. Raises ConfigError for a caller without
+    a hub, and for a call from the hub itself.
     """
     if not monkey.is_module_patched("threading"):
-        return NATIVE
-    mailbox = host_mailbox()
+        return NATIVE_THREADS
+    mailbox = user_hub_callbacks()
     if mailbox is None:
         raise ConfigError(
             "this process is patched by gevent, so the app runs as greenlets of the hub in which the node is started,"
             " and this native thread has none: start the node in a greenlet, or in the main thread"
         )
-    threads = HostGreenlets(mailbox)
-    if threads.held_up:
+    threads = UserHubGreenlets(mailbox)
+    if threads.blocked_by_caller:
         raise ConfigError(
             "this process is patched by gevent, so the app runs as greenlets of the hub in which the node is started,"
             " and that hub itself makes this call, in a callback or a signal handler: start the node in a greenlet"
@@ -152,8 +152,8 @@ def threads_of_users() -> Threads:
     return threads
 
 
-def pass_on(error: BaseException) -> None:
-    """Have a Ctrl-C raised in the main greenlet: it hit one of ours only because that ran just then."""
-    hub: Any = get_hub_if_exists()
+def forward_interrupt(error: BaseException) -> None:
+    """Raise a Ctrl-C in the main greenlet: it reached one of geraft's greenlets only because that was running."""
+    hub: Any = existing_hub()
     if isinstance(error, KeyboardInterrupt) and hub is not None and hub is not gevent.getcurrent():
         hub.handle_system_error(type(error), error)

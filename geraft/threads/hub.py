@@ -1,4 +1,4 @@
-"""The node's own hub in its own native thread."""
+"""Native threads that run a gevent hub for nodes and clients: start, sharing and shutdown."""
 
 from __future__ import annotations
 
@@ -12,32 +12,38 @@ from gevent import monkey
 from gevent.event import Event as GeventEvent
 
 from geraft import files
-from geraft.common.forks import renew_grpc, use_grpc
+from geraft.common.forks import prepare_grpc, reload_grpc_after_fork
 from geraft.errors import GeraftError, GrpcHubTaken, NodeForked, NodeStopped
 from geraft.threads.inbox import Inbox
-from geraft.threads.mailbox import Mailbox
-from geraft.threads.native import fork_generation, native_ident, native_lock, start_native_thread
-from geraft.threads.user_hub import host_mailbox, let_host_log
-from geraft.threads.uwsgi import check_forks_are_told
-from geraft.threads.waiters import Waiter, fail, finish, run_for
+from geraft.threads.native import (
+    NO_THREADS_AT_EXIT,
+    RESERVE_THREADS,
+    fork_generation,
+    native_ident,
+    native_lock,
+    start_native_thread,
+)
+from geraft.threads.user_hub import flush_user_hub_logs, user_hub_callbacks
+from geraft.threads.uwsgi import check_fork_hooks
+from geraft.threads.waiters import HubCallbacks, Waiter, fail, finish, run_and_answer
 
 
 class HubThread:
-    """A native thread whose gevent hub runs a node's greenlets.
+    """A native thread with a gevent hub, in which the greenlets of a node or client run.
 
-    patched: whether the process is monkey-patched; then gRPC runs in its gevent mode, on this hub, and every gRPC
-    object must be made, used and closed in greenlets of it.
+    patched: whether the process is monkey-patched. gRPC then works in gevent mode on this hub, and every gRPC object
+    must be created, used and closed by greenlets of it.
     """
 
     def __init__(self) -> None:
         self.patched = monkey.is_module_patched("threading")
         self.hub: Any = None
         self.users = 0
-        self._mailbox: Mailbox
+        self._callbacks: HubCallbacks
         self._stop_event: GeventEvent
         self._ident = 0
         self._generation = fork_generation()
-        self._lock = native_lock()  # of what follows; held for a moment, never across a wait
+        self._lock = native_lock()  # guards the fields below; never held across a wait
         self._running = False
         self._stopped = False
         self._ended = False
@@ -45,11 +51,11 @@ class HubThread:
         self._stopping: list[Waiter] = []
 
     def start(self, timeout_seconds: float = 30.0) -> None:
-        """Start the thread and its hub; blocks until they run. Several may start it at once.
+        """Start the thread and block until its hub runs. Several threads may call this at once.
 
-        Raises NodeStopped if it can't begin, and ConfigError as check_forks_are_told.
+        Raises NodeStopped if the thread can't be started, and ConfigError as check_fork_hooks does.
         """
-        check_forks_are_told()
+        check_fork_hooks()
         started = Waiter()
         with self._lock:
             if self._running:
@@ -64,9 +70,9 @@ class HubThread:
         started.result(timeout_seconds, lambda: NodeStopped("the hub thread did not start in time"))
 
     def wait_until_started(self, timeout_seconds: float) -> bool:
-        """Whether the hub runs, at the end of a start that others have begun. Blocks the whole thread until then."""
+        """Wait for a start that another thread has begun; return whether the hub runs. Blocks the whole thread."""
         started = Waiter()
-        started.wait_natively()
+        started.block_whole_thread()
         with self._lock:
             if self._running or not self._starting:
                 return self._running
@@ -76,11 +82,11 @@ class HubThread:
     def _run(self) -> None:
         failure: BaseException | None = None
         try:
-            files.occupy_standard_descriptors()  # or the hub's own, gRPC's or a socket would stand in their place
+            files.occupy_standard_descriptors()  # else the hub, gRPC or a socket would open file descriptor 0, 1 or 2
             self.hub = gevent.get_hub()
             self._ident = native_ident()
-            # Referenced: a hub without a referenced watcher ends at once.
-            self._mailbox = Mailbox(self.hub, ref=True)
+            # ref=True: a hub without a referenced watcher ends at once.
+            self._callbacks = HubCallbacks(self.hub, ref=True)
             self._stop_event = GeventEvent()
             if self.patched:
                 self._own_grpc()
@@ -91,7 +97,7 @@ class HubThread:
             return
         _running.add(self)
         self._stop_event.wait()
-        self._mailbox.close()
+        self._callbacks.close()
         self.hub.destroy(destroy_loop=True)
         _running.discard(self)
         with self._lock:
@@ -100,7 +106,7 @@ class HubThread:
         finish(stopping, [None] * len(stopping))
 
     def _tell_started(self, failure: BaseException | None) -> None:
-        """Tell all who wait for the start. After a failure the next one may try again."""
+        """Wake all callers of start. After a failure the next call may try again."""
         with self._lock:
             starting, self._starting = self._starting, []
             self._running = failure is None
@@ -110,11 +116,13 @@ class HubThread:
             finish(starting, [None] * len(starting))
 
     def _own_grpc(self) -> None:
-        """Bind gRPC's gevent mode to this hub: it runs on this hub's thread pool (GEVENT mode is process-wide)."""
+        """Bind gRPC's gevent mode, which is process-wide, to this hub. gRPC's calls use its thread pool."""
         import grpc.experimental.gevent as grpc_gevent
 
-        use_grpc()
+        prepare_grpc()
         self.hub.threadpool.maxsize = 64
+        if NO_THREADS_AT_EXIT:
+            self.hub.threadpool.size = RESERVE_THREADS  # each gRPC call blocks one of them
         grpc_gevent.init_gevent()
 
     @property
@@ -123,9 +131,9 @@ class HubThread:
         return bool(native_ident() == self._ident)
 
     def post(self, run: Callable[..., object], *args: Any) -> None:
-        """Run it soon in the hub's own greenlet, so it must not block. Any thread."""
+        """Call the function soon in the hub's own greenlet, so it must not block. Any thread."""
         self.check()
-        self._mailbox.post(run, *args)
+        self._callbacks.post(run, *args)
 
     def check(self) -> None:
         if self._generation != fork_generation():
@@ -134,25 +142,28 @@ class HubThread:
             raise NodeStopped("the hub was stopped")
 
     def spawn(self, run: Callable[..., object], *args: Any) -> None:
-        """Run it in a new greenlet of this hub, where it may block. Any thread."""
+        """Call the function in a new greenlet of this hub, where it may block. Any thread."""
         self.post(gevent.spawn, run, *args)
 
     def call(self, run: Callable[..., Any], *args: Any, timeout_seconds: float | None = None) -> Any:
-        """Run it in a new greenlet of this hub and wait for its result, from any thread."""
+        """Call the function in a new greenlet of this hub and return its result. Any thread."""
         if self.inside:
             return run(*args)
         waiter = Waiter()
-        self.spawn(run_for, waiter, run, *args)
+        self.spawn(run_and_answer, waiter, run, *args)
         return waiter.result(
             timeout_seconds, lambda: GeraftError(f"{run.__name__} took longer than {timeout_seconds} s")
         )
 
     def inbox(self) -> Inbox:
-        """A new inbox for a loop on this hub. Own thread only."""
+        """Create an inbox for a loop on this hub. Only on the hub's thread."""
         return Inbox(self.hub)
 
     def stop(self, timeout_seconds: float = 5.0) -> bool:
-        """End the thread; True if it has ended. Any thread, several at once; not its own greenlets."""
+        """Stop the hub; return whether its thread ended in time.
+
+        Any thread, also several at once, but no greenlet of this hub.
+        """
         if self._generation != fork_generation():
             return True
         ended = Waiter()
@@ -162,58 +173,60 @@ class HubThread:
             self._stopping.append(ended)
             first, self._stopped = not self._stopped, True
         if first:
-            self._mailbox.post(self._stop_event.set)
+            self._callbacks.post(self._stop_event.set)
         return ended.wait(timeout_seconds)
 
 
 STARTING_SECONDS = 10.0
-"""For so long at most the interpreter's exit waits for a shared hub that is still starting."""
+"""Longest time for which the exit of the interpreter waits for a shared hub that is starting."""
 
 _running: set[HubThread] = set()
-"""Also those that a forked child knows from its parent."""
+"""Running hubs. In a forked child also those of its parent."""
 
 _shared: HubThread | None = None
-"""In a patched process: the one hub that gRPC's gevent mode belongs to. It stays until the process ends."""
+"""In a monkey-patched process: the hub that gRPC's gevent mode belongs to. It runs until the process ends."""
 
 _shared_lock = native_lock()
 
 
 def _renew_lock() -> None:
     global _shared_lock
-    _shared_lock = native_lock()  # whoever held it does not run in a forked child
+    _shared_lock = native_lock()  # the thread that held it does not exist in a forked child
 
 
 os.register_at_fork(after_in_child=_renew_lock)
 
 
 def acquire_hub() -> HubThread:
-    """A running hub for one node or client: its own in an unpatched process, the shared one in a patched process.
+    """Return a running hub for a node or client: one of its own, or the shared one in a monkey-patched process.
 
-    Raises GrpcHubTaken if gRPC's gevent mode already belongs to a hub of the host's: its calls would block us for ever;
-    and NodeForked, as renew_grpc.
+    Raises NodeForked as reload_grpc_after_fork does, and GrpcHubTaken if gRPC's gevent mode belongs to a hub of the
+    user's program, where geraft's calls would block for ever.
     """
     global _shared
-    renew_grpc()
+    reload_grpc_after_fork()
     if not monkey.is_module_patched("threading"):
         hub = HubThread()
         hub.start()
         return hub
 
-    host_mailbox()
+    user_hub_callbacks()
     with _shared_lock:
         if _shared is None or _shared._generation != fork_generation():
-            from grpc._cython import cygrpc  # type: ignore[attr-defined]  # says who owns gevent mode
+            # The only place that says whether gevent mode is active.
+            from grpc._cython import cygrpc  # type: ignore[attr-defined]
 
             if cygrpc.g_gevent_activated:
                 raise GrpcHubTaken(
-                    "gRPC's gevent mode already belongs to another hub of this process, where calls of ours would hang:"
-                    " start the node before anything calls grpc.experimental.gevent.init_gevent(), or leave that call"
-                    " out and let geraft make it"
+                    "gRPC's gevent mode already belongs to another hub of this process, where geraft's calls would"
+                    " hang: start the node before anything calls grpc.experimental.gevent.init_gevent(), or leave that"
+                    " call out and let geraft make it"
                 )
             _shared = HubThread()
         hub = _shared
         hub.users += 1
-    # Outside the lock: to wait in it would block the other greenlets of this thread, and so the answer to this one.
+    # Outside the lock: waiting inside it would block the thread's other greenlets, and one of them may have to finish
+    # the start.
     try:
         hub.start()
     except BaseException:
@@ -225,11 +238,11 @@ def acquire_hub() -> HubThread:
 
 
 _callers: HubThread | None = None
-"""In an unpatched process: the one hub of all its clients, as long as there are any."""
+"""In an unpatched process: the hub that all clients share, while there are any."""
 
 
-def acquire_callers_hub() -> HubThread:
-    """A running hub for one client, which it shares with all others of the process. Raises as acquire_hub."""
+def acquire_client_hub() -> HubThread:
+    """Return a running hub for one client, shared by all clients of the process. Raises as acquire_hub does."""
     global _callers
     if monkey.is_module_patched("threading"):
         return acquire_hub()
@@ -247,7 +260,7 @@ def acquire_callers_hub() -> HubThread:
 
 
 def release_hub(hub: HubThread, timeout_seconds: float = 5.0) -> bool:
-    """Give a hub back. True if its thread has ended or is shared and goes on."""
+    """Release a hub. Returns True if its thread has ended, or runs on for other users."""
     global _callers
     if hub is _shared:
         hub.users -= 1
@@ -262,11 +275,11 @@ def release_hub(hub: HubThread, timeout_seconds: float = 5.0) -> bool:
 
 
 def _park_hubs() -> None:
-    """At the interpreter's exit: let the threads of all hubs that still run wait for ever.
+    """At the exit of the interpreter: block the threads of all running hubs for ever.
 
-    A thread that the end of the interpreter finds running a greenlet is unwound on the wrong stack, and the process
-    dies of SIGSEGV. Nodes stop their own hubs, if there is time; the shared one has no owner. Runs after what they
-    register.
+    A thread that is running a greenlet when the interpreter is torn down is unwound on the wrong stack, and the process
+    dies of SIGSEGV. Nodes stop their own hubs if there is time; the shared hub has no owner. This handler runs after
+    those of the nodes.
     """
     shared = _shared
     runs = shared is not None and not shared._stopped and shared._generation == fork_generation()
@@ -276,11 +289,11 @@ def _park_hubs() -> None:
     for lock in parked:
         lock.acquire(True, 2.0)
     if shared is not None and parked:
-        let_host_log()
+        flush_user_hub_logs()
 
 
 def _park(hub: HubThread) -> Any:
-    """A lock that is free once the hub's thread waits; None if that ends by itself."""
+    """Block the hub's thread for ever. Return a lock that is free once it blocks, or None if the thread has ended."""
     if hub._stopped or hub._generation != fork_generation():
         return None
     parked, for_ever = native_lock(), native_lock()

@@ -1,4 +1,4 @@
-"""What a loop on a hub has to do."""
+"""The input queue of an event loop that runs in a hub."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from geraft.threads.native import native_ident
 
 
 class Inbox:
-    """What a loop on a hub has to do: filled by any thread, emptied by the loop, which is woken once per batch.
+    """Input of a loop in a hub: filled by any thread, emptied by the loop, which is woken once per batch.
 
-    Made, waited for and closed in the hub's thread.
+    Created, waited for and closed in the hub's thread.
     """
 
     def __init__(self, hub: Any) -> None:
@@ -27,32 +27,33 @@ class Inbox:
         self._watcher.start(self._wake)
 
     def put(self, *items: Any) -> None:
-        """Any thread; never blocks."""
+        """Add items and wake the loop. Any thread; never blocks."""
         self.items.extend(items)
         if not self._awake:
             inside = native_ident() == self._ident
-            self._awake = True  # only now: a signal handler may raise after any call, and then nobody would be woken
+            # Set last: a signal handler may raise after any call, and the loop would then never be woken.
+            self._awake = True
             try:
                 if inside:
-                    self._hub.loop.run_callback(self._wake)  # without a call of the system's
+                    self._hub.loop.run_callback(self._wake)  # saves a system call
                 else:
                     self._watcher.send()
             except ValueError:
                 pass  # the hub has ended
 
     def wake(self) -> None:
-        """Let the loop look at what was put quietly. Any thread."""
+        """Have the loop process items of put_without_waking. Any thread."""
         if not self._awake:
             self._awake = True
             self._watcher.send()
 
-    def put_quietly(self, item: Any) -> None:
-        """For news that can wait for other news, at the latest for the next tick. Any thread."""
+    def put_without_waking(self, item: Any) -> None:
+        """Add an item that can wait for the next one, at the latest for the next tick. Any thread."""
         self.items.append(item)
 
     def wait(self) -> None:
-        """Block the calling greenlet, the loop, until something was put."""
-        self._awake = False  # before the look: whatever is put from now on wakes us again
+        """Block the calling greenlet, which is the loop, until there are items."""
+        self._awake = False  # before the check: a put after this line wakes the loop again
         while not self.items:
             self._greenlet = gevent.getcurrent()
             try:
@@ -66,9 +67,10 @@ class Inbox:
             self._greenlet.switch()
 
     def close(self) -> list[Any]:
-        """Take nothing any more; what nobody has taken, once. Whoever puts after this takes it back.
+        """Stop the inbox and return the items that the loop has not taken, at the first call only.
 
-        So each item is seen by the loop, or by who closes, or by who put it, and by one of them only.
+        A thread that puts an item later finds the inbox closed and calls take_back. So each item is handled once: by
+        the loop, by the caller of close, or by the thread that put it.
         """
         left: list[Any] = []
         if not self.closed:
@@ -81,7 +83,7 @@ class Inbox:
         return left
 
     def take_back(self, item: Any) -> bool:
-        """After a put into what was closed by then: whether the item is still the putter's own. Any thread."""
+        """After a put into a closed inbox: remove the item and return whether it was still there. Any thread."""
         while True:
             try:
                 self.items.remove(item)

@@ -1,68 +1,75 @@
-"""Threads, locks and the clock of the operating system, whatever the host has patched; and the count of forks."""
+"""Native threads, locks and the monotonic clock, unaffected by gevent's monkey-patching; and the fork counter."""
 
 from __future__ import annotations
 
 import os
 import sys
-import time
+import threading
+from _queue import SimpleQueue  # gevent replaces queue.SimpleQueue
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from gevent import monkey
+from gevent._hub_local import get_hub_if_exists
 
+from geraft.common import platform
 from geraft.common.logs import Logger
+from geraft.common.platform import LISTS_THREADS, thread_exists
 from geraft.errors import NodeStopped
 
 log = Logger(__name__)
 
 native_lock = monkey.get_original("_thread", "allocate_lock")
-"""A lock of the operating system's, whatever the host has patched."""
+"""`threading.Lock` as the operating system has it, also in a monkey-patched process."""
 
 native_rlock = monkey.get_original("_thread", "RLock")
-"""The same, which its holder may take again."""
+"""`threading.RLock`, likewise."""
 
 native_ident = monkey.get_original("_thread", "get_ident")
 
-native_id = monkey.get_original("_thread", "get_native_id")
-"""The number that the operating system has for the calling thread; in a main thread that of the process, on Linux."""
+native_thread_id = monkey.get_original("_thread", "get_native_id")
+"""The operating system's id of the calling thread. On Linux the main thread's id is the process id."""
 
-monotonic: Callable[[], float] = (
-    partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
-)
-"""The one clock of deadlines, elections and leases. It goes on while the machine sleeps, as the other machines do;
-time.monotonic stands still then, and a leader that woke up would believe in its lease."""
+existing_hub: Callable[[], Any] = get_hub_if_exists
+"""Return the gevent hub of the calling thread, or None. The public `gevent.get_hub()` would create one."""
+
+monotonic = platform.monotonic
+"""The clock of deadlines, elections and leases. It counts the time for which the machine is suspended."""
 
 _start_new_thread = monkey.get_original("_thread", "start_new_thread")
 
 _own_threads: dict[int, int] = {}
-"""The native threads that run for us: their numbers in the interpreter, and in the operating system."""
+"""Running threads of geraft: threading ident -> operating system id."""
 
 _ending: set[int] = set()
-"""The system's numbers of threads that have run for us, and may not be gone yet."""
+"""Operating system ids of geraft's threads that have left the interpreter but may still exist."""
 
 ENDING_COUNT_MAX = 256
-"""The most of them that are remembered before we look which are gone."""
+"""Size of _ending above which ids of threads that are gone are removed."""
 
 ENDING_SECONDS_MAX = 0.5
-"""For so long at most a fork waits for them."""
+"""Longest time for which a fork waits for ending threads."""
 
 _sleep = monkey.get_original("time", "sleep")
 
-
-def _is_gone(id: int) -> bool:
-    return not os.path.exists(f"/proc/self/task/{id}")
+ENDING_SECONDS = 0.01
+"""How long a fork waits for them where the system does not list the threads of a process."""
 
 
 def _let_threads_end() -> None:
-    """Before a fork: wait until those that have left the interpreter are gone.
+    """Before a fork: wait until threads that have left the interpreter are gone.
 
-    On its last way each holds greenlet's lock for a moment. A child that is forked just then would find it held for
-    ever, and hang when it exits.
+    An ending thread holds greenlet's lock for a moment. A child forked at that moment would inherit the lock as held
+    for ever, and hang at its exit.
     """
+    if not LISTS_THREADS:
+        if _ending:
+            _ending.clear()
+            _sleep(ENDING_SECONDS)
+        return
     deadline = monotonic() + ENDING_SECONDS_MAX
     for id in list(_ending):
-        while not _is_gone(id) and monotonic() < deadline:
+        while thread_exists(id) and monotonic() < deadline:
             _sleep(0.0005)
         _ending.discard(id)
 
@@ -70,51 +77,125 @@ def _let_threads_end() -> None:
 _fork_lock = native_lock()
 
 _forks = 0
-"""How often this process descends from a fork since geraft was imported."""
+"""Number of forks between the process that imported geraft and this one."""
 
 
 def _count_fork() -> None:
     global _forks, _fork_lock
     _forks += 1
-    _fork_lock = native_lock()  # whoever held it does not run here
+    _fork_lock = native_lock()  # the thread that held it does not exist here
     _own_threads.clear()
     _ending.clear()
+    _reserve.forget()
 
 
 os.register_at_fork(before=_let_threads_end, after_in_child=_count_fork)
 
 
 def fork_generation() -> int:
-    """Changes in a forked child: what was started under another number does not run here."""
+    """Return a number that differs in every forked child.
+
+    An object made under another number belongs to the parent, and its threads do not run here.
+    """
     return _forks
 
 
 def fork_lock() -> Any:
-    """A lock for what is made anew in a forked child. Nobody of the parent holds it there."""
+    """Return a lock for objects that a forked child makes anew. It is always free right after the fork."""
     return _fork_lock
 
 
 def on_own_thread() -> bool:
-    """Whether the caller runs on a native thread that was started here."""
+    """Whether the caller runs on a native thread started by start_native_thread."""
     return native_ident() in _own_threads
 
 
 def own_threads() -> dict[int, int]:
-    """The native threads that were started here: by the system's number of each, that in the interpreter."""
+    """Return geraft's running native threads: operating system id -> threading ident."""
     return {id: ident for ident, id in list(_own_threads.items())}
 
 
-def start_native_thread(run: Callable[[], None], *, name: str) -> None:
-    """Start a thread of the operating system's, whatever the host has patched. The interpreter never waits for it.
+NO_THREADS_AT_EXIT = sys.version_info[:2] == (3, 12)
+"""Whether this Python starts no threads in atexit handlers. Early 3.12 releases stop even before the first one."""
+_starts_none = False
 
-    What `run` raises is logged, so it should handle its own. Raises NodeStopped if no thread can be started. From
-    Python 3.12 on that is so once the interpreter is ending, in atexit handlers too.
+
+def interpreter_is_ending() -> bool:
+    """Whether the interpreter is shutting down and refuses new threads.
+
+    Releases differ in when that begins, so this starts a thread to find out.
+    """
+    global _starts_none
+    if not _starts_none and getattr(threading, "_SHUTTING_DOWN", True):
+        try:
+            _start_new_thread(int, ())
+        except RuntimeError:
+            _starts_none = True
+    return _starts_none
+
+
+RESERVE_THREADS = 4
+"""Threads kept in reserve for the end of the interpreter. Each is reused when its work is done."""
+
+
+class _Reserve:
+    """Native threads started early, for work that begins when the interpreter starts no more threads."""
+
+    def __init__(self) -> None:
+        self.forget()
+
+    def forget(self) -> None:
+        """In a forked child: drop the parent's threads, which do not run here."""
+        self._lock = native_lock()
+        self._work: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        self._free = 0
+        self._made = False
+
+    def make(self) -> None:
+        """Start the threads, once per process. Never blocks."""
+        with self._lock:
+            if self._made:
+                return
+            self._made = True
+        for _ in range(RESERVE_THREADS):
+            try:
+                _start_new_thread(self._wait, ())
+            except RuntimeError:
+                return
+            with self._lock:
+                self._free += 1
+
+    def run(self, run: Callable[[], None]) -> bool:
+        """Run it on a free thread; return False if there is none. Never blocks."""
+        with self._lock:
+            if not self._free:
+                return False
+            self._free -= 1
+        self._work.put(run)
+        return True
+
+    def _wait(self) -> None:
+        while True:
+            self._work.get()()
+            _ending.discard(native_thread_id())  # the thread lives on
+            with self._lock:
+                self._free += 1
+
+
+_reserve = _Reserve()
+
+
+def start_native_thread(run: Callable[[], None], *, name: str) -> None:
+    """Start a native thread, also in a monkey-patched process. It does not keep the interpreter from exiting.
+
+    Exceptions of `run` are logged. Raises NodeStopped if no thread can be started. While the interpreter shuts down, up
+    to RESERVE_THREADS functions run on threads in reserve.
     """
 
     def guarded() -> None:
-        ident, id = native_ident(), native_id()
+        ident, id = native_ident(), native_thread_id()
         _own_threads[ident] = id
-        _ending.discard(id)  # it was another's
+        _ending.discard(id)  # the system reuses ids
         try:
             run()
         except SystemExit:
@@ -124,11 +205,14 @@ def start_native_thread(run: Callable[[], None], *, name: str) -> None:
                 log.exception("thread %s died", name)
         finally:
             if len(_ending) >= ENDING_COUNT_MAX:
-                _ending.difference_update([each for each in list(_ending) if _is_gone(each)])
+                _ending.difference_update([each for each in list(_ending) if not thread_exists(each)])
             _ending.add(id)
             _own_threads.pop(ident, None)
 
+    if NO_THREADS_AT_EXIT:
+        _reserve.make()
     try:
         _start_new_thread(guarded, ())
     except RuntimeError as error:
-        raise NodeStopped(f"{name} can't begin: {error}") from None
+        if not (interpreter_is_ending() and _reserve.run(guarded)):
+            raise NodeStopped(f"{name} can't start: {error}") from None

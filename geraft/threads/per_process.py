@@ -1,4 +1,4 @@
-"""What each process has for itself, made at its first use there: a web application's node or client, for one."""
+"""Objects that each process creates for itself at their first use, such as the node or client of a web application."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from geraft.threads.single_flight import SingleFlight
 T = TypeVar("T")
 
 
-class OfOneProcess:
-    """What can't be sent to another process, and says what to do there in its place."""
+class ProcessBound:
+    """An object that can't be sent to another process. Pickling it raises TypeError and says what to do instead."""
 
     def __copy__(self) -> Self:
         other = object.__new__(type(self))
@@ -28,20 +28,23 @@ class OfOneProcess:
 
 
 class ProcessLocal(Generic[T]):
-    """Holds one object in a process, for all its threads and greenlets; a forked child starts without one."""
+    """Holds one object per process, for all its threads and greenlets. A forked child starts without one."""
 
     def __init__(self) -> None:
-        self._made: tuple[int, T] | None = None  # with the generation of forks that it belongs to
+        self._made: tuple[int, T] | None = None  # with the fork_generation() in which it was made
         self._making = SingleFlight()
         self._inherited: list[T] = []
 
     def made(self) -> T | None:
-        """The object of this process if it was made, else None."""
+        """Return the object of this process, or None if there is none yet."""
         made = self._made
         return made[1] if made is not None and made[0] == fork_generation() else None
 
     def get(self, make: Callable[[], T]) -> T:
-        """The object of this process; the first who asks makes it. Blocks its caller alone; raises what make does."""
+        """Return the object of this process; the first caller creates it with `make`, the others wait.
+
+        Blocks only the calling greenlet. Raises what `make` raises.
+        """
         while True:
             made = self._made
             if made is not None and made[0] == fork_generation():
@@ -53,26 +56,27 @@ class ProcessLocal(Generic[T]):
     def _make(self, make: Callable[[], T], outcome: list[T]) -> None:
         generation = fork_generation()
         made = self._made
-        if made is not None and made[0] == generation:  # since we looked
+        if made is not None and made[0] == generation:  # made since the check in get
             outcome.append(made[1])
             return
         outcome.append(make())
         if generation != fork_generation():
-            return  # in a forked child gevent lets a copy of the greenlet that makes the parent's run on
+            return  # gevent continues a copy of the greenlet that makes the parent's object in a forked child
         if made is not None:
-            self._inherited.append(made[1])  # the parent's: never touched, not even to be let go of
+            self._inherited.append(made[1])  # the parent's object is never touched, and never freed, in a child
         self._made = generation, outcome[0]
 
 
 class PerProcess(Generic[T]):
-    """Makes an object on its first use in a process, one for all threads, and another one in a forked child.
+    """Creates an object at its first use in a process: one for all threads, and another one in a forked child.
 
         node = PerProcess(lambda: RaftNode(...).start())
         node.get().apply(b"deposit 10")
 
-    A web application is imported where it does not serve: by a reloader's parent, by a management command, by a master
-    that forks its workers. A node or a client must live in the process that uses it, so it is made there, by the first
-    request. make: gives the object; what it raises reaches the caller of get(), and the next call tries again.
+    A web application is also imported where it serves no requests: by the parent of a reloader, by a management
+    command, by a master that forks its workers. A node or a client must live in the process that uses it, so the first
+    request creates it. make: returns the object. What it raises reaches the caller of get(), and the next call tries
+    again.
     """
 
     def __init__(self, make: Callable[[], T]) -> None:
@@ -80,9 +84,9 @@ class PerProcess(Generic[T]):
         self._local: ProcessLocal[T] = ProcessLocal()
 
     def get(self) -> T:
-        """The object of this process; blocks its caller alone while it is being made."""
+        """Return the object of this process. Blocks only the calling greenlet while the object is created."""
         return self._local.get(self._make)
 
     def made(self) -> T | None:
-        """The object of this process if it was made, else None; never makes one. For what runs at the end."""
+        """Return the object of this process, or None. Never creates one: for code that runs at exit."""
         return self._local.made()

@@ -1,4 +1,4 @@
-"""Threads that many workers of a process share: made when needed, and kept."""
+"""A thread pool that the workers of many nodes in one process share."""
 
 from __future__ import annotations
 
@@ -7,48 +7,53 @@ from collections.abc import Callable
 from typing import Any
 
 from geraft.common.logs import Logger
-from geraft.threads.backends import NATIVE, Threads
+from geraft.errors import NodeStopped
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.native import native_lock
-from geraft.threads.queues import Queue
-from geraft.threads.yield_timer import Turns
+from geraft.threads.queues import CooperativeQueue
+from geraft.threads.yield_timer import YieldTimer
 
 log = Logger(__name__)
 
 
-class Pool:
-    """Runs what it is given on at most threads_max threads, native ones or those that run_on names.
+class ThreadPool:
+    """Runs functions on at most threads_max threads, started when needed and kept.
 
-    They keep no interpreter from ending.
+    The threads are native or those of use_backend. They do not keep the interpreter from exiting.
     """
 
     def __init__(self, name: str, threads_max: int) -> None:
         self._name = name
         self._threads_max = threads_max
-        self._kind: Threads = NATIVE
-        self._work: SimpleQueue[Any] | Queue = SimpleQueue()
+        self._kind: ThreadBackend = NATIVE_THREADS
+        self._work: SimpleQueue[Any] | CooperativeQueue = SimpleQueue()
         self._lock = native_lock()
         self._threads = 0
         self._idle = 0
         self._ending = False
 
-    def run_on(self, threads: Threads) -> None:
-        """Before anything is submitted: have the work done on threads of this kind."""
+    def use_backend(self, threads: ThreadBackend) -> None:
+        """Run the work on threads of this backend. Before the first submit."""
         self._kind = threads
         self._work = threads.queue()
 
     @property
-    def held_up(self) -> bool:
-        """Whether nothing of its work can go on before the caller returns."""
-        return self._kind.held_up
+    def blocked_by_caller(self) -> bool:
+        """Whether none of the pool's threads can run before the caller returns."""
+        return self._kind.blocked_by_caller
 
     @property
-    def why_silent(self) -> str:
-        return self._kind.why_silent
+    def stall_reason(self) -> str:
+        return self._kind.stall_reason
 
     def submit(self, run: Callable[[], object]) -> None:
-        """Run it soon; what it raises is logged. Any thread; never blocks."""
+        """Run the function soon; its errors are logged. Any thread; never blocks.
+
+        Raises NodeStopped if no thread can be started.
+        """
         with self._lock:
-            # Work that waits for a thread counts as one that is no longer idle, so each submit finds one or makes one.
+            # _idle is negative by the number of functions that wait for a thread. So each submit finds a thread or
+            # starts one.
             self._idle -= 1
             make_one = self._idle < 0 and self._threads < self._threads_max
             if make_one:
@@ -56,63 +61,73 @@ class Pool:
                 self._idle += 1
         self._work.put(run)
         if make_one:
-            self._kind.start(self._run, name=self._name)
+            try:
+                self._kind.start(self._run, name=self._name)
+            except NodeStopped:
+                with self._lock:
+                    self._threads -= 1
+                    self._idle -= 1
+                    if not self._threads:
+                        raise
 
     @property
-    def crowded(self) -> bool:
-        """Whether work waits for a thread, and none more may be made."""
+    def has_backlog(self) -> bool:
+        """Whether functions wait for a thread and the pool has as many as it may."""
         return self._idle < 0
 
-    def give_way(self, run: Callable[[], object]) -> bool:
-        """Run it again after what waits for a thread; False if nothing does. For who runs on a thread of the pool."""
+    def resubmit_if_busy(self, run: Callable[[], object]) -> bool:
+        """Submit the function again if others wait for a thread; return whether it did.
+
+        Only for functions that run on a thread of the pool.
+        """
         with self._lock:
             if self._idle >= 0 or self._ending:
                 return False
             self._idle -= 1
-            self._work.put(run)  # within the lock, so that it does not land behind the end
+            self._work.put(run)  # within the lock: end_soon must not put the end before it
             return True
 
     def _run(self) -> None:
-        turns = Turns()
+        yield_timer = YieldTimer()
         while True:
             run = self._work.get()
             if run is None:
-                self._work.put(None)  # for the next thread
+                self._work.put(None)  # ends the next thread
                 return
             try:
                 run()
-            except BaseException:  # the thread works for others too
+            except BaseException:  # the thread also serves others
                 log.exception("work of %s failed", self._name)
             del run
             with self._lock:
                 self._idle += 1
             if not self._work.empty():
-                turns.take()
+                yield_timer.yield_if_due()
 
     def end_soon(self) -> None:
-        """Let the threads end once all that was submitted is done; never waits."""
+        """Have the threads end after all submitted functions. Never waits."""
         with self._lock:
             self._ending = True
             self._work.put(None)
 
 
-class Strand:
-    """A queue whose items are worked off on a pool's threads, in order and one at a time: no thread waits for them.
+class SerialQueue:
+    """A queue whose items are processed in order, one at a time, on threads of a pool.
 
-    Stands where a SimpleQueue does. work_off: takes items until none is left, or until shall_give_way; called on one
-    thread at a time. A strand that always has more to do holds no thread for itself: whatever else waits for one gets
-    its turn between two items.
+    An empty queue occupies no thread. Has the methods of a SimpleQueue that workers use. process: takes items until
+    there are none or should_yield is true; runs on one thread at a time. A queue that is never empty gives up its
+    thread after an item if others wait for one.
     """
 
-    def __init__(self, pool: Pool, work_off: Callable[[], None]) -> None:
+    def __init__(self, pool: ThreadPool, process: Callable[[], None]) -> None:
         self._pool = pool
-        self._work_off = work_off
+        self._work_off = process
         self._queue: SimpleQueue[Any] = SimpleQueue()
         self._lock = native_lock()
         self._busy = False
 
     def put(self, item: Any) -> None:
-        """Any thread; never blocks."""
+        """Add an item. Any thread; never blocks."""
         self._queue.put(item)
         with self._lock:
             if self._busy:
@@ -124,22 +139,22 @@ class Strand:
         while True:
             try:
                 self._work_off()
-            except BaseException:  # of one item: the others still wait, and nobody else would come for them
-                log.exception("an item could not be worked off")
+            except BaseException:  # an error of one item must not stop the others
+                log.exception("an item of a queue failed")
             with self._lock:
                 if self._queue.empty():
                     self._busy = False
                     return
-            if self._pool.give_way(self._run):
+            if self._pool.resubmit_if_busy(self._run):
                 return
 
     @property
-    def shall_give_way(self) -> bool:
-        """Whether others wait for a thread. For who works off, after an item."""
-        return self._pool.crowded
+    def should_yield(self) -> bool:
+        """Whether to stop after this item, because others wait for a thread. For `process`."""
+        return self._pool.has_backlog
 
     def get_nowait(self) -> Any:
-        """The next item; raises Empty. For who works off."""
+        """Return the next item or raise Empty. For `process`."""
         return self._queue.get_nowait()
 
     def qsize(self) -> int:

@@ -1,4 +1,4 @@
-"""A queue and a lock that block only who waits, a native thread or a greenlet of any hub."""
+"""A queue and a lock for native threads and greenlets of any hub: they block only the caller that waits."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from geraft.threads.native import fork_generation
 from geraft.threads.waiters import Waiter, finish
 
 
-class Queue:
-    """A queue that blocks only who takes from it, a native thread or a greenlet of any hub. Filled by any thread.
+class CooperativeQueue:
+    """A queue that native threads and greenlets of any hub may take from. A waiting greenlet does not block its thread.
 
-    Has the methods of a SimpleQueue that we use, which is faster where all who take are native threads.
-    generation: of forks in which it is taken from. gevent lets copies of all greenlets run on in a forked child, where
-    the work is not theirs: get() ends them.
+    Has the methods of SimpleQueue that geraft uses; SimpleQueue is faster where only native threads take. generation:
+    fork_generation() of the process whose threads take the items. gevent continues copies of all greenlets in a forked
+    child, where the work is not theirs: get() ends them.
     """
 
     def __init__(self, generation: int | None = None) -> None:
@@ -27,7 +27,7 @@ class Queue:
         self._generation = generation
 
     def put(self, item: Any) -> None:
-        """Never blocks."""
+        """Add an item. Any thread; never blocks."""
         self._items.append(item)
         self._wake_one()
 
@@ -35,14 +35,14 @@ class Queue:
         try:
             taker = self._takers[0]
         except IndexError:
-            return  # whoever comes next looks before it waits
-        # Woken first and forgotten then: a signal handler may raise in between, and the next item wakes it again.
-        with contextlib.suppress(RuntimeError):  # another thread was faster
+            return  # a later taker checks for items before it waits
+        # Woken before it is removed: if a signal handler raises between the two, the next item wakes it again.
+        with contextlib.suppress(RuntimeError):  # another thread has woken it
             finish([taker], [None])
         self._forget(taker)
 
     def get(self, timeout: float | None = None) -> Any:
-        """The next item; blocks until there is one. Raises Empty after `timeout` seconds."""
+        """Return the next item; block until there is one. Raises Empty after `timeout` seconds."""
         while True:
             if self._generation is not None and self._generation != fork_generation():
                 raise gevent.GreenletExit
@@ -51,11 +51,11 @@ class Queue:
             except IndexError:
                 taker = Waiter()
             else:
-                if self._items and self._takers:  # two who put at once may have woken the same one
+                if self._items and self._takers:  # two concurrent puts may have woken the same taker
                     self._wake_one()
                 return item
             self._takers.append(taker)
-            if self._items:  # put before anybody could see us wait
+            if self._items:  # put before the taker was registered
                 self._leave(taker)
                 continue
             woken = False
@@ -70,7 +70,7 @@ class Queue:
                 raise Empty
 
     def _leave(self, taker: Waiter) -> None:
-        """Wait no longer. Who was woken meanwhile, by an item that he may not take, wakes the next one in his place."""
+        """Stop waiting. A taker that was woken meanwhile passes the wake-up on, because it takes no item."""
         self._forget(taker)
         if self._items:
             self._wake_one()
@@ -82,11 +82,11 @@ class Queue:
             except IndexError:
                 continue  # another thread changed the queue meanwhile
             except ValueError:
-                pass  # it is out already
+                pass  # removed already
             return
 
     def get_nowait(self) -> Any:
-        """The next item; raises Empty."""
+        """Return the next item or raise Empty."""
         try:
             return self._items.popleft()
         except IndexError:
@@ -99,11 +99,11 @@ class Queue:
         return not self._items
 
 
-class Lock:
-    """A lock that may be held across a wait: it blocks only who waits for it, a native thread or a greenlet."""
+class CooperativeLock:
+    """A lock that may be held across a wait. A waiting greenlet does not block its thread."""
 
     def __init__(self) -> None:
-        self._free = Queue()
+        self._free = CooperativeQueue()
         self._free.put(None)
 
     def __enter__(self) -> None:

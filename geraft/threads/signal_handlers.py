@@ -1,7 +1,8 @@
-"""Exceptions that the host's signal handlers raise, which hit whatever the main thread does just then.
+"""Recognises exceptions that a signal handler of the user's program has raised.
 
-In a patched process that may be users' code and ours, on a greenlet of the node's: a soft time limit that was meant for
-a view strikes the app. It says nothing of the command that the app had in hand.
+Such an exception strikes whatever the main thread is running. In a monkey-patched process that may be the app, or a
+greenlet of the node: a soft time limit meant for a web request can hit the application of a log entry. The exception
+then says nothing about the command.
 """
 
 from __future__ import annotations
@@ -13,19 +14,19 @@ from typing import Any
 from gevent import monkey
 
 CHAIN_MAX = 10
-"""So many exceptions are looked at, each raised while the one before was handled."""
+"""Length of the chain of exceptions (`__cause__`, `__context__`) that is searched."""
 
 
 def raised_by_signal_handler(error: BaseException | None) -> bool:
-    """Whether a signal handler raised it, or what it was raised in place of. Slow, so only for what went wrong."""
+    """Whether a signal handler raised the exception, or one that led to it. Slow, so only for failures."""
     if isinstance(error, KeyboardInterrupt):
         return True
-    # In other processes handlers run in the main thread, and users' code on others.
+    # In an unpatched process handlers run in the main thread, and user code on other threads.
     return monkey.is_module_patched("threading") and passed_signal_handler(error)
 
 
 def passed_signal_handler(error: BaseException | None) -> bool:
-    """The same, of what was raised in a thread that may be the main one."""
+    """The same for an exception that may have been raised in the main thread."""
     handlers = {_code_of(signal.getsignal(number)) for number in signal.valid_signals()} - {None}
     for _ in range(CHAIN_MAX):
         if error is None or not handlers:
@@ -40,7 +41,7 @@ def passed_signal_handler(error: BaseException | None) -> bool:
 
 
 def _code_of(handler: Any) -> CodeType | None:
-    """What runs when the handler is called: of a function, a method, a partial of one, or an object that is called."""
+    """Return the code that runs when the handler is called: a function, method, partial or callable object."""
     handler = getattr(handler, "func", handler)
     code: CodeType | None = getattr(handler, "__code__", None)
     if code is None and callable(handler):

@@ -1,4 +1,4 @@
-"""One caller does what several want at the same moment, and the others wait for its end."""
+"""Concurrent callers that need the same work done share one execution of it."""
 
 from __future__ import annotations
 
@@ -9,26 +9,27 @@ from geraft.threads.waiters import Waiter, finish
 
 
 class SingleFlight:
-    """Has work done by the first who wants it. Any thread, any greenlet; a forked child starts anew.
+    """Runs work once for all concurrent callers: the first caller runs it, the others wait. Any thread or greenlet.
 
-    No lock is held meanwhile: the work may switch greenlets, and the next one to take the lock would stop the thread in
-    which both run.
+    No lock is held during the work. The work may switch greenlets, and another greenlet of the thread that asks for the
+    lock would block that thread for ever. In a forked child the work begins anew.
     """
 
     def __init__(self) -> None:
         self._flight: tuple[int, list[Waiter]] | None = None
 
     def run(self, work: Callable[[], object], patience_seconds: float | None = None) -> bool:
-        """Do the work, and give True; or block until somebody who is at it has ended, one way or another: then False.
+        """Run the work and return True, or wait for another caller's execution and return False.
 
-        patience_seconds: who waits for so long gets False as well. Raises what the work does.
+        The other execution may have failed. patience_seconds: longest wait. Raises what the work raises.
         """
         waiter = Waiter()
         mine: tuple[int, list[Waiter]] | None = None
         try:
             with fork_lock():
                 generation = fork_generation()
-                if self._flight is None or self._flight[0] != generation:  # or the parent was at it
+                # An execution of another generation belongs to the parent process.
+                if self._flight is None or self._flight[0] != generation:
                     mine = self._flight = generation, []
                 else:
                     self._flight[1].append(waiter)

@@ -1,13 +1,12 @@
-"""Notices, from a native thread of its own, that a hub stands still, or that nobody gets the interpreter.
+"""Stall detection: a native thread reports hubs that make no progress, and threads that hold the interpreter lock.
 
-It looks four times a second and costs nothing in between: whoever works in a hub notes now and then that it turns.
+It checks four times a second. A watched hub only notes when it will run next.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-import resource
 import sys
 import time
 import traceback
@@ -18,18 +17,27 @@ from gevent import monkey
 from gevent.hub import Hub
 
 from geraft.common.logs import Logger
+from geraft.common.platform import context_switches
 from geraft.errors import NodeStopped
-from geraft.threads.backends import NATIVE, Threads
-from geraft.threads.native import fork_generation, monotonic, native_id, native_lock, own_threads, start_native_thread
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
+from geraft.threads.native import (
+    fork_generation,
+    monotonic,
+    native_lock,
+    native_thread_id,
+    own_threads,
+    start_native_thread,
+)
 
 log = Logger(__name__)
 
-LOOK_SECONDS = 0.25
+CHECK_SECONDS = 0.25
 STALL_SECONDS = 0.5
-"""For so long at least a hub or all threads must have stood still to be told of."""
+"""Shortest time without progress that is reported."""
 FRAMES_MAX = 20
 SWITCHES_MIN = 5
-"""A thread that waits for the interpreter looks every sys.getswitchinterval(), 200 times a second."""
+"""Voluntary context switches that show that the detector's thread waited for the interpreter lock. A waiting thread
+wakes up every sys.getswitchinterval(), 200 times a second."""
 SENTENCES = {
     "hub": "the hub of a node",
     "app": "the hub in which the app runs",
@@ -42,11 +50,11 @@ _sleep = monkey.get_original("time", "sleep")
 
 
 class Stall(NamedTuple):
-    """Something stood still. seconds: so far.
+    """A hub, the interpreter or the process made no progress for `seconds`, so far.
 
-    what: "hub" (the node's own, with its heartbeats), "app" (in a process patched by gevent, the hub in which the app
-    runs), "interpreter" (a thread did not let go of it, so no other one could run) or "process" (it was halted, or got
-    no processor). stack: of who held it, as Python prints it; "" if that can't be told.
+    what: "hub" (the node's own, which sends its heartbeats), "app" (the user hub of a monkey-patched process, where the
+    app runs), "interpreter" (a thread held the interpreter lock) or "process" (it was stopped, or got no CPU time).
+    stack: of the thread that caused it, as Python prints it; "" if unknown.
     """
 
     what: str
@@ -54,153 +62,155 @@ class Stall(NamedTuple):
     stack: str
 
 
-class Pulse:
-    """One hub as it is watched: whoever works there beats, which costs as much as reading a clock.
+class WatchedHub:
+    """A node's hub, and the threads of its app, as the detector sees them.
 
-    thread: the hub's. stalled: told once of each stall, in the watch's thread. app_threads: on which the app runs.
-    pause_seconds: what is no stall, if that is more than STALL_SECONDS.
+    thread: ident of the hub's thread. stalled: called once per stall, in the detector's thread. app_threads: where the
+    app runs. pause_seconds: longest pause that is no stall; at least STALL_SECONDS.
     """
 
     def __init__(
         self,
         thread: int,
         stalled: Callable[[Stall], None],
-        app_threads: Threads = NATIVE,
+        app_threads: ThreadBackend = NATIVE_THREADS,
         pause_seconds: float = STALL_SECONDS,
     ) -> None:
         self.thread = thread
         self.stalled = stalled
         self.app_threads = app_threads
-        self.bear(pause_seconds)
-        self.told: set[str] = set()  # of the stalls that last
+        self.allow_pause(pause_seconds)
+        self.reported: set[str] = set()  # kinds of stalls that go on
         self.beat(0.0)
 
-    def bear(self, pause_seconds: float) -> None:
-        """From now on this is no stall. Any thread."""
+    def allow_pause(self, pause_seconds: float) -> None:
+        """Set the longest pause that is no stall. Any thread."""
         self.stall_seconds = max(pause_seconds, STALL_SECONDS)
 
     def beat(self, again_seconds: float) -> None:
-        """The hub turns, and will beat again after so long. Hub only."""
+        """Note that the hub runs, and will call this again within so many seconds. Only in the hub."""
         self._due = monotonic() + again_seconds
 
     def silent_seconds(self, now: float) -> float:
-        """For how long it has been expected. Any thread."""
+        """Time by which the hub's next call of `beat` is late. Any thread."""
         return now - self._due
 
 
-class Watch:
-    """The thread that looks after all pulses of this process; it runs as long as there are any."""
+class StallDetector:
+    """Checks all watched hubs of the process on one native thread, which runs while there are any."""
 
     def __init__(self) -> None:
         self._lock = native_lock()
-        self._pulses: list[Pulse] = []
+        self._hubs: list[WatchedHub] = []
         self._generation = fork_generation()
-        self._runs = False
+        self._running = False
 
-    def add(self, pulse: Pulse) -> None:
-        """Any thread. Where no thread can be started any more, nobody watches."""
+    def add(self, hub: WatchedHub) -> None:
+        """Watch the hub. Any thread. Without effect if no thread can be started any more."""
         with self._lock:
-            if self._generation != fork_generation():  # the thread of the parent's does not run here
-                self._generation, self._runs, self._pulses = fork_generation(), False, []
-            self._pulses = [*self._pulses, pulse]
-            starts, self._runs = not self._runs, True
+            if self._generation != fork_generation():  # the parent's thread does not run in a forked child
+                self._generation, self._running, self._hubs = fork_generation(), False, []
+            self._hubs = [*self._hubs, hub]
+            starts, self._running = not self._running, True
         if starts:
             try:
-                start_native_thread(self._run, name="geraft watch")
+                start_native_thread(self._run, name="geraft stall detector")
             except NodeStopped:
-                self._runs = False
+                self._running = False
 
-    def discard(self, pulse: Pulse) -> None:
-        """Again is no error. Any thread."""
+    def discard(self, hub: WatchedHub) -> None:
+        """Stop watching the hub; no error if it is not watched. Any thread."""
         with self._lock:
-            self._pulses = [one for one in self._pulses if one is not pulse]
+            self._hubs = [other for other in self._hubs if other is not hub]
 
     def _run(self) -> None:
-        counted_at, used_by_thread = 0.0, dict[int, float]()  # to count takes time, in which we have to look already
-        hubs_had_time = True
-        now, switches = monotonic(), _switches()
+        # Empty at first: reading the CPU times takes a while, during which stalls must be noticed already.
+        counted_at, used_by_thread = 0.0, dict[int, float]()
+        hubs_had_cpu_time = True
+        now, switches = monotonic(), context_switches()
         while True:
-            due = now + LOOK_SECONDS  # not from now on: what stood still while we told of something else counts as well
-            if time.process_time() - counted_at > LOOK_SECONDS:  # so an idle process is hardly ever asked
+            due = now + CHECK_SECONDS  # counted from the last check: a stall during a report counts as well
+            if time.process_time() - counted_at > CHECK_SECONDS:  # an idle process skips the reading
                 used = _seconds_by_thread()
-                if monotonic() < due:  # else somebody has just held us up, and the older figures tell who
+                if monotonic() < due:  # else a stall has begun: keep the older figures, which show its cause
                     counted_at, used_by_thread = time.process_time(), used
-            _sleep(LOOK_SECONDS)
-            now, switches_before, switches = monotonic(), switches, _switches()
+            _sleep(CHECK_SECONDS)
+            now, switches_before, switches = monotonic(), switches, context_switches()
             with self._lock:
-                pulses = self._pulses
-                if not pulses:
-                    self._runs = False
+                hubs = self._hubs
+                if not hubs:
+                    self._running = False
                     return
             late_seconds = now - due
             if late_seconds >= STALL_SECONDS:
-                main = next((pulse.app_threads.ident for pulse in pulses), 0)
-                stall = _what_held_all(late_seconds, switches - switches_before, used_by_thread, main)
-                told = [pulse for pulse in pulses if late_seconds >= pulse.stall_seconds]
-                if told:
+                main = next((hub.app_threads.ident for hub in hubs), 0)
+                stall = _find_cause(late_seconds, switches - switches_before, used_by_thread, main)
+                affected = [hub for hub in hubs if late_seconds >= hub.stall_seconds]
+                if affected:
                     _log(stall)
-                for pulse in told:
-                    _tell(pulse, stall)
-            elif hubs_had_time:
-                for pulse in pulses:
-                    _look_at(pulse, now)
-            hubs_had_time = late_seconds < STALL_SECONDS  # else they could not beat either
+                for hub in affected:
+                    _report(hub, stall)
+            elif hubs_had_cpu_time:
+                for hub in hubs:
+                    _check(hub, now)
+            hubs_had_cpu_time = late_seconds < STALL_SECONDS  # after a stall of the process, give the hubs time to run
 
 
-def _look_at(pulse: Pulse, now: float) -> None:
+def _check(hub: WatchedHub, now: float) -> None:
     for what, seconds, thread in (
-        ("hub", pulse.silent_seconds(now), pulse.thread),
-        ("app", pulse.app_threads.silent_seconds, pulse.app_threads.ident),
+        ("hub", hub.silent_seconds(now), hub.thread),
+        ("app", hub.app_threads.silent_seconds, hub.app_threads.ident),
     ):
-        if seconds < pulse.stall_seconds:
-            pulse.told.discard(what)
-        elif what not in pulse.told:
-            pulse.told.add(what)
+        if seconds < hub.stall_seconds:
+            hub.reported.discard(what)
+        elif what not in hub.reported:
+            hub.reported.add(what)
             stall = Stall(what, seconds, _stack_of(thread))
             _log(stall)
-            _tell(pulse, stall)
+            _report(hub, stall)
 
 
 def _log(stall: Stall) -> None:
-    level = logging.WARNING if stall.stack else logging.INFO  # without one it is most often the machine's fault
+    # Without a stack the machine was most likely short of CPU time.
+    level = logging.WARNING if stall.stack else logging.INFO
     because = f", held by\n{stall.stack}" if stall.stack else ""
-    log.log(level, "%s stood still for %.1f s%s", SENTENCES[stall.what], stall.seconds, because)
+    log.log(level, "%s stalled for %.1f s%s", SENTENCES[stall.what], stall.seconds, because)
 
 
-def _tell(pulse: Pulse, stall: Stall) -> None:
+def _report(hub: WatchedHub, stall: Stall) -> None:
     try:
-        pulse.stalled(stall)
+        hub.stalled(stall)
     except Exception:
-        log.exception("a stall could not be told")
+        log.exception("a receiver of stalls failed")
 
 
-def _what_held_all(seconds: float, switches: int, used_before: dict[int, float], main_thread: int) -> Stall:
-    """Whoever waits for the interpreter looks again and again: that tells it from a process that was not run at all.
+def _find_cause(seconds: float, switches: int, used_before: dict[int, float], main_thread: int) -> Stall:
+    """Find out why the detector's thread itself ran late, after `seconds` without progress.
 
-    The thread that did not let go of it is the one that has used the processor, and is still near where it was.
-    switches: how often this thread began to wait meanwhile. main_thread: its number in the interpreter, in a patched
-    process.
+    A thread that waits for the interpreter lock wakes up again and again; a process that gets no CPU time does not. The
+    thread that held the lock is the one that used the CPU, and is still near the place where it did.
+
+    switches: context switches of this thread during the stall. used_before: CPU seconds by thread before it.
+    main_thread: ident of the main thread, in a monkey-patched process.
     """
     if switches < SWITCHES_MIN:
         return Stall("process", seconds, "")
-    used = {id: seconds - used_before.get(id, 0.0) for id, seconds in _seconds_by_thread().items() if id != native_id()}
+    used = {
+        id: seconds - used_before.get(id, 0.0)
+        for id, seconds in _seconds_by_thread().items()
+        if id != native_thread_id()
+    }
     busiest = max(used, key=lambda id: used[id], default=0)
-    threads = dict(getattr(sys.modules.get("threading"), "_active", {}))  # its own functions would take a lock
+    # Not threading.enumerate(), which takes a lock.
+    threads = dict(getattr(sys.modules.get("threading"), "_active", {}))
     known = own_threads() | {getattr(thread, "native_id", None): ident for ident, thread in threads.items()}
-    if main_thread:  # else the entry above is right
+    if main_thread:  # in an unpatched process the entry from `threads` is right
         known[os.getpid()] = main_thread
     return Stall("interpreter", seconds, _stack_of(known.get(busiest) or 0))
 
 
-def _switches() -> int:
-    """How often this thread has begun to wait for something; 0 where the system does not count it."""
-    if not hasattr(resource, "RUSAGE_THREAD"):
-        return 0
-    return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
-
-
 def _stack_of(thread: int) -> str:
-    """What runs there now; "" for a hub that waits in its own loop: nobody holds it, the machine gave it no time."""
+    """Return the stack of the thread; "" for a hub that waits in its event loop, which only lacked CPU time."""
     frame: Any = sys._current_frames().get(thread)
     if frame is None or frame.f_code is Hub.run.__code__:
         return ""
@@ -208,7 +218,7 @@ def _stack_of(thread: int) -> str:
 
 
 def _seconds_by_thread() -> dict[int, float]:
-    """What each thread of this process has used of the processor, by its native id; empty where that is not told."""
+    """Return the CPU seconds of each thread of this process by operating system id; empty without /proc."""
     used: dict[int, float] = {}
     try:
         ids = os.listdir("/proc/self/task")
@@ -219,9 +229,9 @@ def _seconds_by_thread() -> dict[int, float]:
             with open(f"/proc/self/task/{id}/stat", "rb") as file:
                 values = file.read().rpartition(b")")[2].split()
         except OSError:
-            continue  # it has ended
+            continue  # the thread has ended
         used[int(id)] = (int(values[11]) + int(values[12])) * TICK_SECONDS
     return used
 
 
-watch = Watch()
+stall_detector = StallDetector()

@@ -1,36 +1,38 @@
-"""Two habits of uWSGI that would break a node or a client in silence: refused with what to start it with."""
+"""Checks and workarounds for uWSGI, whose defaults break threads, forks and exit handlers."""
 
 from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from typing import Any
 
-from geraft.errors import ConfigError
+from geraft.errors import ConfigError, NodeStopped
+from geraft.threads.native import native_lock, start_native_thread
 
-TELLS_OF_FORKS = ("py-call-osafterfork", "py-call-uwsgi-fork-hooks")
+FORK_HOOK_OPTIONS = ("py-call-osafterfork", "py-call-uwsgi-fork-hooks")
 
 
-def check_forks_are_told() -> None:
-    """Raise ConfigError where uWSGI imports the site before it forks its workers, and does not tell Python of the fork.
+def check_fork_hooks() -> None:
+    """Raise ConfigError if uWSGI imports the site before it forks its workers, and does not run Python's fork hooks.
 
-    A worker would take the threads of its parent for its own then, wait for answers that nobody gives, and keep the
-    lock of the store. os.register_at_fork is all that could tell it (uWSGI issue 1978).
+    geraft detects a fork by os.register_at_fork. Without it a worker would use its parent's threads, which do not exist
+    there, wait for ever, and keep the lock of the store (uWSGI issue 1978).
     """
     uwsgi: Any = sys.modules.get("uwsgi")
     if uwsgi is None or not hasattr(uwsgi, "worker_id") or uwsgi.worker_id() != 0:
         return
     forks = uwsgi.masterpid() == os.getpid() or (uwsgi.masterpid() == 0 and uwsgi.numproc > 1)
-    if forks and not any(_is_on(_options(uwsgi).get(name)) for name in TELLS_OF_FORKS):
+    if forks and not any(_is_on(_options(uwsgi).get(name)) for name in FORK_HOOK_OPTIONS):
         raise ConfigError(
-            "uWSGI imports this site before it forks its workers, and does not tell Python of the fork: start uWSGI"
+            "uWSGI imports this site before it forks its workers, and does not run Python's fork hooks: start uWSGI"
             " with --lazy-apps (lazy-apps = true), so that each worker imports the site for itself"
         )
 
 
-def check_threads_run() -> None:
-    """Raise ConfigError in a uWSGI process without threads: none of ours would run but while a request is served."""
-    uwsgi: Any = sys.modules.get("uwsgi")  # made by uWSGI itself, in its own processes
+def check_threads_enabled() -> None:
+    """Raise ConfigError in a uWSGI process without threads, where geraft's threads would run only during a request."""
+    uwsgi: Any = sys.modules.get("uwsgi")  # exists only in processes of uWSGI
     if uwsgi is None:
         return
     options = _options(uwsgi)
@@ -43,6 +45,32 @@ def check_threads_run() -> None:
             "uWSGI runs without threads, so a node would stand still between two requests: start uWSGI with"
             " --enable-threads (enable-threads = true), or run the node beside it with geraft serve and use a Client"
         )
+
+
+def run_at_exit(stop: Callable[[], None], timeout_seconds: float) -> None:
+    """Run a function of a Python exit handler where greenlets work: in a uWSGI process, on a native thread.
+
+    uWSGI ends a worker by exit() in a signal handler. When Python's exit handlers run, the thread-local variables of
+    the main thread are gone, including greenlet's. Switching there would crash the process before its node has
+    transferred leadership.
+    """
+    if "uwsgi" not in sys.modules:
+        stop()
+        return
+    done = native_lock()
+    done.acquire()
+
+    def run() -> None:
+        try:
+            stop()
+        finally:
+            done.release()
+
+    try:
+        start_native_thread(run, name="geraft exit")
+    except NodeStopped:
+        return
+    done.acquire(True, timeout_seconds)
 
 
 def _options(uwsgi: Any) -> dict[str, object]:

@@ -1,31 +1,37 @@
-"""One answer, given once by any thread, awaited by whoever asked."""
+"""Answers that cross threads: a Waiter blocks its creator until another thread answers.
+
+A thread may not touch the event loop of another thread's hub. HubCallbacks is the only way in: it queues functions and
+wakes the hub once per batch, with `async_watcher.send()`, the one libev call that is safe there. gevent's
+run_callback_threadsafe loses updates of the loop's reference count, and the hub ends at random.
+"""
 
 from __future__ import annotations
 
-from collections import Counter
+import sys
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import gevent
-from gevent._hub_local import get_hub_if_exists
 
 from geraft.errors import ConfigError
-from geraft.threads.mailbox import Mailbox, Sleeper, mailbox_of, wake_all
-from geraft.threads.native import native_lock
+from geraft.threads.native import existing_hub, monotonic, native_lock
 
+DEADLINE_STEP_SECONDS = 0.05
+"""Resolution of timeouts of PRECISE_SECONDS and more."""
 PRECISE_SECONDS = 1.0
 """A shorter wait gets a timer of its own."""
 TIMEOUT_SECONDS_MAX = 1e8
-"""Some three years: what every clock and lock can count."""
+"""About three years, which every clock and lock can count."""
 
-failures: Counter[str] | None = None
-"""Calls that ended with an error, by its name; None as long as nobody wants to know. Threads may miscount a little."""
+call_failures: Counter[str] | None = None
+"""Number of failed calls by the name of the error; None until something counts them. Threads may miscount a little."""
 
-Sink = Callable[[list[Any]], None]
+AnswerSink = Callable[[list[Any]], None]
 
 
 def check_timeout(timeout_seconds: float) -> None:
-    """Raises ConfigError unless a call can wait for so long. The same at every door."""
+    """Raise ConfigError unless timeout_seconds is a number that a call can wait for."""
     try:
         if 0 <= timeout_seconds <= TIMEOUT_SECONDS_MAX:
             return
@@ -34,68 +40,187 @@ def check_timeout(timeout_seconds: float) -> None:
     raise ConfigError(f"timeout_seconds must be a number from 0 to {TIMEOUT_SECONDS_MAX:.0f}, not {timeout_seconds!r}")
 
 
-class Waiter(Sleeper):
-    """One answer, given once by any thread, awaited by whoever made the waiter: a native thread or any hub's greenlet.
+class HubCallbacks:
+    """Runs functions in one gevent hub, posted from any thread. Created in the hub's thread.
 
-    _home: the mailbox of the waiting greenlet's hub, None for a native thread, or the sink of a remote call.
+    waiters: number of greenlets of this hub that wait for an answer of geraft. While there are any, the hub must not
+    end for lack of other work. Only for the hub's thread.
     """
 
-    __slots__ = ("_home", "_lock", "error", "value")
+    def __init__(self, hub: Any, *, ref: bool) -> None:
+        self.hub = hub
+        self.waiters = 0
+        self.watcher = hub.loop.async_(ref=ref)
+        self.watcher.start(self._drain)
+        self._items: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
+        self._awake = False
+        self._woken_at = 0.0
+        self._due: dict[int, set[Waiter]] = {}
+        self._timer: Any = None
+
+    def post(self, run: Callable[..., object], *args: Any) -> None:
+        """Call the function soon in the hub's own greenlet, so it must not block. Any thread."""
+        self._items.append((run, args))
+        if not self._awake:
+            self._woken_at = monotonic()
+            self._awake = True
+            try:
+                self.watcher.send()
+            except ValueError:
+                pass  # the hub has ended, and its greenlets with it
+
+    @property
+    def waiting_count(self) -> int:
+        """Number of posted functions that have not run. Any thread."""
+        return len(self._items)
+
+    @property
+    def silent_seconds(self) -> float:
+        """Time since the hub was woken for functions that have not run; 0 if there are none. Any thread."""
+        return monotonic() - self._woken_at if self._items else 0.0
+
+    def reset_after_fork(self) -> None:
+        """In a forked child: a thread of the parent may have been about to wake the hub. It does not run here."""
+        self._awake = False
+
+    def _drain(self) -> None:
+        self._awake = False  # first: a post after this line wakes the hub again
+        items = self._items
+        for _ in range(len(items)):
+            run, args = items[0]  # removed once it has run: a signal handler may raise anywhere in the user's thread
+            try:
+                run(*args)
+            except BaseException:  # an error must not delay the other functions until the next post
+                self.hub.handle_error((run, args), *sys.exc_info())
+                if run is wake_all:
+                    run(*args)  # skips waiters that are done
+            items.popleft()
+
+    def due_in(self, seconds: float) -> set[Waiter]:
+        """Return the set of waiters to wake after that many seconds, rounded up to DEADLINE_STEP_SECONDS.
+
+        All waiters of the hub share one timer, because a timer for each call would double the cost of a call.
+        """
+        step = int((monotonic() + seconds) / DEADLINE_STEP_SECONDS) + 1
+        waiters = self._due.get(step)
+        if waiters is None:
+            waiters = self._due[step] = set()
+        if self._timer is None:
+            timer = self.hub.loop.timer(DEADLINE_STEP_SECONDS, DEADLINE_STEP_SECONDS, ref=False)
+            timer.start(self._wake_due)
+            self._timer = timer
+        return waiters
+
+    def _wake_due(self) -> None:
+        if self._items:  # left over by an exception of a signal handler
+            self._drain()
+        now = monotonic() / DEADLINE_STEP_SECONDS
+        for step in [step for step in self._due if step <= now]:
+            for waiter in list(self._due[step]):
+                try:
+                    waiter.wake()
+                except BaseException:  # errors of a raw greenlet arrive here
+                    self.hub.handle_error(waiter, *sys.exc_info())
+            self._due.pop(step, None)
+        if not self._due:
+            timer, self._timer = self._timer, None
+            if timer is not None:
+                timer.stop()
+                timer.close()
+
+    def close(self) -> None:
+        self.watcher.stop()
+        self.watcher.close()
+
+
+def callbacks_of(hub: Any) -> HubCallbacks:
+    """Return the callbacks of a hub, created at the first use. In the hub's thread."""
+    try:
+        callbacks: HubCallbacks = hub._geraft_callbacks
+    except AttributeError:  # the first use in this hub
+        callbacks = hub._geraft_callbacks = HubCallbacks(hub, ref=False)
+    return callbacks
+
+
+def wake_all(group: list[Waiter]) -> None:
+    """In the callers' hub: switch to each waiting greenlet in turn."""
+    for waiter in group:
+        waiter.done = True
+        greenlet = waiter._greenlet
+        if greenlet is not None:
+            try:
+                greenlet.switch()
+            except BaseException:  # an error of a raw greenlet must not keep the others waiting
+                gevent.get_hub().handle_error(greenlet, *sys.exc_info())
+
+
+class Waiter:
+    """One answer, set once by any thread. Waited for by its creator: a native thread, or a greenlet of any hub.
+
+    _deliver_to: the callbacks of the waiting greenlet's hub, None for a native thread, or the sink of a remote call.
+    """
+
+    __slots__ = ("_deliver_to", "_greenlet", "_lock", "done", "error", "value")
 
     is_call = False
-    """Whether a user waits for it, so that it counts if it fails."""
+    """Whether a user's call waits for it, so that a failure is counted."""
 
-    _home: Mailbox | Sink | None
+    _deliver_to: HubCallbacks | AnswerSink | None
 
     def __init__(self) -> None:
         self.value: Any = None
         self.error: BaseException | None = None
         self.done = False
         self._greenlet: Any = None
-        hub: Any = get_hub_if_exists()
+        hub: Any = existing_hub()
         if hub is None or hub is gevent.getcurrent():
-            self.wait_natively()
+            self.block_whole_thread()
         else:
             try:
-                self._home = hub._geraft_mailbox
+                self._deliver_to = hub._geraft_callbacks
             except AttributeError:
-                self._home = mailbox_of(hub)
+                self._deliver_to = callbacks_of(hub)
 
-    def wait_natively(self) -> None:
-        """Be done in the moment of the answer, and block the whole thread until then: as without a hub."""
-        self._home = None
+    def block_whole_thread(self) -> None:
+        """Have wait() block the whole thread, as without a hub. `done` is then true from the moment of the answer."""
+        self._deliver_to = None
         self._lock = native_lock()
         self._lock.acquire()
 
+    def wake(self) -> None:
+        """In the waiter's own hub: have wait() return, whether or not there is an answer."""
+        if self._greenlet is not None:
+            self._greenlet.switch()
+
     def wait(self, timeout_seconds: float | None) -> bool:
-        """Block until answered, this greenlet alone if there is a hub. False if the time ran out first."""
-        mailbox = self._home
-        if mailbox is None:
-            return bool(self._lock.acquire(True, -1 if timeout_seconds is None else max(timeout_seconds, 0)))
+        """Block until answered; of a thread with a hub, only the calling greenlet. Returns False after a timeout."""
+        callbacks = self._deliver_to
+        if callbacks is None:
+            return self._lock.acquire(True, -1 if timeout_seconds is None else max(timeout_seconds, 0)) or self.done
         if self.done:
             return True
-        assert isinstance(mailbox, Mailbox), "nobody waits here for a remote call"
-        due: set[Sleeper] | None = None
+        assert isinstance(callbacks, HubCallbacks), "no thread waits for a remote call"
+        due: set[Waiter] | None = None
         timer = None
         if timeout_seconds is None:
             pass
         elif timeout_seconds >= PRECISE_SECONDS:
-            due = mailbox.due_in(timeout_seconds)
+            due = callbacks.due_in(timeout_seconds)
             due.add(self)
         else:
-            timer = mailbox.hub.loop.timer(max(timeout_seconds, 0))
+            timer = callbacks.hub.loop.timer(max(timeout_seconds, 0))
             timer.start(self.wake)
         self._greenlet = gevent.getcurrent()
-        if not mailbox.waiters:
-            mailbox.watcher.ref = True
-        mailbox.waiters += 1
+        if not callbacks.waiters:
+            callbacks.watcher.ref = True
+        callbacks.waiters += 1
         try:
-            mailbox.hub.switch()  # until woken by the answer or by the time
+            callbacks.hub.switch()  # until the answer or the timer
         finally:
             self._greenlet = None
-            mailbox.waiters -= 1
-            if not mailbox.waiters:
-                mailbox.watcher.ref = False
+            callbacks.waiters -= 1
+            if not callbacks.waiters:
+                callbacks.watcher.ref = False
             if due is not None:
                 due.discard(self)
             if timer is not None:
@@ -104,7 +229,7 @@ class Waiter(Sleeper):
         return self.done
 
     def result(self, timeout_seconds: float | None, on_timeout: Callable[[], BaseException]) -> Any:
-        """The answer; raises what was answered as an error, or on_timeout() if the time ran out first."""
+        """Wait and return the answer. Raises the error that was set as answer, and on_timeout() after a timeout."""
         if not self.wait(timeout_seconds):
             raise on_timeout()
         if self.error is not None:
@@ -113,45 +238,45 @@ class Waiter(Sleeper):
 
 
 def finish(waiters: Sequence[Waiter], values: Iterable[Any]) -> None:
-    """Answer each waiter with its value, waking every hub and every remote stream among them once. Any thread."""
+    """Set the value of each waiter. Wakes each hub and calls each sink among them once. Any thread."""
     for waiter, value in zip(waiters, values, strict=True):
         waiter.value = value
     _deliver(waiters)
 
 
 def fail(waiters: Iterable[Waiter], error: BaseException) -> None:
-    """Answer every waiter with the error. Any thread."""
+    """Answer all waiters with the error. Any thread."""
     waiters = list(waiters)
     for waiter in waiters:
         waiter.error = error
-    if failures is not None and (count := sum(waiter.is_call for waiter in waiters)):
-        failures[type(error).__name__] += count
+    if call_failures is not None and (count := sum(waiter.is_call for waiter in waiters)):
+        call_failures[type(error).__name__] += count
     _deliver(waiters)
 
 
 def _deliver(waiters: Iterable[Waiter]) -> None:
-    groups: dict[Mailbox | Sink, list[Waiter]] = {}
-    last: Mailbox | Sink | None = None
+    groups: dict[HubCallbacks | AnswerSink, list[Waiter]] = {}
+    last: HubCallbacks | AnswerSink | None = None
     group: list[Waiter] = []
     for waiter in waiters:
-        home = waiter._home
-        if home is None:
+        target = waiter._deliver_to
+        if target is None:
             waiter.done = True
             waiter._lock.release()
             continue
-        if home is not last:  # most often all of a batch wait in one hub
-            group = groups.setdefault(home, [])
-            last = home
+        if target is not last:  # usually all waiters of a batch belong to one hub
+            group = groups.setdefault(target, [])
+            last = target
         group.append(waiter)
-    for home, group in groups.items():
-        if isinstance(home, Mailbox):
-            home.post(wake_all, group)
+    for target, group in groups.items():
+        if isinstance(target, HubCallbacks):
+            target.post(wake_all, group)
         else:
-            home(group)
+            target(group)
 
 
-def run_for(waiter: Waiter, run: Callable[..., Any], *args: Any) -> None:
-    """Call it, and answer the waiter with what it gives or raises."""
+def run_and_answer(waiter: Waiter, run: Callable[..., Any], *args: Any) -> None:
+    """Call the function and answer the waiter with its result or error."""
     try:
         value = run(*args)
     except BaseException as error:

@@ -1,7 +1,7 @@
-"""A thread with a queue: the frame of the log writer, the applier, the readers and the dispatcher.
+"""A thread that processes a queue: the base of the log writer, the applier, the readers and the dispatcher.
 
-Where many nodes live in one process, the threads of a pool take turns instead. In a monkey-patched process the code of
-users runs on greenlets of the host's hub in place of native threads.
+Where many nodes share a process, the work runs on a thread pool. In a monkey-patched process user code runs in
+greenlets of the user hub instead of native threads.
 """
 
 from __future__ import annotations
@@ -13,74 +13,81 @@ from typing import Any
 import gevent
 
 from geraft.common.logs import Logger
-from geraft.threads.backends import NATIVE, Threads, pass_on
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, forward_interrupt
 from geraft.threads.native import native_lock
-from geraft.threads.pool import Pool, Strand
-from geraft.threads.queues import Queue
+from geraft.threads.pool import SerialQueue, ThreadPool
+from geraft.threads.queues import CooperativeQueue
 from geraft.threads.waiters import Waiter, fail, finish
-from geraft.threads.yield_timer import Turns
+from geraft.threads.yield_timer import YieldTimer
 
 log = Logger(__name__)
 
 
 class End:
-    """Lies in the queue behind the last work."""
+    """The last item of a queue."""
 
 
 END = End()
 
 
-class Worker:
-    """Runs work on one thread of the node, in order. What the work raises goes to on_crash, and ends the work.
+class WorkerThread:
+    """Processes the items of a queue in order, on one thread at a time.
 
-    Putting into the queue never blocks, in any thread. pool: whose threads do the work, one at a time; without one
-    there is a thread of our own.
+    An error of an item goes to on_crash and stops the work. Adding to the queue never blocks, in any thread. pool: its
+    threads do the work; without a pool the worker starts a thread of its own.
     """
 
-    def __init__(self, name: str, on_crash: Callable[[BaseException], None], pool: Pool | None = None) -> None:
+    def __init__(self, name: str, on_crash: Callable[[BaseException], None], pool: ThreadPool | None = None) -> None:
         self.name = name
-        self.queue: SimpleQueue[Any] | Queue | Strand = SimpleQueue() if pool is None else Strand(pool, self._work_off)
+        self.queue: SimpleQueue[Any] | CooperativeQueue | SerialQueue = (
+            SimpleQueue() if pool is None else SerialQueue(pool, self._process_queue)
+        )
         self._pool = pool
-        self._threads: Threads = NATIVE
+        self._threads: ThreadBackend = NATIVE_THREADS
         self._on_crash = on_crash
         self._crashed = False
-        self._turns = Turns()
-        self._lock = native_lock()  # of what follows; held for a moment, never across a wait
-        self._thread: object = None  # the greenlet that works, or the root of the native thread that does
+        self._yield_timer = YieldTimer()
+        self._lock = native_lock()  # guards the fields below; never held across a wait
+        self._thread: object = None  # the greenlet that runs the work, or the main greenlet of its native thread
         self._started = False
         self._ending = False
         self._ended = False
         self._last: Callable[[], object] | None = None
         self._waiting: list[Waiter] = []
 
-    def start(self, threads: Threads = NATIVE, queue: SimpleQueue[Any] | Queue | None = None) -> None:
-        """Begin to work. threads: of which kind its own one is, if any. queue: one that several workers share."""
+    def start(
+        self, threads: ThreadBackend = NATIVE_THREADS, queue: SimpleQueue[Any] | CooperativeQueue | None = None
+    ) -> None:
+        """Start the work.
+
+        threads: backend of the worker's own thread, if it has one. queue: one that several workers share.
+        """
         self._started = True
         if self._pool is None:
             self._threads = threads
             if queue is not None:
                 self.queue = queue
-            elif threads is not NATIVE:
+            elif threads is not NATIVE_THREADS:
                 self.queue = threads.queue()
             threads.start(self._main, name=self.name)
 
     @property
     def inside(self) -> bool:
-        """Whether the caller runs on this thread."""
+        """Whether the caller runs on the worker's thread."""
         return self._thread is gevent.getcurrent()
 
     @property
     def ended(self) -> bool:
-        """Whether it did all its work, and will do no more."""
+        """Whether all work is done and the worker has stopped."""
         return self._ended
 
     @property
-    def why_silent(self) -> str:
-        """What keeps the thread from its work, if that can be told; else "". Any thread."""
-        return (self._pool or self._threads).why_silent
+    def stall_reason(self) -> str:
+        """Why the thread makes no progress, for people; "" if unknown or if it does. Any thread."""
+        return (self._pool or self._threads).stall_reason
 
     def run(self, run: Callable[[], Any], timeout_seconds: float, on_timeout: Callable[[], BaseException]) -> Any:
-        """Run it on the thread, after what is queued, and give its result; from any other thread or greenlet."""
+        """Run the function on the thread after all queued items; return its result. Any other thread or greenlet."""
         waiter = Waiter()
 
         def answer() -> None:
@@ -95,9 +102,9 @@ class Worker:
         return waiter.result(timeout_seconds, on_timeout)
 
     def end_soon(self, last: Callable[[], object] | None = None) -> None:
-        """Let the thread end once all that is queued is done; again is no error. Never blocks.
+        """Have the thread end after all queued items. Never blocks; no error if called again.
 
-        last: run at the very end, also by a thread whose work crashed.
+        last: called at the very end, also after a crash.
         """
         with self._lock:
             if self._ending or not self._started:
@@ -107,64 +114,65 @@ class Worker:
         self.queue.put(END)
 
     def wait_until_ended(self, timeout_seconds: float) -> bool:
-        """After end_soon(): True once the thread has ended.
+        """After end_soon(): block until the thread has ended; return whether it did in time.
 
-        True at once if it never ran, or can't go on before we return: it is the caller itself, for example.
+        Returns True at once if the worker never started, or if it can't end before this call returns, for example
+        because it made the call itself.
         """
         waiter = Waiter()
-        held_up = (self._pool or self._threads).held_up or self.inside
+        blocked_by_caller = (self._pool or self._threads).blocked_by_caller or self.inside
         with self._lock:
-            if self._ended or not self._started or held_up:
+            if self._ended or not self._started or blocked_by_caller:
                 return True
             self._waiting.append(waiter)
         return waiter.wait(timeout_seconds)
 
     def end_here(self) -> None:
-        """Do in the caller's thread what its own would do at its end: for a worker without one, after end_soon()."""
+        """Do in the caller's thread what the worker does at its end. After end_soon(), if no thread runs the worker."""
         self._finish()
 
     def stop(self, timeout_seconds: float) -> bool:
-        """End the thread once all that is queued is done; True if it ended in time."""
+        """End the thread after all queued items; return whether it ended in time."""
         self.end_soon()
         return self.wait_until_ended(timeout_seconds)
 
     def _main(self) -> None:
         queue = self.queue
-        assert not isinstance(queue, Strand)
+        assert not isinstance(queue, SerialQueue)
         self._thread = gevent.getcurrent()
-        turns = self._turns = Turns()
+        yield_timer = self._yield_timer = YieldTimer()
         while True:
             try:
                 if self._done(queue.get()):
                     break
                 if not queue.empty():
-                    turns.take()
+                    yield_timer.yield_if_due()
             except gevent.GreenletExit:
                 raise
             except BaseException as error:
-                # Of a signal handler, which can raise in any greenlet of the main thread. What it hit is not known, so
-                # to go on might lose an item, or do one twice.
+                # Raised by a signal handler, which may strike any greenlet of the main thread. It is unknown what it
+                # interrupted: going on could lose an item or process one twice.
                 self._crash(error)
         self._finish()
 
-    def _work_off(self) -> None:
-        """On a thread of the pool: do what is queued, or a part of it if others wait for the thread."""
-        strand = self.queue
-        assert isinstance(strand, Strand)
+    def _process_queue(self) -> None:
+        """On a thread of the pool: process the queue, or a part of it if others wait for the thread."""
+        queue = self.queue
+        assert isinstance(queue, SerialQueue)
         self._thread = gevent.getcurrent()
-        turns = self._turns = Turns()
+        yield_timer = self._yield_timer = YieldTimer()
         try:
             while (item := self.take_more()) is not None:
                 if not self._ended and self._done(item):
                     self._finish()
-                if strand.shall_give_way:
+                if queue.should_yield:
                     break
-                turns.take()
+                yield_timer.yield_if_due()
         finally:
-            self._thread = None  # it works for others too
+            self._thread = None  # the thread also runs other workers
 
     def _done(self, item: Any) -> bool:
-        """Do one item, or drop it after a crash; True if it was the last one."""
+        """Process one item, or drop it after a crash; return whether it was the last."""
         if self._crashed:
             self.drop(item)
             return self._ending
@@ -172,16 +180,16 @@ class Worker:
             return self._take(item)
         except BaseException as error:
             self._crash(error)
-            return self._ending  # the end may have been taken from the queue by the work that crashed
+            return self._ending  # the item that crashed may have taken END from the queue
 
     def _crash(self, error: BaseException) -> None:
-        """Do nothing any more but drop what comes, and tell why."""
+        """Drop all further items, and report the error."""
         self._crashed = True
         try:
             self._on_crash(error)
         except Exception:
-            log.exception("%s could not tell that it crashed", self.name)
-        pass_on(error)
+            log.exception("%s could not report its crash", self.name)
+        forward_interrupt(error)
 
     def _finish(self) -> None:
         try:
@@ -197,7 +205,7 @@ class Worker:
         finish(waiting, [None] * len(waiting))
 
     def _take(self, item: Any) -> bool:
-        """Do one item; True if that was the end."""
+        """Process one item; return whether it was END."""
         if item is END:
             return True
         if callable(item):
@@ -206,27 +214,28 @@ class Worker:
         return self.work(item)
 
     def work(self, item: Any) -> bool:
-        """Do one item of the worker's own kind.
+        """Process one item of the worker's own kind. Overridden by subclasses.
 
-        May take more of them from the queue, and then gives what `_take` says of the last one if it is not of its kind.
+        May take more items from the queue. If the last one taken is not of the worker's kind, return `self._take(item)`
+        for it.
         """
         raise TypeError(f"{self.name} has no work of its own")
 
     def drop(self, item: Any) -> None:
-        """Do nothing of the item but tell who waits for it. After a crash, or when there is no time left."""
+        """Discard an item after a crash or without time left: only answer its waiters."""
 
     def after_end(self) -> None:
-        """On the thread, once the work is done."""
+        """Called on the thread after the last item."""
 
     def drop_queue(self) -> None:
-        """Drop all that waits, but not the end. Any thread."""
+        """Drop all queued items except END. Any thread."""
         while (item := self.take_more()) is not None:
             self.drop(item)
         if self._ending:
             self.queue.put(END)
 
     def take_more(self) -> Any:
-        """The next item if one waits, else None."""
+        """Return the next item, or None if the queue is empty."""
         try:
             return self.queue.get_nowait()
         except Empty:

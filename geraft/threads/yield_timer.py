@@ -1,4 +1,4 @@
-"""Lets the greenlets beside one that works for long go on."""
+"""Yielding to other greenlets during long work."""
 
 from __future__ import annotations
 
@@ -7,41 +7,39 @@ from typing import Any, TypeVar
 
 import gevent
 from gevent import monkey
-from gevent._hub_local import get_hub_if_exists
 
-from geraft.threads.native import monotonic
+from geraft.threads.native import existing_hub, monotonic
 
 T = TypeVar("T")
 
-TURN_SECONDS = 0.005
+YIELD_AFTER_SECONDS = 0.005
 
 
-class Turns:
-    """Lets the greenlets beside the caller go on, now and then, while it works for long.
+class YieldTimer:
+    """Lets the other greenlets of the thread run now and then during long work.
 
-    Native threads do so by themselves. Made by the thread that takes them.
+    Does nothing on native threads, which the system switches. Created by the thread that uses it.
     """
 
     def __init__(self) -> None:
-        hub = get_hub_if_exists()
-        self._shares = hub not in (None, gevent.getcurrent()) and monkey.is_module_patched("threading")
-        self._ends_at = monotonic() + TURN_SECONDS
+        hub = existing_hub()
+        self._has_neighbours = hub not in (None, gevent.getcurrent()) and monkey.is_module_patched("threading")
+        self._yield_at = monotonic() + YIELD_AFTER_SECONDS
 
-    def take(self) -> None:
-        """Between two pieces of the work."""
-        if self._shares and monotonic() >= self._ends_at:
-            gevent.sleep(
-                1e-6
-            )  # after sleep(0) the loop may come back fifty times before it looks at timers and sockets
-            self._ends_at = monotonic() + TURN_SECONDS
+    def yield_if_due(self) -> None:
+        """Yield if the last time is YIELD_AFTER_SECONDS ago. Call between two pieces of work."""
+        if self._has_neighbours and monotonic() >= self._yield_at:
+            # Not sleep(0): the loop would run up to fifty rounds of callbacks before it checks timers and sockets.
+            gevent.sleep(1e-6)
+            self._yield_at = monotonic() + YIELD_AFTER_SECONDS
 
-    def between(self, run: Callable[..., T]) -> Callable[..., T]:
-        """The function, taking turns before each call where there are any to take."""
-        if not self._shares:
+    def yielding(self, run: Callable[..., T]) -> Callable[..., T]:
+        """Return the function with a yield_if_due before each call, or unchanged on a native thread."""
+        if not self._has_neighbours:
             return run
 
-        def taken(*args: Any) -> T:
-            self.take()
+        def call(*args: Any) -> T:
+            self.yield_if_due()
             return run(*args)
 
-        return taken
+        return call

@@ -1,4 +1,4 @@
-"""Questions about a node, and admin requests for the leader, each by a call of its own: how a node serves them."""
+"""RPC handlers for questions about a node, and for admin requests to the leader."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from functools import partial
 from socket import create_connection
 from typing import Any
 
-from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, Call, CallKind, SessionWrite, Transfer
+from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, Call, CallKind, SessionWrite, TransferRequest
 from geraft.config import Config, is_same_on_all, is_tunable
 from geraft.errors import ConfigError, MembershipRefused, OutcomeUnknown, Refused, Rejected
 from geraft.names import printable, split_address
@@ -18,18 +18,24 @@ from geraft.rights import changed, encode_rules
 from geraft.threads.native import monotonic
 from geraft.transport import wire
 from geraft.transport.admin_requests import decode_add, decode_change, decode_remove, decode_transfer
-from geraft.transport.audit_log import CHARACTERS_MAX, Acts, decode_checked_rule, in_words, tuned
-from geraft.transport.authorization import Access
-from geraft.transport.limits import Room, Rooms
-from geraft.transport.rpcs import Context, within
+from geraft.transport.audit_log import (
+    ACT_CHARACTERS_MAX,
+    AuditLog,
+    decode_checked_rule,
+    describe_admin_request,
+    describe_tuning,
+)
+from geraft.transport.authorization import Authorizer
+from geraft.transport.limits import ConcurrencyLimit, ServerLimits
+from geraft.transport.rpcs import Context, limited_by_deadline
 from geraft.transport.services import Services
 
 ADMIN_REQUEST_TIMEOUT_SECONDS = 30.0
-"""The timeout of an admin request whose caller names none."""
+"""Timeout of an admin request that names none."""
 TUNING_TIMEOUT_SECONDS = 5.0
 CONNECT_SECONDS = 2.0
 REACH_SECONDS = 10.0
-"""What it may take to reach another member, and all of them."""
+"""Limits for connecting to one other member, and to all of them."""
 
 ADMIN_REQUESTS: dict[str, tuple[Any, Callable[[Any, float], AdminRequest]]] = {
     "AddServer": (pb.AddServerReq, decode_add),
@@ -37,20 +43,20 @@ ADMIN_REQUESTS: dict[str, tuple[Any, Callable[[Any, float], AdminRequest]]] = {
     "ChangeMembership": (pb.ChangeMembershipReq, decode_change),
     "TransferLeadership": (pb.TransferLeadershipReq, decode_transfer),
 }
-"""What each RPC takes, and the admin request that it carries."""
+"""Request message and decoder of each admin RPC."""
 
 
 class AdminRpcs:
-    """Serves the questions and the admin requests."""
+    """Handlers of the RPCs."""
 
-    def __init__(self, services: Services, rooms: Rooms, access: Access) -> None:
-        self._acts = Acts(services, access)
+    def __init__(self, services: Services, server_limits: ServerLimits, authorizer: Authorizer) -> None:
+        self._acts = AuditLog(services, authorizer)
         self._services = services
-        self._rooms = rooms
+        self._server_limits = server_limits
 
-    def methods(self) -> dict[str, tuple[Room, Callable[[bytes, Context], bytes]]]:
-        """Each RPC, with the room that it takes a place in."""
-        questions, admin_requests = self._rooms.questions, self._rooms.admin_requests
+    def methods(self) -> dict[str, tuple[ConcurrencyLimit, Callable[[bytes, Context], bytes]]]:
+        """Handler of each RPC, with the concurrency limit that applies to it."""
+        questions, admin_requests = self._server_limits.questions, self._server_limits.admin_requests
         return {
             "RequestClusterInfo": (questions, self._cluster_info),
             "Status": (questions, self._status),
@@ -66,9 +72,9 @@ class AdminRpcs:
     def _fulfil(
         self, kind: Any, decode: Callable[[Any, float], AdminRequest], encoded: bytes, context: Context
     ) -> bytes:
-        """Have the leader do it, and wait for that."""
+        """Submit an admin request to the leader and wait for its result."""
         record = wire.parse(kind.FromString, encoded)
-        timeout_seconds = within(context, record.timeout_ms / 1000 or ADMIN_REQUEST_TIMEOUT_SECONDS)
+        timeout_seconds = limited_by_deadline(context, record.timeout_ms / 1000 or ADMIN_REQUEST_TIMEOUT_SECONDS)
         admin_request = decode(record, monotonic() + timeout_seconds)
         if isinstance(record, pb.AddServerReq) and record.cluster_id not in ("", self._services.cluster_id):
             raise MembershipRefused(
@@ -77,16 +83,16 @@ class AdminRpcs:
                 " start it over an empty store to join"
             )
         self._services.submit_admin_request(admin_request)
-        did = in_words(admin_request)
+        did = describe_admin_request(admin_request)
         try:
             answer = admin_request.result(
                 admin_request.deadline - monotonic() + ANSWER_GRACE_SECONDS, admin_request.timed_out
             )
         except OutcomeUnknown:
-            self._acts.note(context, f"{did}, perhaps: nobody knows what came of it", forwarded=record.forwarded)
+            self._acts.note(context, f"{did} (outcome unknown)", forwarded=record.forwarded)
             raise
         self._acts.note(context, did, forwarded=record.forwarded)
-        if isinstance(admin_request, Transfer):
+        if isinstance(admin_request, TransferRequest):
             return pb.TransferLeadershipRep().SerializeToString()
         return pb.MembershipRep(configuration=records.encode_configuration(answer)).SerializeToString()
 
@@ -103,10 +109,10 @@ class AdminRpcs:
         return self._services.measurements().SerializeToString()
 
     def _reach(self, encoded: bytes, context: Context) -> bytes:
-        """Connect to the port of every other member, one after the other, for as long as the caller waits."""
+        """Connect to the port of every other member in turn, within the caller's deadline."""
         wire.parse(pb.ReachReq.FromString, encoded)
         silent: dict[str, str] = {}
-        deadline = monotonic() + within(context, REACH_SECONDS)
+        deadline = monotonic() + limited_by_deadline(context, REACH_SECONDS)
         configuration = self._services.cluster_info().configuration
         for member in (*configuration.voters, *configuration.learners):
             if member.id != self._services.node_id:
@@ -127,9 +133,10 @@ class AdminRpcs:
         tuning = self._services.tuning(dict(record.changes))
         self._services.submit(tuning)
         config: Config = tuning.result(
-            within(context, TUNING_TIMEOUT_SECONDS), lambda: OutcomeUnknown("not tuned in time; it may still be")
+            limited_by_deadline(context, TUNING_TIMEOUT_SECONDS),
+            lambda: OutcomeUnknown("the settings were not changed in time; they may still change"),
         )
-        self._acts.note(context, tuned(record.changes, self._services.node_id))
+        self._acts.note(context, describe_tuning(record.changes, self._services.node_id))
         return pb.TuneConfigRep(settings=settings(config)).SerializeToString()
 
     def _get_access(self, encoded: bytes, context: Context) -> bytes:
@@ -142,13 +149,13 @@ class AdminRpcs:
         who = self._acts.by(context)
         if not who:
             raise Rejected(
-                "nobody proves here who he is, so a rule would bind nobody: give the nodes certificates first"
+                "callers are not authenticated here, so a rule would apply to nobody: give the nodes certificates first"
             )
         did = f"dropped the rule of {printable(rule.client)}" if record.rule.dropped else f"made a rule: {rule}"
         if isinstance(refused := changed(self._services.access_rules, record.rule), Refused):
             raise refused
-        act = pb.AdminAct(who=who, did=did[:CHARACTERS_MAX], access=record.rule)
-        timeout_seconds = within(context, record.timeout_ms / 1000 or TUNING_TIMEOUT_SECONDS)
+        act = pb.AdminAct(who=who, did=did[:ACT_CHARACTERS_MAX], access=record.rule)
+        timeout_seconds = limited_by_deadline(context, record.timeout_ms / 1000 or TUNING_TIMEOUT_SECONDS)
         call = Call(
             CallKind.RECORD_ACT,
             act.SerializeToString(),
@@ -156,12 +163,12 @@ class AdminRpcs:
             session=SessionWrite(0, 0, 0),
         )
         self._services.submit(call)
-        call.result(timeout_seconds, lambda: OutcomeUnknown("the rule was not made in time; it may still be"))
+        call.result(timeout_seconds, lambda: OutcomeUnknown("the rule was not stored in time; it may still be"))
         return pb.SetAccessRep().SerializeToString()
 
 
 def settings(config: Config) -> list[pb.Setting]:
-    """Every field of the config, with what may be done to it."""
+    """Every field of the config, with whether it is tunable and whether it must be the same on all nodes."""
     return [
         pb.Setting(
             name=setting.name,

@@ -1,10 +1,10 @@
-"""Admin requests of callers for the leader, as RPCs: AddServer, RemoveServer, ChangeMembership, TransferLeadership."""
+"""Admin requests as protobuf messages: AddServer, RemoveServer, ChangeMembership, TransferLeadership."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from geraft.calls.requests import AdminRequest, Change, Transfer, in_ms
+from geraft.calls.requests import AdminRequest, MembershipRequest, TransferRequest, timeout_in_ms
 from geraft.core.membership import (
     AddServer,
     Configuration,
@@ -15,7 +15,7 @@ from geraft.core.membership import (
     ReplaceMembers,
 )
 from geraft.errors import ConfigError
-from geraft.names import member_address
+from geraft.names import checked_member_address
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import encoding as records
 from geraft.threads.native import monotonic
@@ -24,12 +24,11 @@ from geraft.transport.wire import BadMessage
 
 
 def encode_admin_request(admin_request: AdminRequest, *, forwarded: bool, cluster_id: str = "") -> tuple[str, Any]:
-    """The RPC that carries the admin request, and its request; the time that it may take is what its deadline
-    leaves."""
-    limits: dict[str, Any] = {"timeout_ms": in_ms(admin_request.deadline - monotonic()), "forwarded": forwarded}
-    if isinstance(admin_request, Transfer):
+    """Name and request message of the RPC for an admin request. Its timeout is the time left until the deadline."""
+    limits: dict[str, Any] = {"timeout_ms": timeout_in_ms(admin_request.deadline - monotonic()), "forwarded": forwarded}
+    if isinstance(admin_request, TransferRequest):
         return "TransferLeadership", pb.TransferLeadershipReq(target=admin_request.target, **limits)
-    assert isinstance(admin_request, Change), "there are no other admin requests"
+    assert isinstance(admin_request, MembershipRequest), "there are no other admin requests"
     match admin_request.change:
         case AddServer() as add:
             record = pb.AddServerReq(
@@ -56,33 +55,33 @@ def encode_admin_request(admin_request: AdminRequest, *, forwarded: bool, cluste
 
 
 def decode_answer(admin_request: AdminRequest, encoded: bytes) -> Configuration | None:
-    """What the caller is answered: the members as they are now, or nothing for a transfer. Raises BadMessage."""
-    if isinstance(admin_request, Transfer):
+    """Result of an admin request: the new configuration, or None for a transfer. Raises BadMessage."""
+    if isinstance(admin_request, TransferRequest):
         return None
     try:
         return records.decode_configuration(wire.parse(pb.MembershipRep.FromString, encoded).configuration)
     except records.BadRecord as error:
-        raise BadMessage(f"the configuration is none: {error}") from None
+        raise BadMessage(f"the configuration is invalid: {error}") from None
 
 
-def decode_add(record: pb.AddServerReq, deadline: float) -> Change:
+def decode_add(record: pb.AddServerReq, deadline: float) -> MembershipRequest:
     change = AddServer(
         id=wire.checked_id(record.id),
         address=_checked_address(record.address),
         store_id=_checked_name(record.store_id),
         learner=record.learner,
     )
-    return Change(change, deadline, forwarded=record.forwarded)
+    return MembershipRequest(change, deadline, forwarded=record.forwarded)
 
 
-def decode_remove(record: pb.RemoveServerReq, deadline: float) -> Change:
-    return Change(RemoveServer(id=wire.checked_id(record.id)), deadline, forwarded=record.forwarded)
+def decode_remove(record: pb.RemoveServerReq, deadline: float) -> MembershipRequest:
+    return MembershipRequest(RemoveServer(id=wire.checked_id(record.id)), deadline, forwarded=record.forwarded)
 
 
-def decode_change(record: pb.ChangeMembershipReq, deadline: float) -> Change:
+def decode_change(record: pb.ChangeMembershipReq, deadline: float) -> MembershipRequest:
     given = [bool(record.promote), bool(record.demote), bool(record.voters or record.learners)]
     if sum(given) != 1:
-        raise BadMessage("name one of: whom to promote, whom to demote, or all members")
+        raise BadMessage("name exactly one of: the member to promote, the member to demote, or all members")
     change: PromoteServer | DemoteServer | ReplaceMembers
     if record.promote:
         change = PromoteServer(id=wire.checked_id(record.promote))
@@ -93,11 +92,11 @@ def decode_change(record: pb.ChangeMembershipReq, deadline: float) -> Change:
             voters=tuple(_checked_member(member) for member in record.voters),
             learners=tuple(_checked_member(member) for member in record.learners),
         )
-    return Change(change, deadline, forwarded=record.forwarded)
+    return MembershipRequest(change, deadline, forwarded=record.forwarded)
 
 
-def decode_transfer(record: pb.TransferLeadershipReq, deadline: float) -> Transfer:
-    return Transfer(_checked_name(record.target), deadline, forwarded=record.forwarded)
+def decode_transfer(record: pb.TransferLeadershipReq, deadline: float) -> TransferRequest:
+    return TransferRequest(_checked_name(record.target), deadline, forwarded=record.forwarded)
 
 
 def _checked_member(record: pb.Member) -> Member:
@@ -105,12 +104,12 @@ def _checked_member(record: pb.Member) -> Member:
 
 
 def _checked_name(name: str) -> str:
-    """One that may be missing."""
+    """Check a name that may be empty."""
     return wire.checked_id(name) if name else ""
 
 
 def _checked_address(address: str) -> str:
     try:
-        return member_address(address)
+        return checked_member_address(address)
     except ConfigError as error:
         raise BadMessage(str(error)) from None

@@ -1,6 +1,7 @@
-"""Who may call what. One table: what does not stand in it is for admins.
+"""Which role each RPC and each kind of call needs, and how callers are authenticated.
 
-Where nothing is encrypted, nobody proves who he is, and everybody may all.
+An RPC without a row in the table needs the role admin. Without TLS, callers are not authenticated and may do
+everything.
 """
 
 from __future__ import annotations
@@ -12,133 +13,148 @@ from typing import Any, Protocol
 
 from geraft.calls.requests import CallKind
 from geraft.common.logs import audit
+from geraft.config import Config
 from geraft.errors import AccessDenied
 from geraft.names import printable
-from geraft.security.identity import Identity, Role, Unnamed, identity_in
+from geraft.security.identity import InvalidIdentity, SecurityRole, TlsIdentity, identity_from_uris
 from geraft.security.tls import Tls
-from geraft.security.tokens import Token, digest_of, valid_token
+from geraft.security.tokens import ClientToken, digest_of, valid_token
 from geraft.transport import failures
 from geraft.transport.lazy_grpc import grpc
+from geraft.transport.limits import BudgetShare, MemoryBudget, client_for_quotas
 from geraft.transport.rpcs import Context
 
-ROLES: dict[str, Role] = {
-    "/geraft.Raft/SendAppendEntry": Role.MEMBER,
-    "/geraft.Raft/SendHeartbeat": Role.MEMBER,
-    "/geraft.Raft/RequestVote": Role.MEMBER,
-    "/geraft.Raft/TimeoutNow": Role.MEMBER,
-    "/geraft.Raft/Carry": Role.MEMBER,
-    "/geraft.Raft/GetSnapshot": Role.MEMBER,
-    "/geraft.Raft/Call": Role.READ,  # and Role.WRITE for calls that write
-    "/geraft.Raft/RequestApply": Role.READ,  # the same
-    "/geraft.Raft/RequestCommit": Role.WRITE,
-    "/geraft.Raft/OpenSession": Role.WRITE,
-    "/geraft.Raft/CloseSession": Role.WRITE,
-    # Every command as it was sent, also what no query gives any more, and the log is kept for him: that is more
-    # than to read the app. Who writes is trusted with commands. An indexer that were an admin could do far more.
-    "/geraft.Raft/ReadFeed": Role.WRITE,
-    "/geraft.Raft/ReadSignals": Role.READ,
-    "/geraft.Raft/RequestClusterInfo": Role.READ,
-    "/geraft.Raft/Status": Role.READ,
-    "/geraft.Raft/Measure": Role.READ,
-    "/geraft.Raft/Reach": Role.READ,
-    "/geraft.Raft/GetConfig": Role.READ,
-    "/geraft.Raft/TuneConfig": Role.ADMIN,
-    "/geraft.Raft/GetAccess": Role.ADMIN,
-    "/geraft.Raft/SetAccess": Role.ADMIN,
-    "/geraft.Raft/TakeSnapshot": Role.ADMIN,
-    "/geraft.Raft/Backup": Role.ADMIN,  # all data there is
-    "/geraft.Raft/AddServer": Role.ADMIN,
-    "/geraft.Raft/RemoveServer": Role.ADMIN,
-    "/geraft.Raft/ChangeMembership": Role.ADMIN,
-    "/geraft.Raft/TransferLeadership": Role.ADMIN,
-    "/grpc.health.v1.Health/Check": Role.READ,
-    "/grpc.health.v1.Health/Watch": Role.READ,
-    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": Role.READ,
+RPC_ROLES: dict[str, SecurityRole] = {
+    "/geraft.Raft/SendAppendEntry": SecurityRole.MEMBER,
+    "/geraft.Raft/SendHeartbeat": SecurityRole.MEMBER,
+    "/geraft.Raft/RequestVote": SecurityRole.MEMBER,
+    "/geraft.Raft/TimeoutNow": SecurityRole.MEMBER,
+    "/geraft.Raft/Carry": SecurityRole.MEMBER,
+    "/geraft.Raft/GetSnapshot": SecurityRole.MEMBER,
+    "/geraft.Raft/Call": SecurityRole.READ,  # and Role.WRITE for calls that write
+    "/geraft.Raft/RequestApply": SecurityRole.READ,  # the same
+    "/geraft.Raft/RequestCommit": SecurityRole.WRITE,
+    "/geraft.Raft/OpenSession": SecurityRole.WRITE,
+    "/geraft.Raft/CloseSession": SecurityRole.WRITE,
+    # A feed delivers every command as it was sent, also data that no query returns any more, and holds back compaction
+    # of the log. That is more than reading the app. Writers are trusted with commands, and an indexer with the role
+    # admin could do far more than it needs.
+    "/geraft.Raft/ReadFeed": SecurityRole.WRITE,
+    "/geraft.Raft/ReadSignals": SecurityRole.READ,
+    "/geraft.Raft/RequestClusterInfo": SecurityRole.READ,
+    "/geraft.Raft/Status": SecurityRole.READ,
+    "/geraft.Raft/Measure": SecurityRole.READ,
+    "/geraft.Raft/Reach": SecurityRole.READ,
+    "/geraft.Raft/GetConfig": SecurityRole.READ,
+    "/geraft.Raft/TuneConfig": SecurityRole.ADMIN,
+    "/geraft.Raft/GetAccess": SecurityRole.ADMIN,
+    "/geraft.Raft/SetAccess": SecurityRole.ADMIN,
+    "/geraft.Raft/TakeSnapshot": SecurityRole.ADMIN,
+    "/geraft.Raft/Backup": SecurityRole.ADMIN,  # contains all data
+    "/geraft.Raft/AddServer": SecurityRole.ADMIN,
+    "/geraft.Raft/RemoveServer": SecurityRole.ADMIN,
+    "/geraft.Raft/ChangeMembership": SecurityRole.ADMIN,
+    "/geraft.Raft/TransferLeadership": SecurityRole.ADMIN,
+    "/grpc.health.v1.Health/Check": SecurityRole.READ,
+    "/grpc.health.v1.Health/Watch": SecurityRole.READ,
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": SecurityRole.READ,
 }
-"""The role that each RPC needs."""
+"""Role that each RPC needs."""
 
-CALL_ROLES: dict[CallKind, Role] = {
-    CallKind.READ: Role.READ,
-    CallKind.INDEX: Role.READ,
-    CallKind.READ_INDEX: Role.READ,
-    CallKind.APPLY: Role.WRITE,
-    CallKind.COMMIT: Role.WRITE,
-    CallKind.OPEN_SESSION: Role.WRITE,
-    CallKind.CLOSE_SESSION: Role.WRITE,
-    CallKind.MARK_FEED: Role.WRITE,
-    CallKind.RECORD_ACT: Role.MEMBER,
+CALL_ROLES: dict[CallKind, SecurityRole] = {
+    CallKind.READ: SecurityRole.READ,
+    CallKind.INDEX: SecurityRole.READ,
+    CallKind.READ_INDEX: SecurityRole.READ,
+    CallKind.APPLY: SecurityRole.WRITE,
+    CallKind.COMMIT: SecurityRole.WRITE,
+    CallKind.OPEN_SESSION: SecurityRole.WRITE,
+    CallKind.CLOSE_SESSION: SecurityRole.WRITE,
+    CallKind.MARK_FEED: SecurityRole.WRITE,
+    CallKind.RECORD_ACT: SecurityRole.MEMBER,
 }
-"""The role that each kind of call needs which comes over rpc Call, or in frames."""
+"""Role that each kind of call needs, over rpc Call and in frames."""
 
-NO_TLS = "this port takes TLS only: pass tls=, or --tls-dir, with a certificate by `geraft certs`"
-NO_CERTIFICATE = "show a certificate, which `geraft certs` makes"
+TLS_REQUIRED = "this port takes TLS only: pass tls=, or --tls-dir, with a certificate by `geraft certs`"
+CERTIFICATE_REQUIRED = "show a certificate, which `geraft certs` makes"
 PLAIN = [b"insecure"]
-"""What gRPC calls a connection without TLS."""
+"""gRPC's name for a connection without TLS."""
 
 
-class Caller(Protocol):
-    """The other end of a connection. identity: whom its certificate names, if it has shown one."""
+class IdentifiedConnection(Protocol):
+    """A connection whose other end may be authenticated. identity: named by its certificate; None without one."""
 
-    identity: Identity | None
+    identity: TlsIdentity | None
 
 
-class Access:
-    """Lets everybody do all, as it knows nobody: for a server without TLS."""
+class Authorizer:
+    """Allows everything to every caller: for a server without TLS."""
 
     proves = False
-    """Whether callers prove who they are."""
+    """Whether callers are authenticated."""
+
+    budget: MemoryBudget | None = None
+    """Memory budget for all callers of the server together; set by the server's handlers."""
+
+    def share_for(self, identity: TlsIdentity | None) -> BudgetShare:
+        """Share of the memory budget for one connection or call. All shares of an authenticated client count
+        together."""
+        if self.budget is None:
+            self.budget = MemoryBudget(Config().waiting_bytes_max)
+        client = client_for_quotas(identity)
+        return self.budget.share(self.budget.account(client) if client else None)
 
     @property
-    def takes_plain(self) -> bool:
-        """Whether those without TLS may do anything."""
+    def accepts_plaintext(self) -> bool:
+        """Whether connections without TLS may make calls."""
         return True
 
     def proven_member(self, context: Context) -> str | None:
-        """The id of the member that calls, "" if it is none; None where nothing is proven."""
+        """Id of the calling member; "" if the caller is no member, None without authentication."""
         return None
 
-    def caller(self, context: Context) -> Identity | None:
-        """Who calls; None for whoever came in without TLS, while that is allowed. Raises AccessDenied."""
+    def caller(self, context: Context) -> TlsIdentity | None:
+        """Identity of the caller; None for a connection without TLS, where those are accepted. Raises AccessDenied."""
         return None
 
-    def caller_in_frames(self, caller: Caller | None, token: str) -> Identity | None:
-        """The same of the other end of a connection for frames. token: shown without a certificate."""
+    def identity_in_frames(self, caller: IdentifiedConnection | None, token: str) -> TlsIdentity | None:
+        """As `caller`, for a connection in frames. token: sent in place of a certificate."""
         return None
 
-    def check(self, needed: Role, what: str, identity: Identity | None) -> None:
-        """Raise AccessDenied for somebody who may not do that. identity: as caller gives it."""
+    def check(self, needed: SecurityRole, what: str, identity: TlsIdentity | None) -> None:
+        """Raise AccessDenied unless the identity's role suffices. identity: as `caller` returns it."""
 
-    def identity_of(self, caller: Caller, token: str) -> Identity:
-        """Who is at the other end, by his certificate or that token. Raises AccessDenied."""
-        raise AccessDenied("nobody proves here who he is")
+    def identity_of(self, caller: IdentifiedConnection, token: str) -> TlsIdentity:
+        """Identity by certificate, or else by token. Raises AccessDenied."""
+        raise AccessDenied("callers are not authenticated on this server")
 
-    def guarding(self, handler: grpc.GenericRpcHandler) -> grpc.GenericRpcHandler:
-        """The handler, for those alone who may call what it serves."""
+    def guard(self, handler: grpc.GenericRpcHandler) -> grpc.GenericRpcHandler:
+        """Wrap a gRPC handler with the role check."""
         return handler
 
 
-class ProvenAccess(Access):
-    """Goes by the certificate that a caller has shown.
+class TlsAuthorizer(Authorizer):
+    """Authenticates callers by certificate or token.
 
-    gRPC is behind the port, and sees of a caller only by what name the port has reached it. For each connection that is
-    a new one, which nobody can guess, and which nobody else can have as long as the connection lives.
+    The gRPC server stands behind the port, and knows a caller only by the name of the socket through which the port
+    reached it. Each connection gets a random name, which stays its own as long as the connection lives.
     """
 
     proves = True
 
     def __init__(self, tls: Tls) -> None:
         self._tls = tls
-        self._callers: dict[str, Caller | None] = {}
-        self._tokens: dict[Caller, set[Token]] = {}
-        """Those that were shown, by the connection."""
+        self._callers: dict[str, IdentifiedConnection | None] = {}
+        self._tokens: dict[IdentifiedConnection, set[ClientToken]] = {}
+        """Tokens that were sent over each connection."""
 
     @property
-    def takes_plain(self) -> bool:
+    def accepts_plaintext(self) -> bool:
         return self._tls.plain != "refuse"
 
     @contextmanager
-    def known(self, caller: Caller | None) -> Iterator[str]:
-        """The name for a connection, as long as that lives. caller: None for one without TLS, which may do all."""
+    def registered(self, caller: IdentifiedConnection | None) -> Iterator[str]:
+        """Random name of a connection, valid within the context. caller: None for a connection without TLS, which may
+        do everything."""
         name = token_urlsafe(16)
         self._callers[name] = caller
         try:
@@ -148,12 +164,12 @@ class ProvenAccess(Access):
             if caller is not None:
                 self._tokens.pop(caller, None)
 
-    def ended(self, caller: Caller) -> None:
-        """Forget a connection; again is no error."""
+    def ended(self, caller: IdentifiedConnection) -> None:
+        """Forget the tokens of a connection that ended. Idempotent."""
         self._tokens.pop(caller, None)
 
-    def is_late(self, caller: Caller) -> bool:
-        """Whether a token was shown over the connection that is worth nothing any more, or something else by now."""
+    def is_late(self, caller: IdentifiedConnection) -> bool:
+        """Whether a token sent over the connection has expired, was withdrawn or has another role by now."""
         tokens = self._tls.credentials.tokens
         for shown in list(self._tokens.get(caller, ())):
             token = valid_token(tokens, shown.digest)
@@ -161,20 +177,21 @@ class ProvenAccess(Access):
                 return True
         return False
 
-    def caller(self, context: Context) -> Identity | None:
+    def caller(self, context: Context) -> TlsIdentity | None:
         try:
             caller = self._callers[context.peer().rpartition("%20")[2]]
         except KeyError:
-            raise AccessDenied("nobody knows who calls: the connection has ended") from None
+            raise AccessDenied("the caller can't be identified: its connection has ended") from None
         return self._identity(caller, lambda: shown_digest(context))
 
-    def identity_of(self, caller: Caller, token: str) -> Identity:
+    def identity_of(self, caller: IdentifiedConnection, token: str) -> TlsIdentity:
         identity = self._identity(caller, lambda: digest_of(token) if token else "")
-        assert identity is not None, "there is a connection that proves it"
+        assert identity is not None, "a TLS connection always has an identity"
         return identity
 
-    def _identity(self, caller: Caller | None, shown: Callable[[], str]) -> Identity | None:
-        """Who calls, if that is known. shown: gives the digest of a token that came with the call, "" if none did."""
+    def _identity(self, caller: IdentifiedConnection | None, shown: Callable[[], str]) -> TlsIdentity | None:
+        """Identity of the caller; None without TLS. shown: returns the digest of the token sent with the call, ""
+        without one."""
         if caller is None:
             return None
         if caller.identity is not None:
@@ -182,9 +199,11 @@ class ProvenAccess(Access):
         digest = shown()
         token = valid_token(self._tls.credentials.tokens, digest) if digest else None
         if token is None:
-            raise AccessDenied("the token has ended, or is none of this cluster" if digest else NO_CERTIFICATE)
+            raise AccessDenied(
+                "the token has expired, or does not belong to this cluster" if digest else CERTIFICATE_REQUIRED
+            )
         self._tokens.setdefault(caller, set()).add(token)
-        return Identity(self._tls.credentials.identity.cluster, token.role, token.name)
+        return TlsIdentity(self._tls.credentials.identity.cluster, token.role, token.name)
 
     def proven_member(self, context: Context) -> str | None:
         identity = self.caller(context)
@@ -192,29 +211,29 @@ class ProvenAccess(Access):
             return None
         return identity.name if identity.is_member else ""
 
-    def caller_in_frames(self, caller: Caller | None, token: str) -> Identity | None:
+    def identity_in_frames(self, caller: IdentifiedConnection | None, token: str) -> TlsIdentity | None:
         return self._identity(caller, lambda: digest_of(token) if token else "")
 
-    def guarding(self, handler: grpc.GenericRpcHandler) -> grpc.GenericRpcHandler:
-        return _Guarded(handler, self._check)
+    def guard(self, handler: grpc.GenericRpcHandler) -> grpc.GenericRpcHandler:
+        return _AuthorizedHandler(handler, self._check)
 
     def _check(self, method: str, context: Context) -> None:
-        self.check(ROLES.get(method, Role.ADMIN), f"call {method.rpartition('/')[2]}", self.caller(context))
+        self.check(RPC_ROLES.get(method, SecurityRole.ADMIN), f"call {method.rpartition('/')[2]}", self.caller(context))
 
-    def check(self, needed: Role, what: str, identity: Identity | None) -> None:
+    def check(self, needed: SecurityRole, what: str, identity: TlsIdentity | None) -> None:
         if identity is None:
             return
         if identity.role < needed:
             audit.warning("%s was not allowed to %s", identity, what)
             raise AccessDenied(f"{identity} may not {what}: that takes a certificate with the role {needed.word}")
-        if needed is Role.ADMIN:
+        if needed is SecurityRole.ADMIN:
             audit.info("%s may %s, and does", identity, what)
 
 
-class HostedAccess(ProvenAccess):
-    """The same on a server of the user's, which ends TLS itself and has found the certificate valid."""
+class HostedServerAuthorizer(TlsAuthorizer):
+    """For a gRPC server of the host application, which terminates TLS and verifies certificates itself."""
 
-    def caller(self, context: Context) -> Identity | None:
+    def caller(self, context: Context) -> TlsIdentity | None:
         proven: Any = context.auth_context()
         if proven.get("transport_security_type", PLAIN) == PLAIN:
             if self._tls.plain == "refuse":
@@ -222,24 +241,24 @@ class HostedAccess(ProvenAccess):
                     "the call came without TLS: let the server listen by raft_server_credentials(tls) only"
                 )
             return None
-        # URIs alone: some authorities let anybody have what looks like one in a name for mail.
+        # Only URIs count: some certificate authorities issue e-mail names of any form to anyone.
         names = [name.decode(errors="replace") for name in proven.get("peer_uri", ())]
         try:
-            identity = identity_in(names)
-        except Unnamed as error:
+            identity = identity_from_uris(names)
+        except InvalidIdentity as error:
             raise AccessDenied(str(error)) from None
         check_cluster(identity, self._tls.credentials.identity)
         return identity
 
 
-def access_for(tls: Tls | None, *, hosted: bool = False) -> Access:
-    """Who may what on a node's server. hosted: whether that is the user's."""
+def authorizer_for(tls: Tls | None, *, hosted: bool = False) -> Authorizer:
+    """Authorizer of a node's server. hosted: the server belongs to the host application."""
     if tls is None:
-        return Access()
-    return HostedAccess(tls) if hosted else ProvenAccess(tls)
+        return Authorizer()
+    return HostedServerAuthorizer(tls) if hosted else TlsAuthorizer(tls)
 
 
-class _Guarded(grpc.GenericRpcHandler):
+class _AuthorizedHandler(grpc.GenericRpcHandler):
     def __init__(self, inner: grpc.GenericRpcHandler, check: Callable[[str, Context], None]) -> None:
         self._inner = inner
         self._check = check
@@ -268,7 +287,7 @@ _SHAPES = {False: "unary", True: "stream"}
 
 
 def shown_digest(context: Context) -> str:
-    """That of the token which came with a call; "" if there was none."""
+    """Digest of the token in the call's metadata; "" without one."""
     for key, value in context.invocation_metadata() or ():
         if key == "authorization" and isinstance(value, str) and (token := token_in(value)):
             return digest_of(token)
@@ -276,31 +295,26 @@ def shown_digest(context: Context) -> str:
 
 
 def token_in(authorization: str) -> str:
-    """The token in a header of that name; "" if there is none."""
+    """Token in an Authorization header; "" without one."""
     scheme, _, token = authorization.partition(" ")
     return token.strip() if scheme.lower() == "bearer" else ""
 
 
-def forbidden_kinds(identity: Identity | None) -> frozenset[int]:
-    """The kinds of calls that somebody may not make; none where nobody proves who he is."""
+def forbidden_kinds(identity: TlsIdentity | None) -> frozenset[int]:
+    """Kinds of calls that the identity's role does not allow; empty without authentication."""
     if identity is None:
         return frozenset()
     return frozenset(int(kind) for kind, needed in CALL_ROLES.items() if identity.role < needed)
 
 
-def client_of(identity: Identity | None) -> str:
-    """Who shares what the server can take with others; "" for members, whose calls are those of many, and for who does
-    not prove who he is."""
-    return identity.name if identity is not None and not identity.is_member else ""
+def client_for_key_rules(identity: TlsIdentity | None) -> str:
+    """Name of the client for the access rules for keys; "" if none apply: for members, admins and unauthenticated
+    callers."""
+    return identity.name if identity is not None and identity.role < SecurityRole.ADMIN else ""
 
 
-def limited_client(identity: Identity | None) -> str:
-    """The name by which geraft.rights knows somebody; "" for who may do all with keys."""
-    return identity.name if identity is not None and identity.role < Role.ADMIN else ""
-
-
-def check_cluster(identity: Identity, ours: Identity) -> None:
-    """Raise AccessDenied for somebody of another cluster."""
+def check_cluster(identity: TlsIdentity, ours: TlsIdentity) -> None:
+    """Raise AccessDenied for an identity of another cluster."""
     if identity.cluster != ours.cluster:
         raise AccessDenied(
             f"the certificate is for cluster {printable(identity.cluster)}, and this is {printable(ours.cluster)}"
@@ -308,7 +322,7 @@ def check_cluster(identity: Identity, ours: Identity) -> None:
 
 
 def check_sender(sender: str, proven_member: str | None) -> None:
-    """Raise AccessDenied if a message says that another member has sent it than the connection proves."""
+    """Raise AccessDenied if a message names another sender than the member that the connection authenticates."""
     if proven_member is not None and proven_member != sender:
         who = f"member {proven_member}" if proven_member else "no member"
-        raise AccessDenied(f"a message says that {sender} sends it, and the certificate is that of {who}")
+        raise AccessDenied(f"a message names {sender} as its sender, but the certificate is that of {who}")

@@ -1,4 +1,5 @@
-"""Callers' writes and reads: the answering end. Many over one stream (rpc Call), whose asking end is calls.py."""
+"""Server side of writes and reads over gRPC: many calls over one stream (rpc Call), and single RPCs for tools and for
+languages without a geraft client. The client side is call_client.py."""
 
 from __future__ import annotations
 
@@ -7,68 +8,91 @@ from typing import Any
 
 from geraft import tracing
 from geraft.calls.requests import (
+    ANSWER_GRACE_SECONDS,
     INDEX_KINDS,
     NO_SESSION_KINDS,
     READ_KINDS,
     Call,
-    Caller,
     CallKind,
     Consistency,
     RemoteCall,
+    RemoteCaller,
     SessionWrite,
 )
 from geraft.common.logs import Logger
 from geraft.config import ENVELOPE_BYTES
-from geraft.errors import AccessDenied, AnswerLost, GeraftError, NodeStopped, ProposalDropped, Rejected
+from geraft.errors import (
+    AccessDenied,
+    AnswerLost,
+    GeraftError,
+    NodeStopped,
+    OutcomeUnknown,
+    ProposalDropped,
+    ReadTimeout,
+    Rejected,
+)
 from geraft.pb import geraft_pb2 as pb
-from geraft.security.identity import Identity, Role
+from geraft.security.identity import SecurityRole, TlsIdentity
 from geraft.threads.native import monotonic, native_lock
 from geraft.tracing import followed
 from geraft.transport import failures, wire
 from geraft.transport.audit_log import checked_act
-from geraft.transport.authorization import CALL_ROLES, Access, check_sender, client_of, forbidden_kinds, limited_client
-from geraft.transport.budget import CALL_BYTES, Share, answer_bytes
+from geraft.transport.authorization import CALL_ROLES, Authorizer, check_sender, client_for_key_rules, forbidden_kinds
 from geraft.transport.call_client import ITEM_BYTES, PACK_BYTES, PACK_COUNT
 from geraft.transport.feed_rpcs import checked_mark
 from geraft.transport.grpc_mode import GrpcMode, Outbox, sleep
-from geraft.transport.inbound import refusal_of
 from geraft.transport.lazy_grpc import grpc
-from geraft.transport.limits import UNTAKEN_SECONDS, Place, Rooms
-from geraft.transport.opening import opening_header, say_up, told_bytes_max
-from geraft.transport.rpcs import Context, OpenStreams
+from geraft.transport.limits import (
+    BUDGET_EXHAUSTED,
+    CALL_BYTES,
+    UNTAKEN_SECONDS,
+    BudgetShare,
+    ConcurrencySlot,
+    ServerLimits,
+    answer_bytes,
+    client_for_quotas,
+)
+from geraft.transport.peer_inbound import admission_refusal
+from geraft.transport.rpcs import (
+    Context,
+    OpenStreams,
+    accept_stream,
+    limited_by_deadline,
+    opening_header,
+    told_bytes_max,
+)
 from geraft.transport.services import Services
 from geraft.transport.wire import BadMessage
 
 log = Logger(__name__)
 
 DEFAULT_TIMEOUT_SECONDS = 5.0
-"""The timeout of a call whose caller names none."""
+"""Timeout of a call that names none."""
 TIMEOUT_SECONDS_MAX = 300.0
-"""For so long a call from beyond the wire waits at most, whatever its caller says; it may be sent again then."""
+"""Upper bound for the timeout of a remote call. A caller may send the call again afterwards."""
 UNANSWERED_MAX = 10_000
-"""Calls of one stream; further ones are answered ProposalDropped."""
+"""Unanswered calls of one stream; further ones fail with ProposalDropped."""
 CALLS_PER_MESSAGE_MAX = 16_384
 CALLS_AT_A_TIME = 64
-"""Handed in before others have their turn."""
+"""Calls submitted before other greenlets get their turn."""
 SMALL_PACK_BYTES = 32 * 1024
-"""Answers that take no more together need no look at what a message may have."""
+"""Answers up to this total size fit into any message, so they need no size check."""
 REFUSED_PAUSE_SECONDS = 0.005
 SENT_SECONDS = 20e-9
-"""What a byte of a large answer costs, about, that leaves when the socket has room for it."""
+"""Approximate cost of sending one byte of a large answer when the socket has room."""
 OTHERS_MAX = 1000
-"""Clients whose calls are passed on over one stream, of whom it is remembered that they left with it."""
+"""Clients whose calls arrive forwarded over one stream, and that are marked as gone when it ends."""
 
-WRITE_KINDS = frozenset(kind for kind, role in CALL_ROLES.items() if role is Role.WRITE)
+WRITE_KINDS = frozenset(kind for kind, role in CALL_ROLES.items() if role is SecurityRole.WRITE)
 _KINDS = {int(kind): kind for kind in CallKind}
 _LEVELS = {int(level): level for level in Consistency}
 _WITHOUT_SESSION = READ_KINDS | {CallKind.APPLY, CallKind.COMMIT}
 
-TOO_MUCH_WAITS = "too much waits in the node (waiting_bytes_max): try again in a moment"
-MALFORMED_SESSION = "a write of a session needs a number from 1 on, a closing needs the session, and a read has none"
+MALFORMED_SESSION = "a write of a session needs a number from 1 on, closing needs the session, and a read has none"
 
 
 def well_formed(kind: CallKind, session: SessionWrite | None) -> bool:
-    """Whether a call of that kind can be of that session."""
+    """Whether the session fields fit the kind of call."""
     if session is None:
         return kind in _WITHOUT_SESSION
     match kind:
@@ -86,11 +110,11 @@ def consistency_of(number: int) -> Consistency:
     try:
         return Consistency(number)
     except ValueError:
-        raise BadMessage(f"unknown consistency {number}: a newer geraft asks") from None
+        raise BadMessage(f"unknown consistency {number}: the caller has a newer release of geraft") from None
 
 
 def answer_too_large(call: Call, message_bytes_max: int) -> GeraftError | None:
-    """What its caller gets in place of an answer that no message holds; None if one does."""
+    """The error that replaces an answer too large for one message; None if the answer fits."""
     if len(call.value) <= message_bytes_max - ENVELOPE_BYTES:
         return None
     sentence = (
@@ -99,14 +123,16 @@ def answer_too_large(call: Call, message_bytes_max: int) -> GeraftError | None:
     return Rejected(sentence) if call.kind is CallKind.READ else AnswerLost(f"the write is applied, but {sentence}")
 
 
-class CallSession:
-    """The answering end of one Call stream.
+class InboundCallStream:
+    """Server side of one Call stream.
 
-    One thread or greenlet runs `read`, another sends what `answers` gives; calls are answered in any order.
-    services_of: the node of a group, or with "" the one that the stream was opened for; raises UnknownGroup. In the
-    thread of `read`; must not block. message_bytes_max: of what the caller takes and we may send. share: of what may
-    wait in the server; given back when all that is answered. cancel: ends the stream, whatever it waits for.
-    identity: who calls, as Access tells.
+    One thread or greenlet runs `read`, another iterates over `answers`. Calls are answered in any order.
+
+    services_of: returns the node of a group, with "" that of the stream; raises UnknownGroup. Called in the thread of
+    `read`; must not block.
+    message_bytes_max: largest message for both the caller and this server.
+    share: of the server's memory budget; released when all calls are answered.
+    cancel: ends the stream at once. identity: of the caller, as the Authorizer returns it.
     """
 
     def __init__(
@@ -114,41 +140,41 @@ class CallSession:
         services_of: Callable[[str], Services],
         outbox: Outbox,
         message_bytes_max: int,
-        share: Share,
+        share: BudgetShare,
         cancel: Callable[[], object],
-        access: Access | None = None,
-        identity: Identity | None = None,
+        authorizer: Authorizer | None = None,
+        identity: TlsIdentity | None = None,
     ) -> None:
         self._cancel = cancel
-        self._access = access or Access()
+        self._authorizer = authorizer or Authorizer()
         self._identity = identity
         self._forbidden = forbidden_kinds(identity)
         self._share = share
-        self._caller = Caller(limited_client(identity), share.account)
-        self._others: dict[str, Caller] = {}  # whose calls the caller passes on, by name
+        self._caller = RemoteCaller(client_for_key_rules(identity), share.account)
+        self._others: dict[str, RemoteCaller] = {}  # clients whose calls the caller forwards, by name
         self._lock = native_lock()
-        self._answers_bytes = 0  # of what is answered and not taken yet, calls and answers; under the lock
-        self._taken = 0  # calls that were handed in, or are about to be; under the lock
+        self._answers_bytes = 0  # size of calls and answers that the caller has not received yet; needs the lock
+        self._taken = 0  # calls that were submitted or are about to be; needs the lock
         self._takes_no_more = False
         self._sends_since: float | None = None
-        self.place: Place | None = None
+        self.slot: ConcurrencySlot | None = None
         self._services_of = services_of
         self._services: Services | None = None
-        """Of the calls that name no group; known from the first of them on."""
+        """Node for calls that name no group; set by the first of them."""
         self._outbox = outbox
         self._message_bytes_max = message_bytes_max
-        self._ready: list[RemoteCall] = []  # that name no group, and are to be handed in together
-        self._received = 0  # counted by the reader, call by call
-        self._answered = 0  # counted by the sender
-        self._ended = False  # no more calls will come
+        self._ready: list[RemoteCall] = []  # calls without a group, to be submitted together
+        self._received = 0  # written by the reader alone
+        self._answered = 0  # written by the sender alone
+        self._ended = False  # no more calls will arrive
         self.error: GeraftError | None = None
-        """Why the stream is ended by us; None if the caller ended it."""
+        """Why this server ends the stream; None if the caller ended it."""
         self.taken: int | None = None
-        """How many calls were handed in, once it is certain that no other will be."""
+        """Number of submitted calls, once no further call will be submitted."""
 
-    def end_if_silent(self) -> bool:
-        """End the stream if nothing is asked over it, or the caller has not taken answers for long; False if neither is
-        so. The caller learns which calls were not seen any more. Any thread; never blocks."""
+    def end_if_idle(self) -> bool:
+        """End the stream if it is idle, or if the caller has not received answers for too long. Returns False if
+        neither is true. The caller learns which calls were not submitted. Any thread; never blocks."""
         since = self._sends_since
         if since is not None and monotonic() - since > UNTAKEN_SECONDS:
             self._cancel()
@@ -158,47 +184,18 @@ class CallSession:
             if idle and not self._takes_no_more:
                 self._takes_no_more = True
                 self.taken = self._taken
-                self.error = ProposalDropped("the stream was idle, and ended to make room: open another one")
+                self.error = ProposalDropped("the stream was idle, and was closed to make room: open another one")
         if idle:
             self._outbox.close()
         return idle
 
     def read(self, requests: Iterator[bytes]) -> None:
-        """Hand in every call of the stream, until it ends."""
-        account = self._share.account
+        """Submit every call of the stream until it ends."""
         try:
             for encoded in requests:
-                record = wire.parse(pb.CallReq.FromString, encoded)
-                if len(record.calls) > CALLS_PER_MESSAGE_MAX:
-                    raise BadMessage(f"a message has at most {CALLS_PER_MESSAGE_MAX} calls, not {len(record.calls)}")
-                if account is not None:  # before it counts as taken, or it would hold up the end of an idle stream
-                    account.wait_for_turn(self._is_waited_for)
-                with self._lock:
-                    if self._takes_no_more:
-                        return
-                    if record.calls and self.place is not None:
-                        self.place.silent_since = None
-                    self._taken += len(record.calls)
-                refused = []
-                for place, item in enumerate(record.calls, 1):
-                    if account is not None and item.kind == pb.CALL_KIND_READ and account.reads_slowly:
-                        self._hand_in()
-                        account.wait_for_turn(self._is_waited_for, to_read=True)
-                    if (failed := self._take(item, record.forwarded)) is not None:
-                        refused.append(failed)
-                    if place % CALLS_AT_A_TIME == 0:
-                        self._hand_in()
-                        if account is not None:
-                            account.wait_for_turn(self._is_waited_for)
-                        self._give_way()
-                self._hand_in()
-                if refused:
-                    # No faster than they are taken: who reads no answers gets no further refusals either.
-                    while self._outbox.waiting_count and not self._outbox.closed:
-                        sleep(REFUSED_PAUSE_SECONDS)
-                    self._outbox.put(refused)
-                if account is not None:  # and before the next message comes, which takes its time as well
-                    account.wait_for_turn(self._is_waited_for)
+                if not self._take_message(wire.parse(pb.CallReq.FromString, encoded)):
+                    return
+                encoded = b""  # frees a large request while the stream waits for the next one
         except BadMessage as error:
             self.error = Rejected(str(error))
             self._outbox.close()
@@ -206,10 +203,10 @@ class CallSession:
             self.error = error
             self._outbox.close()
         except grpc.RpcError:
-            self._outbox.close()  # the caller is gone
+            self._outbox.close()  # the caller disconnected
         except Exception as error:
             if not self._outbox.closed:
-                log.exception("a call could not be handed in")
+                log.exception("a call could not be submitted")
                 self.error = NodeStopped(f"internal error: {error}")
             self._outbox.close()
         else:
@@ -217,23 +214,58 @@ class CallSession:
             if self._answered == self._received:
                 self._outbox.close()
         finally:
-            self._hand_in()  # after what could not be read
+            self._submit_ready()  # also after an error: these calls were decoded before it
 
-    def _hand_in(self) -> None:
+    def _take_message(self, record: pb.CallReq) -> bool:
+        """Submit the calls of one message; return False if the stream takes no more. Raises BadMessage."""
+        account = self._share.account
+        if len(record.calls) > CALLS_PER_MESSAGE_MAX:
+            raise BadMessage(f"a message has at most {CALLS_PER_MESSAGE_MAX} calls, not {len(record.calls)}")
+        if account is not None:  # before the calls count as submitted, as that would keep an idle stream open
+            account.wait_for_turn(self._is_connected)
+        with self._lock:
+            if self._takes_no_more:
+                return False
+            if record.calls and self.slot is not None:
+                self.slot.idle_since = None
+            self._taken += len(record.calls)
+        refused = []
+        for position, item in enumerate(record.calls, 1):
+            if account is not None and item.kind == pb.CALL_KIND_READ and account.reads_slowly:
+                self._submit_ready()
+                account.wait_for_turn(self._is_connected, to_read=True)
+            if (failed := self._take(item, record.forwarded)) is not None:
+                refused.append(failed)
+            if position % CALLS_AT_A_TIME == 0:
+                self._submit_ready()
+                if account is not None:
+                    account.wait_for_turn(self._is_connected)
+                self._yield_to_others()
+        self._submit_ready()
+        if refused:
+            # Refusals are sent no faster than the caller receives answers.
+            while self._outbox.waiting_count and not self._outbox.closed:
+                sleep(REFUSED_PAUSE_SECONDS)
+            self._outbox.put(refused)
+        if account is not None:  # decoding the next message takes time as well
+            account.wait_for_turn(self._is_connected)
+        return True
+
+    def _submit_ready(self) -> None:
         if self._ready:
             ready, self._ready = self._ready, []
             assert self._services is not None
             self._services.submit(*ready)
 
-    def _is_waited_for(self) -> bool:
-        """Whether the caller is still there, while it is not his turn."""
+    def _is_connected(self) -> bool:
+        """Whether the caller is still connected. Called while the stream waits for its turn."""
         return not self._outbox.closed
 
-    def _give_way(self) -> None:
-        """Let others of our thread have their turn, if there are any."""
+    def _yield_to_others(self) -> None:
+        """Let other greenlets of this thread run."""
 
     def _take(self, item: pb.CallItem, forwarded: bool) -> pb.CallAnswer | None:
-        """Hand in a call, or have it wait for those that came with it; the answer, if it is refused."""
+        """Submit a call, or queue it to be submitted with its neighbours. Returns the answer if the call is refused."""
         self._received += 1
         number = item.number
         if self._forbidden and item.kind in self._forbidden:
@@ -259,7 +291,9 @@ class CallSession:
                 min_index=item.min_index,
             )
         except KeyError:
-            return _failed(number, Rejected("unknown kind of call or consistency: a newer geraft asks"))
+            return _failed(
+                number, Rejected("unknown kind of call or consistency: the caller has a newer release of geraft")
+            )
         if not well_formed(call.kind, session):
             return _failed(number, Rejected(MALFORMED_SESSION))
         if call.kind is CallKind.MARK_FEED:
@@ -273,105 +307,109 @@ class CallSession:
             except BadMessage as error:
                 return _failed(number, Rejected(str(error)))
         if self._received - self._answered > UNANSWERED_MAX:
-            return _failed(number, ProposalDropped("too many calls of this stream wait: take some answers first"))
+            return _failed(
+                number, ProposalDropped("too many calls of this stream are unanswered: receive some answers first")
+            )
         size_bytes = len(call.message) + CALL_BYTES
-        if not self._share.take(size_bytes):
-            return _failed(number, ProposalDropped(TOO_MUCH_WAITS))
+        if not self._share.reserve(size_bytes):
+            return _failed(number, ProposalDropped(BUDGET_EXHAUSTED))
         if call.kind is CallKind.READ and self._share.account is not None:
             self._share.account.count_reads(1)
         if tracing.tracer is not None and 0 < len(item.trace) <= tracing.CONTEXT_BYTES_MAX:
             followed[call] = item.trace
         try:
             if group := item.group:
-                self._hand_in()  # first: they may be for the same group
-                self._services_of(group).submit(call)  # each time: groups come and go while the stream lives
+                self._submit_ready()  # first, as those calls may be for the same group
+                # Looked up for each call, as groups come and go while the stream lives.
+                self._services_of(group).submit(call)
             else:
                 if self._services is None:
                     self._services = self._services_of("")
                 self._ready.append(call)
         except GeraftError as error:
             followed.pop(call, None)
-            self._ended_reads([call])
-            self._share.give(size_bytes)
+            self._count_ended_reads([call])
+            self._share.release(size_bytes)
             return _failed(number, error)
         return None
 
     def _refusal(self, kind: CallKind) -> GeraftError:
-        """Why the caller may not make calls of that kind."""
+        """The error for a kind of call that the caller's role does not allow."""
         try:
-            self._access.check(
+            self._authorizer.check(
                 CALL_ROLES[kind], "write" if kind in WRITE_KINDS else f"call {kind.name}", self._identity
             )
         except AccessDenied as error:
             return error
-        return AccessDenied(f"this caller may not call {kind.name}")
+        return AccessDenied(f"the role of this caller does not allow {kind.name}")
 
-    def _caller_for(self, client: str) -> Caller:
-        """A client who is known to the caller, and whose call he passes on."""
+    def _caller_for(self, client: str) -> RemoteCaller:
+        """The Caller object of a client whose calls arrive forwarded."""
         caller = self._others.get(client)
         if caller is None:
-            caller = Caller(client)
-            if len(self._others) < OTHERS_MAX:  # of further ones the node learns later that they are gone
+            caller = RemoteCaller(client)
+            if len(self._others) < OTHERS_MAX:  # the node notices later that further clients are gone
                 self._others[client] = caller
         return caller
 
     def _answer(self, calls: Sequence[RemoteCall]) -> None:
-        """The sink of every call of this stream."""
+        """Send the answers of calls. Every call of this stream has it as its sink."""
         if followed:
             for call in calls:
                 followed.pop(call, None)
-        self._ended_reads(calls)
+        self._count_ended_reads(calls)
         calls_bytes = sum([len(call.message) for call in calls]) + len(calls) * CALL_BYTES
         answers_bytes = sum([answer_bytes(call.value) for call in calls])
-        if answers_bytes and not self._share.take(answers_bytes):
+        if answers_bytes and not self._share.reserve(answers_bytes):
             answers_bytes = sum(self._keep_answer(call) for call in calls)
         with self._lock:
             gone = self._caller.gone
             if not gone:
                 self._answers_bytes += calls_bytes + answers_bytes
         if gone:
-            self._share.give(calls_bytes + answers_bytes)
+            self._share.release(calls_bytes + answers_bytes)
         elif answers_bytes and (account := self._share.account) is not None:
             began = monotonic()
             self._outbox.put(calls)
             account.took(monotonic() - began + answers_bytes * SENT_SECONDS)
         else:
-            self._outbox.put(calls)  # which may send them at once, and come back to us with that
+            self._outbox.put(calls)  # this may send the answers at once and call _sent
 
-    def _ended_reads(self, calls: Sequence[RemoteCall]) -> None:
+    def _count_ended_reads(self, calls: Sequence[RemoteCall]) -> None:
         account = self._share.account
         if account is not None and account.reads:
             account.count_reads(-sum(call.kind is CallKind.READ for call in calls))
 
     def _keep_answer(self, call: RemoteCall) -> int:
-        """The bytes of the answer, if there is room for it; if not, the caller learns at least what has happened."""
+        """Reserve memory for an answer and return its size. Without room the answer is replaced by an error that says
+        whether the write was applied."""
         size_bytes = answer_bytes(call.value)
-        if not size_bytes or self._share.take(size_bytes):
+        if not size_bytes or self._share.reserve(size_bytes):
             return size_bytes
         call.value = None
         call.error = answer_dropped(call.kind)
         return 0
 
     def end(self) -> None:
-        """The stream has ended: nothing of what is answered will be taken, and the node need not look at the rest."""
+        """Release all memory and mark the callers as gone, so that the node may skip their remaining calls."""
         with self._lock:
             self._caller.gone = True
             for other in self._others.values():
                 other.leave()
             left, self._answers_bytes = self._answers_bytes, 0
-        self._share.give(left)
+        self._share.release(left)
 
     def _sent(self, held_bytes: int) -> None:
-        """Answers were taken."""
+        """Release the memory of answers that the caller received."""
         self._sends_since = None
         with self._lock:
             if self._caller.gone:
                 return
             self._answers_bytes -= held_bytes
-        self._share.give(held_bytes)
+        self._share.release(held_bytes)
 
     def answers(self) -> Iterator[bytes]:
-        """Messages with the answers, as they come; ends when the stream should."""
+        """Pack answers into messages as they arrive. Ends when the stream should end."""
         outbox = self._outbox
         for group in outbox:
             more: Sequence[Any] | None = group
@@ -379,8 +417,8 @@ class CallSession:
             while more is not None:
                 for done in more:
                     value = done.value if type(done) is RemoteCall else None
-                    if type(value) is bytes and size + len(value) < SMALL_PACK_BYTES:  # nearly all
-                        record.answers.add(number=done.number, message=value)  # which copies it once
+                    if type(value) is bytes and size + len(value) < SMALL_PACK_BYTES:  # true for nearly all answers
+                        record.answers.add(number=done.number, message=value)  # copies the answer only once
                         held += len(done.message) + CALL_BYTES + answer_bytes(value)
                         size += ITEM_BYTES + len(value)
                         count += 1
@@ -407,8 +445,8 @@ class CallSession:
     def _packed(self, record: pb.CallRep, count: int) -> bytes:
         self._answered += count
         self._sends_since = now = monotonic()
-        if self.place is not None:
-            self.place.silent_since = now
+        if self.slot is not None:
+            self.slot.idle_since = now
         return record.SerializeToString()
 
     def _answer_of(self, call: RemoteCall) -> pb.CallAnswer:
@@ -418,79 +456,209 @@ class CallSession:
             return pb.CallAnswer(number=call.number, index=call.value)
         if (error := answer_too_large(call, self._message_bytes_max)) is not None:
             return _failed(call.number, error)
-        return pb.CallAnswer(number=call.number, message=call.value)
+        index = wire.name_of_session(call.value) if call.kind is CallKind.OPEN_SESSION else 0
+        return pb.CallAnswer(number=call.number, message=call.value, index=index)
 
 
 def answer_dropped(kind: CallKind) -> GeraftError:
-    """What a caller is told for whose answer there is no room."""
+    """The error that replaces an answer for which there is no memory."""
     if kind in READ_KINDS:
-        return ProposalDropped(TOO_MUCH_WAITS)
-    return AnswerLost("the write was applied, but its answer is lost: too many wait to be taken (waiting_bytes_max)")
+        return ProposalDropped(BUDGET_EXHAUSTED)
+    return AnswerLost(
+        "the write was applied, but its answer is lost: too many answers wait to be received (waiting_bytes_max)"
+    )
 
 
 def _failed(number: int, error: BaseException) -> pb.CallAnswer:
     return pb.CallAnswer(number=number, failure=failures.failure_from_error(error))
 
 
-class CallStreams:
-    """Serves the streams of callers. services_of: as in CallSession."""
+class CallService:
+    """Handler of rpc Call, and settings that all call streams share. services_of: as in InboundCallStream."""
 
     def __init__(
         self,
         services_of: Callable[[str], Services],
         mode: GrpcMode,
         message_bytes_max: int,
-        rooms: Rooms,
-        access: Access,
+        server_limits: ServerLimits,
+        authorizer: Authorizer,
     ) -> None:
-        self.access = access
+        self.authorizer = authorizer
         self.services_of = services_of
         self._mode = mode
         self.message_bytes_max = message_bytes_max
-        self.rooms = rooms
+        self.server_limits = server_limits
         self.open = OpenStreams(mode)
 
     def serve(self, requests: Iterator[bytes], context: Context) -> Iterator[bytes]:
-        """The handler's thread or greenlet sends the answers; a second one reads the calls."""
-        bytes_max = min(self.message_bytes_max, told_bytes_max(context.invocation_metadata() or ()))
-        room = self.rooms.forwarders if self._is_of_member(context) else self.rooms.clients
+        """Serve one stream. The handler's thread or greenlet sends the answers; a second one reads the calls."""
+        bytes_max = told_bytes_max(context.invocation_metadata() or ())
+        limit = self.server_limits.forwarders if self._is_of_member(context) else self.server_limits.clients
         try:
-            identity = self.access.caller(context)
-        except AccessDenied as error:  # its connection has ended since it was let in
+            identity = self.authorizer.caller(context)
+        except AccessDenied as error:  # the connection ended after the role check
             failures.abort(context, error)
             raise
         with self.open.opened(context) as outbox:
-            share = self.rooms.share_of(identity)
-            session = CallSession(self.services_of, outbox, bytes_max, share, context.cancel, self.access, identity)
-            session.place = place = room.enter(context, session.end_if_silent, client_of(identity))
+            share = self.server_limits.share_for(identity)
+            session = InboundCallStream(
+                self.services_of, outbox, bytes_max, share, context.cancel, self.authorizer, identity
+            )
+            session.slot = slot = limit.enter(context, session.end_if_idle, client_for_quotas(identity))
             try:
-                # A caller that vanishes may look to the reader like one that has no more to ask, and waits for answers.
+                # To the reader, a caller that disappears may look like one that has sent its last call and waits for
+                # answers.
                 if not context.add_callback(outbox.close):
                     outbox.close()
-                say_up(context, "", self.message_bytes_max)
+                accept_stream(context, "", self.message_bytes_max)
                 self._mode.spawn(session.read, requests, name="geraft caller reader")
                 yield from session.answers()
             finally:
                 outbox.close()
                 session.end()
-                place.leave()
+                slot.release()
         if session.error is not None:
             failures.abort(context, session.error, session.taken)
 
     def _is_of_member(self, context: Context) -> bool:
-        """Whether another member forwards its callers' calls over the stream."""
+        """Whether another member forwards calls of its callers over the stream."""
         try:
-            return self.is_of_member(opening_header(context), self.access.proven_member(context))
+            return self.is_of_member(opening_header(context), self.authorizer.proven_member(context))
         except (BadMessage, GeraftError):
             return False
 
     def is_of_member(self, header: pb.Header | None, proven_member: str | None) -> bool:
-        """The same, by what the stream was opened with."""
+        """As _is_of_member, by the header and identity of the connection."""
         if header is None:
             return False
         try:
             check_sender(header.sender, proven_member)
             services = self.services_of(header.group)
-            return not refusal_of(header, services) and services.is_member(header.sender)
+            return not admission_refusal(header, services) and services.is_member(header.sender)
         except GeraftError:
             return False
+
+
+class UnaryCallRpcs:
+    """Handlers of RequestApply, RequestCommit, OpenSession and CloseSession.
+
+    The take_* methods turn a request into a call, so that the request's memory is freed; the other methods answer that
+    call.
+    """
+
+    def __init__(
+        self, services: Services, message_bytes_max: int, server_limits: ServerLimits, authorizer: Authorizer
+    ) -> None:
+        self._authorizer = authorizer
+        authorizer.budget = server_limits.budget  # pages and feeds use the same budget
+        self._services = services
+        self._message_bytes_max = message_bytes_max
+        self._server_limits = server_limits
+
+    def take_apply(self, encoded: bytes, context: Context) -> Call:
+        record = wire.parse(pb.ApplyReq.FromString, encoded)
+        if record.mutation:
+            self._authorizer.check(SecurityRole.WRITE, "write", self._authorizer.caller(context))
+        kind = CallKind.APPLY if record.mutation else CallKind.READ
+        consistency = consistency_of(record.consistency)
+        return self._taken(kind, record, context, _session_write(record), record.message, consistency, record.min_index)
+
+    def request_apply(self, call: Call, context: Context) -> bytes:
+        answer = self._answered(call, context)
+        if (error := answer_too_large(call, self._message_bytes_max)) is not None:
+            raise error
+        return pb.ApplyRep(message=answer).SerializeToString()
+
+    def take_commit(self, encoded: bytes, context: Context) -> Call:
+        record = wire.parse(pb.CommitReq.FromString, encoded)
+        return self._taken(CallKind.COMMIT, record, context, _session_write(record), record.message)
+
+    def request_commit(self, call: Call, context: Context) -> bytes:
+        return pb.CommitRep(index=self._answered(call, context)).SerializeToString()
+
+    def open_session(self, encoded: bytes, context: Context) -> bytes:
+        record = wire.parse(pb.OpenSessionReq.FromString, encoded)
+        call = self._taken(CallKind.OPEN_SESSION, record, context, SessionWrite(0, 0, 0))
+        answer: bytes = self._answered(call, context)
+        return answer
+
+    def close_session(self, encoded: bytes, context: Context) -> bytes:
+        record = wire.parse(pb.CloseSessionReq.FromString, encoded)
+        session = SessionWrite(record.session, 0, 0) if record.session else None
+        self._answered(self._taken(CallKind.CLOSE_SESSION, record, context, session), context)
+        return pb.CloseSessionRep().SerializeToString()
+
+    def _taken(
+        self,
+        kind: CallKind,
+        record: Any,
+        context: Context,
+        session: SessionWrite | None,
+        message: bytes = b"",
+        consistency: Consistency = Consistency.LINEARIZABLE,
+        min_index: int = 0,
+    ) -> Call:
+        """Build the call and reserve memory for it. Raises BadMessage and ProposalDropped."""
+        timeout_seconds = min(record.timeout_ms / 1000 or DEFAULT_TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX)
+        call = Call(
+            kind,
+            message,
+            deadline=monotonic() + limited_by_deadline(context, timeout_seconds),
+            caller=self._caller(context),
+            wait_for_leader=record.wait_for_leader,
+            consistency=consistency,
+            forwarded=record.forwarded,
+            session=session,
+            min_index=min_index,
+        )
+        if not well_formed(kind, session):
+            raise BadMessage(MALFORMED_SESSION)
+        if not self._reserve(len(message) + CALL_BYTES, context):
+            raise ProposalDropped(BUDGET_EXHAUSTED)
+        return call
+
+    def _caller(self, context: Context) -> RemoteCaller:
+        """Caller object that is marked as gone when the RPC ends."""
+        caller = RemoteCaller(client_for_key_rules(self._authorizer.caller(context)), self._share(context).account)
+        if not context.add_callback(caller.leave):
+            caller.leave()
+        return caller
+
+    def _share(self, context: Context) -> BudgetShare:
+        """Share of the authenticated client, or the share of all unauthenticated unary calls."""
+        client = client_for_quotas(self._authorizer.caller(context))
+        return (
+            self._server_limits.budget.share(self._server_limits.budget.account(client))
+            if client
+            else self._server_limits.unary_share
+        )
+
+    def _reserve(self, size_bytes: int, context: Context) -> bool:
+        """Reserve memory until the RPC ends. Returns False if there is none."""
+        return self._share(context).reserve_until_end(size_bytes, context)
+
+    def _answered(self, call: Call, context: Context) -> Any:
+        """Submit the call and return the node's answer. Waits for the client's turn first if the client uses much of
+        the server."""
+        account = call.caller.account if call.caller is not None else None
+        if account is not None:
+            account.wait_for_turn(lambda: context.is_active() and monotonic() < call.deadline)
+        self._services.submit(call)
+        timeout_seconds = call.deadline - monotonic()
+        answer = call.result(timeout_seconds + ANSWER_GRACE_SECONDS, lambda: timed_out(call))
+        size_bytes = answer_bytes(answer)
+        if size_bytes and not self._reserve(size_bytes, context):
+            raise answer_dropped(call.kind)
+        return answer
+
+
+def _session_write(record: pb.ApplyReq | pb.CommitReq) -> SessionWrite | None:
+    return SessionWrite(record.session, record.number, record.answered_below) if record.session else None
+
+
+def timed_out(call: Call) -> GeraftError:
+    """The error of a call without an answer within its timeout."""
+    if call.kind is CallKind.READ:
+        return ReadTimeout("the read was not answered in time")
+    return OutcomeUnknown("the write was not answered in time: it may have happened, or may still happen")

@@ -1,4 +1,5 @@
-"""What callers open to a node's port themselves: calls in frames. The asking end is framed_calls.py."""
+"""Server side of calls in frames: writes and reads over one connection, and requests for the current leader. The client
+side is call_client_frames.py."""
 
 from __future__ import annotations
 
@@ -14,26 +15,28 @@ from geraft.errors import GeraftError
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock
 from geraft.transport import failures, wire
-from geraft.transport.authorization import client_of
-from geraft.transport.call_server import CallSession, CallStreams
+from geraft.transport.call_server import CallService, InboundCallStream
 from geraft.transport.frames import FrameConnection, FrameOutbox, Frames
-from geraft.transport.limits import REQUEST_SECONDS
+from geraft.transport.limits import IDLE_SECONDS, REQUEST_SECONDS, SLOWEST_BYTES, client_for_quotas
 from geraft.transport.services import Services
 from geraft.transport.wire import BadMessage
 
 log = Logger(__name__)
 
 SIGN_SECONDS = 0.3
-"""So often a caller hears that we are still there, while he has to wait."""
+"""Interval of signs of life to a caller that has to wait."""
+ARRIVING_SECONDS = 1.0
+"""For this long after its last bytes a large request counts as being transferred."""
 
 
 class AnswerOutbox:
-    """Answers that leave in the thread that has them: whoever comes while they are packed leaves his to who does it.
+    """Outbox whose items are sent by the thread that puts them. Items put while another thread packs answers are sent
+    by that thread.
 
-    frames: of the connection. session: packs them, and is set once it is there.
+    frames: outbox of the connection. session: packs the answers; set after construction.
     """
 
-    session: CallSession
+    session: InboundCallStream
 
     def __init__(self, frames: FrameOutbox) -> None:
         self._frames = frames
@@ -60,7 +63,7 @@ class AnswerOutbox:
             self._packing = True
         try:
             self._send()
-        except BaseException as error:  # in a patched process also what a signal handler has raised
+        except BaseException as error:  # in a patched process also an exception of a signal handler
             self._frames.close()
             if not isinstance(error, Exception):
                 raise
@@ -76,7 +79,7 @@ class AnswerOutbox:
                     return
 
     def close(self) -> None:
-        """Say why the stream ends, if that is our doing, and end the connection."""
+        """Close the connection, after the reason if this server ends the stream."""
         with self._lock:
             if self.closed:
                 return
@@ -86,7 +89,11 @@ class AnswerOutbox:
             failure = failures.failure_from_error(error)
             if self.session.taken is not None:
                 failure.taken = self.session.taken
-            self._frames.put((pb.ITEM_KIND_FAILURE, failure.SerializeToString()))
+            last = pb.ITEM_KIND_FAILURE, failure.SerializeToString()
+            if self._frames.splits_large:
+                self._frames.put_low_priority(last)  # otherwise the reason would overtake large answers
+            else:
+                self._frames.put(last)
             self._frames.close_soon()
         else:
             self._frames.close()
@@ -98,20 +105,22 @@ class AnswerOutbox:
         return self
 
     def __next__(self) -> Any:
-        """Ends where nothing waits, not where nothing will come."""
+        """Return the next item. StopIteration means that nothing waits now, not that the stream has ended."""
         if not self._waiting:
             raise StopIteration
         return self._waiting.popleft()
 
 
-class FramedSession(CallSession):
-    """One whose answers are taken when the socket has them all."""
+class FramedInboundCallStream(InboundCallStream):
+    """An InboundCallStream whose answers count as received when the socket has taken them all."""
 
     def __init__(self, frames: FrameOutbox, *args: Any) -> None:
         super().__init__(*args)
         self._frames = frames
         self._untaken_bytes = 0
-        self._told_at = 0.0
+        self._sign_sent_at = 0.0
+        self._arrived_at = -IDLE_SECONDS
+        self._seen_bytes = 0  # bytes sent up to the last call of end_if_idle
         frames.drained = self._drained
 
     def _sent(self, held_bytes: int) -> None:
@@ -126,22 +135,45 @@ class FramedSession(CallSession):
         if taken:
             super()._sent(taken)
 
-    def _is_waited_for(self) -> bool:
-        """Tell the caller that we are still there: he would take us for gone."""
-        now = monotonic()
-        if now - self._told_at > SIGN_SECONDS and not self._frames.waiting_count:
-            self._told_at = now
-            self._frames.put((pb.ITEM_KIND_KEEPALIVE_REP, b""))
-        return super()._is_waited_for()
+    def arriving(self, size_bytes: int) -> None:
+        """Note that this many bytes of a large request arrived."""
+        self._arrived_at = now = monotonic()
+        slot = self.slot
+        if slot is not None and (since := slot.idle_since) is not None:
+            slot.idle_since = min(now, since + size_bytes / SLOWEST_BYTES)
+        self.sign_of_life()
 
-    def _give_way(self) -> None:
+    def end_if_idle(self) -> bool:
+        now = monotonic()
+        sent_bytes = self._frames.sent_bytes
+        moved_bytes, self._seen_bytes = sent_bytes - self._seen_bytes, sent_bytes
+        if (since := self._sends_since) is not None:
+            self._sends_since = min(now, since + moved_bytes / SLOWEST_BYTES)
+        slot = self.slot
+        is_arriving = now - self._arrived_at < ARRIVING_SECONDS
+        if is_arriving and slot is not None and now - (slot.idle_since or now) < IDLE_SECONDS:
+            return False
+        return super().end_if_idle()
+
+    def _is_connected(self) -> bool:
+        self.sign_of_life()
+        return super()._is_connected()
+
+    def sign_of_life(self) -> None:
+        """Send a sign of life unless one was sent recently; without it the caller would close the connection."""
+        now = monotonic()
+        if now - self._sign_sent_at > SIGN_SECONDS and not self._frames.waiting_count:
+            self._sign_sent_at = now
+            self._frames.put((pb.ITEM_KIND_KEEPALIVE_REP, b""))
+
+    def _yield_to_others(self) -> None:
         gevent.sleep(1e-6)
 
 
-class CallerFrames:
-    """Serves those connections, each by a greenlet of the hub."""
+class FramedCallService:
+    """Serves callers' connections, each in a greenlet of the hub."""
 
-    def __init__(self, calls: CallStreams) -> None:
+    def __init__(self, calls: CallService) -> None:
         self._calls = calls
 
     def serve(
@@ -149,72 +181,78 @@ class CallerFrames:
         connection: FrameConnection,
         frames: Frames,
         encoded: bytes,
-        known: Callable[[], object],
+        identified: Callable[[], object],
     ) -> None:
-        """Hand in the calls that come until the connection ends. Raises what the caller is to be told."""
+        """Submit calls until the connection ends. Raises the error to report to the caller."""
         calls = self._calls
         hello = wire.parse(pb.CallerHelloReq.FromString, encoded)
-        identity = calls.access.caller_in_frames(connection.caller, hello.token)
+        identity = calls.authorizer.identity_in_frames(connection.caller, hello.token)
         services = calls.services_of(hello.group)
-        known()
+        identified()
         header = hello.header if hello.HasField("header") else None
         if header is not None:
             wire.check_header(header)
         from_member = calls.is_of_member(header, connection.proven_member)
-        room = calls.rooms.forwarders if from_member else calls.rooms.clients
+        limit = calls.server_limits.forwarders if from_member else calls.server_limits.clients
         outbox = AnswerOutbox(connection.outbox)
-        share = calls.rooms.share_of(identity)
-        bytes_max = min(calls.message_bytes_max, hello.message_bytes_max)
-        session = outbox.session = FramedSession(
+        share = calls.server_limits.share_for(identity)
+        # Limit for answers only: requests may be larger than what this server takes.
+        bytes_max = hello.message_bytes_max
+        session = outbox.session = FramedInboundCallStream(
             connection.outbox,
             lambda group: calls.services_of(group or hello.group),
             outbox,
             bytes_max,
             share,
             connection.outbox.close,
-            calls.access,
+            calls.authorizer,
             identity,
         )
         calls.open.add(outbox)
         try:
-            session.place = place = room.take(session.end_if_silent, client_of(identity))
+            session.slot = slot = limit.acquire(session.end_if_idle, client_for_quotas(identity))
             try:
                 connection.share, connection.patience_seconds = share, REQUEST_SECONDS
                 connection.bytes_max = calls.message_bytes_max
-                connection.take_up(calls.message_bytes_max, tells_cluster=True)
+                connection.takes_pieces = True
+                connection.arriving = session.arriving
+                if hello.takes_pieces:
+                    connection.outbox.splits_large = True
+                    connection.limit_send_buffer()
+                connection.accept_hello(calls.message_bytes_max, tells_cluster=True)
                 session.read(self._requests(connection, frames, services))
             finally:
-                place.leave()
+                slot.release()
             if session.error is not None:
-                self._hear_out(frames)
+                self._wait_for_close(frames)
         finally:
             calls.open.discard(outbox)
             outbox.close()
             session.end()
 
-    def _hear_out(self, frames: Frames) -> None:
-        """Take what comes until the caller has heard why we end. The system would drop our last words otherwise."""
+    def _wait_for_close(self, frames: Frames) -> None:
+        """Read until the caller closes the connection. If this end closed it first, the system would discard the error
+        message."""
         with suppress(OSError, BadMessage, GeraftError):
             for _ in frames:
                 pass
 
-    def tell_cluster(
-        self, connection: FrameConnection, frames: Frames, encoded: bytes, known: Callable[[], object]
+    def answer_cluster_info(
+        self, connection: FrameConnection, frames: Frames, encoded: bytes, identified: Callable[[], object]
     ) -> None:
-        """Say who leads, over a connection for that alone; who then does not end it is a stranger, and cut off as one.
-
-        Raises what the caller is to be told.
-        """
+        """Answer a request for the leader, over a connection for this request alone. The caller has to close the
+        connection within the time limit for unidentified connections. Raises the error to report to the caller."""
         hello = wire.parse(pb.CallerHelloReq.FromString, encoded)
-        self._calls.access.caller_in_frames(connection.caller, hello.token)  # whoever may come may ask
-        connection.say_last(pb.ITEM_KIND_CLUSTER_INFO_REP, _cluster_info(self._calls.services_of(hello.group)))
-        self._hear_out(frames)
+        self._calls.authorizer.identity_in_frames(connection.caller, hello.token)  # every role may ask
+        connection.send_last(pb.ITEM_KIND_CLUSTER_INFO_REP, _cluster_info(self._calls.services_of(hello.group)))
+        self._wait_for_close(frames)
 
     def _requests(self, connection: FrameConnection, frames: Frames, services: Services) -> Iterator[bytes]:
         try:
             for kind, encoded in frames:
                 if kind == pb.ITEM_KIND_CALL_REQ:
                     yield encoded
+                    encoded = b""  # frees a large request while the connection waits for the next one
                 elif kind == pb.ITEM_KIND_KEEPALIVE_REQ:
                     connection.outbox.put((pb.ITEM_KIND_KEEPALIVE_REP, b""))
                 elif kind == pb.ITEM_KIND_CLUSTER_INFO_REQ:
@@ -222,7 +260,7 @@ class CallerFrames:
                 else:
                     raise BadMessage(f"a frame of kind {kind} is no call")
         except OSError:
-            return  # the caller is gone
+            return  # the caller disconnected
 
 
 def _cluster_info(services: Services) -> bytes:

@@ -1,4 +1,4 @@
-"""All that dials: how a connection is made, and whether it is encrypted."""
+"""Outgoing connections and gRPC channels, with or without TLS."""
 
 from __future__ import annotations
 
@@ -6,30 +6,33 @@ import errno
 import socket
 from _socket import socket as native_socket
 from collections.abc import Callable, Mapping, Sequence
+from concurrent import futures
 from contextlib import suppress
-from typing import Any
+from functools import partial
+from typing import Any, NoReturn
 from weakref import WeakSet
 
 import gevent.socket
+from gevent import monkey
 
-from geraft.common.forks import made_by_grpc, never_let_go, use_grpc
+from geraft.common.forks import keep_after_fork, prepare_grpc
 from geraft.config import Config
-from geraft.errors import AccessDenied
+from geraft.errors import AccessDenied, NodeStopped
 from geraft.names import split_address
-from geraft.security.tls import Credentials, Tls
+from geraft.security.tls import Tls, TlsCredentials
 from geraft.threads.hub import HubThread
-from geraft.threads.native import native_lock
+from geraft.threads.native import interpreter_is_ending, native_lock, start_native_thread
 from geraft.transport.frames import shut
-from geraft.transport.grpc_mode import interpreter_ends
+from geraft.transport.grpc_mode import run_task
 from geraft.transport.lazy_grpc import grpc
-from geraft.transport.tls_socket import EncryptedSocket
-from geraft.transport.unix_socket import connect_beside
+from geraft.transport.tls_socket import TlsSocket
+from geraft.transport.unix_socket import connect_unix
 
 GREETING_SECONDS = 3.0
-"""What it may take to agree on TLS: each end has work to do, and a busy machine lets both wait."""
+"""Limit for a TLS handshake. Both ends compute for it, and may have to wait on a busy machine."""
 
 
-def _dial(address: str, options: Sequence[tuple[str, Any]], credentials: Credentials | None = None) -> grpc.Channel:
+def _dial(address: str, options: Sequence[tuple[str, Any]], credentials: TlsCredentials | None = None) -> grpc.Channel:
     if credentials is None:
         return grpc.insecure_channel(address, options=options)
     if credentials.token:
@@ -42,11 +45,11 @@ def _dial(address: str, options: Sequence[tuple[str, Any]], credentials: Credent
 
 
 def connect(address: str, timeout_seconds: float) -> native_socket:
-    """A connection for frames, with nothing on it yet. In a greenlet of a hub. Raises OSError."""
+    """Open a TCP connection for frames. In a greenlet of a hub. Raises OSError."""
     host, port = split_address(address)
     try:
         found: Any = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-    except socket.gaierror:  # a name, for which others have to be asked
+    except socket.gaierror:  # a name, which needs a DNS query; only gevent's resolver leaves the hub running
         found = gevent.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     failed = nowhere = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
     for family, kind, protocol, _, where in found:
@@ -57,14 +60,14 @@ def connect(address: str, timeout_seconds: float) -> native_socket:
             return native_socket(fileno=dialled.detach())
         except OSError as error:
             if failed is nowhere or isinstance(failed, ConnectionRefusedError):
-                failed = error  # one that refuses says less than one that can't be reached
+                failed = error  # a refused connection says less than an unreachable address
         finally:
             dialled.close()
     raise failed
 
 
 def is_refused(address: str, timeout_seconds: float) -> bool:
-    """Whether the machine says that nobody listens at any address of that name. In a greenlet of a hub."""
+    """Whether every address of the name refuses connections, so that nothing listens there. In a greenlet of a hub."""
     try:
         connect(address, timeout_seconds).close()
     except ConnectionRefusedError:
@@ -75,47 +78,55 @@ def is_refused(address: str, timeout_seconds: float) -> bool:
 
 
 IDLE_MS = 10_000
-"""A connection of gRPC's over which nobody has asked for so long ends; the next question opens another one."""
+"""gRPC closes a connection after this long without calls; the next call opens another one."""
 
 
 def channel_options(bytes_max: int, keepalive_ms: int = 500) -> list[tuple[str, int]]:
-    """The options of every channel of ours.
+    """Options of every channel.
 
-    A peer that stops answering is noticed within keepalive_ms + 1 s; one that is back is reconnected within about 0.25
+    A peer that stops responding is noticed within keepalive_ms + 1 s. A restarted peer is reconnected within about 0.25
     s.
     """
     return [
         ("grpc.max_send_message_length", bytes_max),
         ("grpc.max_receive_message_length", bytes_max),
-        ("grpc.use_local_subchannel_pool", 1),  # a closed channel really closes its connection
+        ("grpc.use_local_subchannel_pool", 1),  # without it a closed channel may leave its connection open
         ("grpc.keepalive_time_ms", keepalive_ms),
         ("grpc.keepalive_timeout_ms", 1000),
         ("grpc.http2.ping_timeout_ms", 1000),  # the default of 60 s overrules keepalive_timeout_ms
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.initial_reconnect_backoff_ms", 50),
-        ("grpc.min_reconnect_backoff_ms", 1000),  # this is the connect timeout: a stopped process accepts and is silent
+        # Also the connect timeout: a stopped process accepts connections without responding.
+        ("grpc.min_reconnect_backoff_ms", 1000),
         ("grpc.max_reconnect_backoff_ms", 200),
-        ("grpc.dns_min_time_between_resolutions_ms", 1000),  # by default a name that has moved is believed for 30 s
-        ("grpc.enable_http_proxy", 0),  # members talk directly, whatever the environment says of the web
+        # By default a changed name is resolved again only after 30 s.
+        ("grpc.dns_min_time_between_resolutions_ms", 1000),
+        ("grpc.enable_http_proxy", 0),  # members connect directly, whatever the environment sets for the web
         ("grpc.enable_retries", 0),
-        ("grpc.client_idle_timeout_ms", IDLE_MS),  # or two processes would ping each other for ever
+        ("grpc.client_idle_timeout_ms", IDLE_MS),  # otherwise two processes would ping each other for ever
     ]
 
 
 BULK_OPTIONS = [
-    # A window of fixed size: gRPC would let it grow with the bandwidth, and hold that much in memory on both sides.
+    # A window of fixed size. gRPC would let it grow with the bandwidth, and keep that much in memory on both sides.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", 2 * 1024 * 1024),
 ]
-"""The options of a channel for a snapshot, beside channel_options."""
+"""Options of a channel for snapshots, beside channel_options."""
+PATIENT_OPTIONS = [
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 30_000),
+    ("grpc.http2.ping_timeout_ms", 30_000),
+]
+"""Options of a channel for large messages, beside channel_options. On a slow link gRPC's pings wait behind the data."""
 
 
 class Dialer:
-    """Makes channels to servers.
+    """Creates connections and channels to servers.
 
-    message_bytes_max: of what may come or go over them. dial: for an address, the one to reach it by from here, where
-    that is another one. tls: how we show who we are, and know the others.
+    message_bytes_max: largest message in either direction. dial: addresses to connect to in place of the members' own.
+    tls: credentials of this process, and the authorities that it trusts.
     """
 
     def __init__(
@@ -128,38 +139,45 @@ class Dialer:
     ) -> None:
         self._dial = dict(dial or {})
         self._tls = tls if tls is not None and tls.plain != "dial" else None
-        self._dialled: WeakSet[EncryptedSocket] = WeakSet()
+        self._dialled: WeakSet[TlsSocket] = WeakSet()
         self.message_bytes_max = int(message_bytes_max)
         self.beside: Callable[[str], str] | None = None
-        """Gives, for an address, the socket file by which our own user reaches the same node; "" if there is none."""
+        """Returns the path of the Unix socket by which processes of the same user reach the node at an address; ""
+        without one."""
         self._options = channel_options(int(message_bytes_max), keepalive_ms)
 
     @classmethod
     def of(cls, config: Config, dial: Mapping[str, str] | None = None, tls: Tls | None = None) -> Dialer:
-        """For a node with this config, towards members of its cluster."""
-        return cls(config.message_bytes_max, dial=dial, tls=tls)
+        """Dialer of a node with this config, for members of its cluster."""
+        return cls(config.largest_message_bytes, dial=dial, tls=tls)
 
     @property
     def encrypts(self) -> bool:
-        """Whether all that it makes has TLS."""
+        """Whether all connections use TLS."""
         return self._tls is not None
 
     @property
     def token(self) -> str:
-        """What we show in the place of a certificate; "" if there is none."""
+        """Token that is sent in place of a certificate; "" without one."""
         return self._tls.credentials.token if self._tls is not None else ""
 
     def reached_at(self, address: str) -> str:
-        """The address by which a server is reached from here that all know by this one."""
+        """The address to connect to for a server known by this address."""
         return self._dial.get(address, address)
 
     def channel(self, address: str, id: str = "") -> LazyChannel:
-        """For messages that must not wait behind others. id: whom we want to reach; with TLS nobody else will do."""
+        """Channel for messages that must not wait behind others. id: the member to reach; with TLS no other server is
+        accepted."""
         return self._made(address, id, self._options)
 
     def bulk_channel(self, address: str, id: str = "") -> LazyChannel:
-        """For a snapshot: over a connection of its own, so that calls and votes do not queue behind the bytes."""
+        """Channel for snapshots, over a connection of its own: calls and votes do not queue behind the data."""
         return self._made(address, id, [*self._options, *BULK_OPTIONS])
+
+    def patient_channel(self, address: str, id: str = "") -> LazyChannel:
+        """Channel for large messages, over a connection of its own. It does not notice that the server has stopped
+        responding; the user of the channel needs another one for that."""
+        return self._made(address, id, list({**dict(self._options), **dict(PATIENT_OPTIONS)}.items()))
 
     def _made(self, address: str, id: str, options: Sequence[tuple[str, Any]]) -> LazyChannel:
         if self._tls is None:
@@ -167,49 +185,50 @@ class Dialer:
         ours = {
             **dict(options),
             "grpc.ssl_target_name_override": self._tls.server_name(id),
-            "grpc.min_reconnect_backoff_ms": int(GREETING_SECONDS * 1000),  # the time to connect, as above
+            # Also the connect timeout, as in channel_options.
+            "grpc.min_reconnect_backoff_ms": int(GREETING_SECONDS * 1000),
         }
         return SecureChannel(self.reached_at(address), list(ours.items()), self._tls)
 
     def connect(self, hub: HubThread, address: str, id: str, timeout_seconds: float) -> native_socket:
-        """A connection to that member for frames; without an id any will do. In a greenlet of the hub. Raises OSError,
-        of which ssl.SSLError is one, and AccessDenied if somebody else answers."""
+        """Connect to a member for frames; without an id any member will do. In a greenlet of the hub. Raises OSError,
+        of which ssl.SSLError is one, and AccessDenied if another server answers."""
         path = self.beside(address) if self.beside is not None else ""
         if path:
-            with suppress(OSError):  # as it is where the node has just ended, or can't have one
-                return connect_beside(path)
+            with suppress(OSError):  # the node has just ended, or has no such socket
+                return connect_unix(path)
         sock = connect(address, timeout_seconds)
         if self._tls is None:
             return sock
-        encrypted = EncryptedSocket(sock, self._tls.credentials, dialled=True)
+        encrypted = TlsSocket(sock, self._tls.credentials, dialled=True)
         try:
-            with gevent.Timeout(GREETING_SECONDS, TimeoutError("TLS was not agreed on in time")):
+            with gevent.Timeout(GREETING_SECONDS, TimeoutError("the TLS handshake took too long")):
                 encrypted.shake_hands(hub)
             encrypted.identify(of_our_cluster=bool(id))
             if not encrypted.proven_member or encrypted.proven_member != (id or encrypted.proven_member):
                 wanted = f"member {id}" if id else "a member"
-                raise AccessDenied(f"{address} shows the certificate of {encrypted.identity}, and not of {wanted}")
+                raise AccessDenied(f"{address} shows the certificate of {encrypted.identity}, not of {wanted}")
         except BaseException:
             encrypted.close()
             raise
         self._dialled.add(encrypted)
         return encrypted
 
-    def end_outdated(self) -> None:
-        """End connections for frames to whose certificate has ended, or whose authority we believe no more. On the
-        hub."""
+    def close_expired(self) -> None:
+        """Close connections in frames whose server's certificate has expired, or was issued by an authority that is not
+        trusted any more. On the hub."""
         if self._tls is not None:
-            for sock in [each for each in self._dialled if each.is_outdated(self._tls.credentials)]:
+            for sock in [each for each in self._dialled if each.is_expired(self._tls.credentials)]:
                 self._dialled.discard(sock)
                 shut(sock)
 
 
 GRPC_BYTES_MAX = 4 * 1024 * 1024
-"""The size of a message that gRPC takes where nobody says otherwise."""
+"""gRPC's default for the largest message."""
 
 
 class LazyChannel:
-    """A channel that is made at its first use, so that whoever may not use gRPC can hold it already."""
+    """A gRPC channel that is created at its first use, so that it can be held where gRPC may not be used."""
 
     def __init__(self, address: str, options: Sequence[tuple[str, Any]]) -> None:
         self.address = address
@@ -220,21 +239,21 @@ class LazyChannel:
 
     @property
     def message_bytes_max(self) -> int:
-        """The size of a message that may come over it."""
+        """Largest message that may arrive over the channel."""
         return int(dict(self._options).get("grpc.max_receive_message_length", GRPC_BYTES_MAX))
 
     def get(self) -> grpc.Channel:
-        """The channel. Where gRPC may be used. Raises ValueError once it is closed, as gRPC's own calls do,
-        and for a new one when the interpreter is ending."""
-        if interpreter_ends():
-            if self._channel is None:
-                raise ValueError("the interpreter is ending, and opens no connection any more: call before that")
-            never_let_go(self._channel)  # a call that can't have its thread leaves it in such a state
+        """Return the channel. Call this only where gRPC may be used. Raises ValueError once the channel is closed, as
+        gRPC's own calls do. An interpreter that can start no more threads gets a channel for unary calls alone."""
+        channel = self._get()
+        return ShutdownChannel(channel) if interpreter_is_ending() else channel  # type: ignore[return-value]
+
+    def _get(self) -> grpc.Channel:
         if self._channel is not None:
             return self._channel
-        use_grpc()
+        prepare_grpc()
         # Outside the lock, as it may switch greenlets.
-        made = made_by_grpc(self._dialled())
+        made = keep_after_fork(self._dialled())
         with self._lock:
             closed = self._closed
             if self._channel is None and not closed:
@@ -250,19 +269,55 @@ class LazyChannel:
         return _dial(self.address, self._options)
 
     def close(self) -> None:
-        """Close it; again is no error. Called where gRPC may be used."""
+        """Close the channel. Idempotent. Call this only where gRPC may be used."""
         with self._lock:
             self._closed = True
-        # An ending interpreter closes it at once; gRPC would wait for a thread that it could not start any more.
-        if self._channel is not None and not interpreter_ends():
+        # At the end of the process the connection closes anyway, and gRPC would wait for a thread that can't start any
+        # more.
+        if self._channel is not None and not interpreter_is_ending():
             self._channel.close()
 
 
-class SecureChannel(LazyChannel):
-    """One with TLS. gRPC keeps the credentials with which a channel was made: with new ones there is a new channel.
+class ShutdownChannel:
+    """Unary calls of a channel in an interpreter that can start no more threads: each blocks one of geraft's
+    threads."""
 
-    Calls under way go on over the old one, until that is outdated for the second time.
-    """
+    def __init__(self, channel: grpc.Channel) -> None:
+        self._channel = channel
+
+    def unary_unary(self, method: str) -> ShutdownCall:
+        return ShutdownCall(self._channel.unary_unary(method))
+
+    def unary_stream(self, method: str) -> NoReturn:
+        """Raise ValueError: gRPC would need a thread of its own."""
+        raise ValueError("the interpreter is shutting down, and can't start this any more: call it earlier")
+
+    stream_stream = unary_stream
+
+
+class ShutdownCall:
+    """Stands in for gRPC's UnaryUnaryMultiCallable."""
+
+    def __init__(self, call: Callable[..., Any]) -> None:
+        self._call = call
+
+    def future(self, request: Any, **options: Any) -> futures.Future[Any]:
+        """Raises ValueError if no thread can run the call."""
+        future: futures.Future[Any] = futures.Future()
+        run = partial(run_task, future, self._call, (request,), options)
+        if monkey.is_module_patched("threading"):
+            gevent.spawn(run)
+            return future
+        try:
+            start_native_thread(run, name="geraft last call")
+        except NodeStopped as error:
+            raise ValueError(str(error)) from None
+        return future
+
+
+class SecureChannel(LazyChannel):
+    """A channel with TLS. A gRPC channel keeps the credentials that it was created with, so new credentials get a new
+    channel. Calls in progress continue on the old one, which is closed when the credentials change once more."""
 
     def __init__(self, address: str, options: Sequence[tuple[str, Any]], tls: Tls) -> None:
         super().__init__(address, options)
@@ -273,7 +328,7 @@ class SecureChannel(LazyChannel):
     def _dialled(self) -> grpc.Channel:
         return _dial(self.address, self._options, self._credentials)
 
-    def get(self) -> grpc.Channel:
+    def _get(self) -> grpc.Channel:
         credentials = self._tls.credentials
         if credentials is not self._credentials:
             with self._lock:
@@ -281,9 +336,9 @@ class SecureChannel(LazyChannel):
                 outdated, self._outdated, self._channel = self._outdated, self._channel, None
             if outdated is not None:
                 outdated.close()
-        return super().get()
+        return super()._get()
 
     def close(self) -> None:
         super().close()
-        if self._outdated is not None and not interpreter_ends():
+        if self._outdated is not None and not interpreter_is_ending():
             self._outdated.close()

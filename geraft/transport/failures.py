@@ -1,4 +1,4 @@
-"""geraft's errors over the wire: as pb.Failure, and as a gRPC status with the failure beside it."""
+"""geraft's errors over the wire: as pb.Failure, and as a gRPC status with the pb.Failure in its trailing metadata."""
 
 from __future__ import annotations
 
@@ -15,16 +15,19 @@ from geraft.transport.lazy_grpc import grpc
 from geraft.transport.wire import BadMessage
 
 FAILURE_KEY = "geraft-failure-bin"
-"""Trailing metadata that carries the pb.Failure of a unary call or of a stream that was refused."""
+"""Trailing metadata key of the pb.Failure of a failed RPC."""
 
 SENTENCE_CHARACTERS_MAX = 2000
-"""The longest message of a failure: it travels in metadata, whose size is limited."""
+"""Limit for the text of a pb.Failure."""
+METADATA_BYTES_MAX = 4000
+"""Limit for the details of a gRPC status. The text travels twice, in the details and in the pb.Failure, and a client
+takes 8 KiB of metadata."""
 
 TAKEN_KEY = "geraft-taken"
-"""Trailing metadata of a Call stream that the server ends: how many of its calls it has seen."""
+"""Trailing metadata key of a Call stream that the server ends: how many of its calls the server received."""
 
-_TURNED_AWAY = re.compile(r"GOAWAY received; Error code: 12; Debug Text: (.*?)\)?$")
-"""How gRPC tells that a port did not let us in (gate.py)."""
+_TURNED_AWAY = re.compile(r"GOAWAY received; Error code: 12; Debug Text: (.*?)\)*$")
+"""gRPC's text for a connection that the port rejected (tls_terminator.rejection)."""
 
 _CLASSES: dict[str, type[GeraftError]] = {
     name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, GeraftError)
@@ -32,12 +35,13 @@ _CLASSES: dict[str, type[GeraftError]] = {
 
 
 def failure_from_error(error: BaseException) -> pb.Failure:
-    """The error as it travels. One that is not geraft's goes as OutcomeUnknown: nobody can tell what it left behind."""
-    sentence = str(error)[:SENTENCE_CHARACTERS_MAX]
+    """Encode an error. One that is not geraft's becomes OutcomeUnknown, as its effects are unknown."""
+    sentence = str(error)[:SENTENCE_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
     if not isinstance(error, GeraftError):
         return pb.Failure(error=OutcomeUnknown.__name__, message=f"{type(error).__name__}: {sentence}")
     kind: type = type(error)
-    while kind.__name__ not in _CLASSES:  # a subclass of the host's travels as the one of ours it extends
+    # A subclass defined by the application travels as the geraft class that it extends.
+    while kind.__name__ not in _CLASSES:
         kind = kind.__mro__[1]
     failure = pb.Failure(error=kind.__name__, message=sentence)
     if isinstance(error, NotLeader):
@@ -47,7 +51,7 @@ def failure_from_error(error: BaseException) -> pb.Failure:
 
 
 def error_from_failure(failure: pb.Failure) -> GeraftError:
-    """The error again. One that this version doesn't know becomes OutcomeUnknown, the careful reading."""
+    """Decode an error. A class that this release doesn't know becomes OutcomeUnknown, the careful choice."""
     kind = _CLASSES.get(failure.error)
     if kind is None:
         return OutcomeUnknown(printable(f"{failure.error}: {failure.message}"))
@@ -59,7 +63,7 @@ def error_from_failure(failure: pb.Failure) -> GeraftError:
 
 
 def status_from_error(error: BaseException) -> grpc.StatusCode:
-    """The status a unary call ends with, so that a caller without geraft can tell the families apart."""
+    """gRPC status of an error, so that a client without geraft can tell the kinds of errors apart."""
     if isinstance(error, NotLeader | errors.SessionExpired):
         return grpc.StatusCode.FAILED_PRECONDITION
     if isinstance(error, UnknownGroup):
@@ -77,8 +81,8 @@ def status_from_error(error: BaseException) -> grpc.StatusCode:
     return grpc.StatusCode.INTERNAL
 
 
-class Refused(Exception):
-    """An RPC ends with this status, whatever the error's own would be."""
+class RpcRefused(Exception):
+    """Ends an RPC with this status in place of the error's own."""
 
     def __init__(self, status: grpc.StatusCode, error: GeraftError) -> None:
         super().__init__(str(error))
@@ -86,13 +90,13 @@ class Refused(Exception):
         self.error = error
 
 
-EXPECTED = GeraftError, BadMessage, Refused
-"""What a handler may raise: all else is a mistake of ours, and belongs into the log."""
+EXPECTED = GeraftError, BadMessage, RpcRefused
+"""Errors that a handler may raise. Any other exception is a bug, and is logged."""
 
 
-def told(error: BaseException) -> tuple[grpc.StatusCode, pb.Failure]:
-    """As what somebody else hears of an error that a handler has raised."""
-    if isinstance(error, Refused):
+def status_and_failure(error: BaseException) -> tuple[grpc.StatusCode, pb.Failure]:
+    """Status and pb.Failure that a caller gets for an exception of a handler."""
+    if isinstance(error, RpcRefused):
         status, error = error.status, error.error
     elif isinstance(error, BadMessage):
         status, error = grpc.StatusCode.INVALID_ARGUMENT, errors.Rejected(str(error))
@@ -104,14 +108,16 @@ def told(error: BaseException) -> tuple[grpc.StatusCode, pb.Failure]:
 
 
 def abort(context: grpc.ServicerContext, error: BaseException, taken: int | None = None) -> None:
-    """End the RPC with the error; raises. taken: calls of the stream that were handed in, if that is certain."""
-    refuse(context, *told(error), taken)
+    """End the RPC with the error; raises. taken: number of calls of the stream that were submitted, if that is
+    certain."""
+    refuse(context, *status_and_failure(error), taken)
 
 
 def refuse(
     context: grpc.ServicerContext, status: grpc.StatusCode, failure: pb.Failure, taken: int | None = None
 ) -> None:
     """End the RPC with this status and failure; raises."""
+    failure.message = _fitting(failure.message)
     metadata: list[tuple[str, str | bytes]] = [(FAILURE_KEY, failure.SerializeToString())]
     if taken is not None:
         metadata.append((TAKEN_KEY, str(taken)))
@@ -119,33 +125,41 @@ def refuse(
     context.abort(status, failure.message)
 
 
-def error_from_rpc(error: Any, address: str, *, sent: bool = False) -> GeraftError:
-    """What a failed unary call means: the failure beside its status, or else a connection that broke.
+def _fitting(sentence: str) -> str:
+    """Cut the text to METADATA_BYTES_MAX. gRPC encodes each byte that is not printable ASCII as three."""
+    size = 0
+    for length, character in enumerate(sentence):
+        size += 1 if " " <= character <= "~" and character != "%" else 3 * len(character.encode())
+        if size > METADATA_BYTES_MAX:
+            return sentence[:length]
+    return sentence
 
-    sent: the request may have been received, and was one that changes something.
-    """
+
+def error_from_rpc(error: Any, address: str, *, sent: bool = False) -> GeraftError:
+    """The error of a failed unary call: the server's pb.Failure, or else a connection that broke. sent: the request
+    would change something, and the server may have received it."""
     for key, value in error.trailing_metadata() or ():
         if key == FAILURE_KEY:
             try:
                 failure = error_from_failure(pb.Failure.FromString(value))
             except DecodeError:
                 break
-            return told_by(address, failure)
+            return with_server_address(address, failure)
     if (turned_away := _TURNED_AWAY.search(str(error.details()))) is not None:
         return errors.AccessDenied(printable(f"{address}: {turned_away[1]}"))
     sentence = f"{address}: {reason_of(error)}"
     return OutcomeUnknown(sentence) if sent else Unreachable(sentence)
 
 
-def told_by(address: str, failure: GeraftError) -> GeraftError:
-    """The failure, with its server if it matters who said so: another may have the group."""
+def with_server_address(address: str, failure: GeraftError) -> GeraftError:
+    """Name the server in an UnknownGroup error, as another server may have the group."""
     if isinstance(failure, UnknownGroup) and address not in str(failure):
         return UnknownGroup(f"{address}: {failure}")
     return failure
 
 
 def taken_of(error: Any) -> int | None:
-    """How many calls of its stream the server took before it ended it; None if it does not say."""
+    """Number of calls that the server received before it ended the stream; None if it did not report that."""
     for key, value in error.trailing_metadata() or ():
         if key == TAKEN_KEY and str(value).isdigit():
             return int(value)
@@ -153,12 +167,12 @@ def taken_of(error: Any) -> int | None:
 
 
 def never_connected(error: Any) -> bool:
-    """Whether the RPC failed before anything could be sent."""
+    """Whether the RPC failed before anything was sent."""
     return str(error.details()).startswith("failed to connect to all addresses")
 
 
 def reason_of(error: Any) -> str:
-    """Why an RPC failed, in short, for people."""
+    """Short reason for a failed RPC, for people."""
     return printable(_reason_of(error))
 
 
@@ -171,8 +185,15 @@ def _reason_of(error: Any) -> str:
         return str(details)
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return "no answer in time"
+    if "TSI_DATA_CORRUPTED" in str(details):  # gRPC's text when the server rejects our certificate
+        return "it ended TLS: the certificate of this process has expired, or its authority is not known there"
     if str(details).startswith("failed to connect to all addresses"):
         if "SETTINGS frame" in str(details):
-            return "it takes connections, and says nothing"  # as a process does that stands still
-        return str(details).rpartition(": ")[2]  # what the system said of the last one: "Connection refused"
+            return "it takes connections, but does not respond"  # a stopped process does that
+        if "handshake failed" in str(details):
+            why = str(details).removesuffix(": OK").rpartition(": ")[2].rpartition(":")[2]
+            return f"no TLS with it ({why.lower().replace('_', ' ')}): both ends need certificates of one cluster"
+        return str(details).rpartition(": ")[2]  # the system's reason for the last address: "Connection refused"
+    if code is grpc.StatusCode.CANCELLED:
+        return "the connection was closed"
     return f"{code.name}: {details}"

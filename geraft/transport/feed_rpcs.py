@@ -1,4 +1,4 @@
-"""Feeds over the wire: how a node serves their consumers, and how a client asks for them."""
+"""Feeds over the wire: the RPCs that serve consumers, and the encoding of questions and pages."""
 
 from __future__ import annotations
 
@@ -7,55 +7,70 @@ from itertools import groupby, starmap
 from typing import Any
 
 from geraft.app import LogTime
-from geraft.calls.requests import in_ms
+from geraft.calls.requests import timeout_in_ms
+from geraft.common.logs import audit
 from geraft.config import ENVELOPE_BYTES
 from geraft.core.entries import EntryTime
-from geraft.errors import ConfigError, GeraftError
-from geraft.feeds.items import AdminAct, Ask, Compacted, FeedItem, Page
-from geraft.names import check_id
+from geraft.errors import ConfigError, GeraftError, ProposalDropped
+from geraft.feeds.items import AdminAct, Compacted, FeedItem, FeedPage, FeedRequest
+from geraft.names import check_id, printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.applied_time import log_time_of
-from geraft.security.identity import Role
+from geraft.security.identity import SecurityRole
 from geraft.transport import failures, wire
-from geraft.transport.authorization import Access, limited_client
-from geraft.transport.rpcs import Context, within
+from geraft.transport.authorization import Authorizer, client_for_key_rules
+from geraft.transport.limits import BUDGET_EXHAUSTED, CALL_BYTES
+from geraft.transport.rpcs import Context, limited_by_deadline
 from geraft.transport.services import Services
 from geraft.transport.wire import BadMessage
 
 WAIT_SECONDS_MAX = 30.0
-"""For so long a consumer waits at a time at most."""
+"""Longest time that one request waits for new entries."""
+PAGE_BYTES_MAX = 1024 * 1024
+"""Limit for the part of the log that one answer reads, unless a single command is larger."""
 ITEM_BYTES = 20
-"""What a command takes in an answer beside its own bytes and those of its reply, at most."""
+"""Upper bound for a command's size in an answer beside its own bytes and those of its reply."""
 FAILURE_BYTES = 8192
-"""The same of an error in place of the reply."""
+"""Upper bound for an error that stands in place of a reply."""
 
 
 class FeedRpcs:
-    """Serves ReadFeed, and ReadSignals. message_bytes_max: of an answer."""
+    """Handlers of ReadFeed and ReadSignals. message_bytes_max: limit for an answer."""
 
-    def __init__(self, services: Services, message_bytes_max: int, access: Access) -> None:
-        self._access = access
+    def __init__(self, services: Services, message_bytes_max: int, authorizer: Authorizer) -> None:
+        self._authorizer = authorizer
         self._services = services
         self._bytes_max = message_bytes_max - ENVELOPE_BYTES
 
     def read_feed(self, encoded: bytes, context: Context) -> bytes:
         ask = decode_ask(wire.parse(pb.ReadFeedReq.FromString, encoded))
-        wait_seconds = within(context, min(ask.wait_seconds, WAIT_SECONDS_MAX))
-        identity = self._access.caller(context)
+        wait_seconds = limited_by_deadline(context, min(ask.wait_seconds, WAIT_SECONDS_MAX))
+        identity = self._authorizer.caller(context)
         if ask.acts:
-            self._access.check(Role.ADMIN, "read what admins did", identity)
-        client = limited_client(identity) or ask.client
-        page = self._services.read_feed(ask._replace(wait_seconds=wait_seconds, client=client))
-        return encode_page(page, self._bytes_max)
+            self._authorizer.check(SecurityRole.ADMIN, "read what admins did", identity)
+        client = client_for_key_rules(identity) or ask.client
+        rules = self._services.access_rules
+        if ask.mark is not None and client and rules is not None:
+            refusal = rules.refuses_feed(client, ask.mark.name)
+            if refusal is not None:
+                audit.warning("client %s was not allowed to read a feed, by the rules for keys", printable(client))
+                raise refusal
+        ask = ask._replace(wait_seconds=wait_seconds, client=client, bytes_max=min(ask.bytes_max, PAGE_BYTES_MAX))
+        encoded = encode_page(self._services.read_feed(ask), self._bytes_max)
+        if len(encoded) > CALL_BYTES and not self._authorizer.share_for(identity).reserve_until_end(
+            len(encoded), context
+        ):
+            raise ProposalDropped(BUDGET_EXHAUSTED)  # the consumer asks again
+        return encoded
 
     def read_signals(self, encoded: bytes, context: Context) -> bytes:
         record = wire.parse(pb.ReadSignalsReq.FromString, encoded)
-        wait_seconds = within(context, min(record.timeout_ms / 1000, WAIT_SECONDS_MAX))
+        wait_seconds = limited_by_deadline(context, min(record.timeout_ms / 1000, WAIT_SECONDS_MAX))
         return self._services.read_signals(record.after, wait_seconds).SerializeToString()
 
 
 def checked_mark(record: pb.FeedMark) -> pb.FeedMark:
-    """Raises BadMessage for what can't stand in the log."""
+    """Return the record if it may enter the log. Raises BadMessage."""
     try:
         check_id(record.name, "the name of a feed")
         if record.store_id:
@@ -66,27 +81,28 @@ def checked_mark(record: pb.FeedMark) -> pb.FeedMark:
     return record
 
 
-def encode_ask(ask: Ask) -> pb.ReadFeedReq:
+def encode_ask(ask: FeedRequest) -> pb.ReadFeedReq:
     return pb.ReadFeedReq(
         mark=ask.mark,
         of_node=ask.of_node,
         after=ask.after,
         bytes_max=ask.bytes_max,
-        timeout_ms=in_ms(ask.wait_seconds) if ask.wait_seconds else 0,
+        timeout_ms=timeout_in_ms(ask.wait_seconds) if ask.wait_seconds else 0,
         client=ask.client,
         acts=ask.acts,
     )
 
 
-def decode_ask(record: pb.ReadFeedReq) -> Ask:
+def decode_ask(record: pb.ReadFeedReq) -> FeedRequest:
     """Raises BadMessage."""
     mark = checked_mark(record.mark) if record.HasField("mark") else None
     after, wait_seconds = wire.checked_index(record.after), record.timeout_ms / 1000
-    return Ask(mark, record.of_node, after, record.bytes_max, wait_seconds, record.client, record.acts)
+    return FeedRequest(mark, record.of_node, after, record.bytes_max, wait_seconds, record.client, record.acts)
 
 
-def encode_page(page: Page, bytes_max: int) -> bytes:
-    """As much of the page as fits. A reply that has no room beside its command is left out, as if it were not known."""
+def encode_page(page: FeedPage, bytes_max: int) -> bytes:
+    """Encode as much of the page as fits. If only the first command fits without its reply, the reply is left out, as
+    one that is not known."""
     items = page.items
     count = _fitting(items, bytes_max)
     record = pb.ReadFeedRep(mark=page.mark, upto=page.upto, generation=page.generation)
@@ -100,7 +116,7 @@ def encode_page(page: Page, bytes_max: int) -> bytes:
 
 
 def _fitting(items: Sequence[FeedItem], bytes_max: int) -> int:
-    """How many of them a message of that size holds."""
+    """Number of items that fit into a message of this size."""
     left = bytes_max
     for count, (_, _, _, command, result) in enumerate(items):
         left -= len(command) + ITEM_BYTES
@@ -130,7 +146,7 @@ def _encode_entries(shared: tuple[int, LogTime, bool, bool], items: Iterable[Fee
     if is_known:
         try:
             record.replies.extend(results)
-        except TypeError:  # an error is among them
+        except TypeError:  # some results are errors
             del record.replies[:]
             record.replies.extend([result if isinstance(result, bytes) else b"" for result in results])
             for position, result in enumerate(results):
@@ -140,7 +156,7 @@ def _encode_entries(shared: tuple[int, LogTime, bool, bool], items: Iterable[Fee
     return record
 
 
-def decode_page(record: pb.ReadFeedRep) -> Page:
+def decode_page(record: pb.ReadFeedRep) -> FeedPage:
     """Raises BadMessage."""
     items: list[FeedItem] = []
     for entries in record.entries:
@@ -158,9 +174,9 @@ def decode_page(record: pb.ReadFeedRep) -> Page:
         items += [kind(index, term, time, *each) for index, *each in zip(indexes, commands, results, strict=True)]
     compacted = Compacted(wire.checked_index(record.compacted_index)) if record.compacted_index else None
     mark = record.mark if record.HasField("mark") else None
-    return Page(items, wire.checked_index(record.upto), compacted, mark, record.generation)
+    return FeedPage(items, wire.checked_index(record.upto), compacted, mark, record.generation)
 
 
-def ask_by(ask_node: Callable[[str, Any, Any], Any], ask: Ask) -> Page:
-    """The answer of a node that is reached so: ask_node(method, request, type of the answer)."""
+def ask_by(ask_node: Callable[[str, Any, Any], Any], ask: FeedRequest) -> FeedPage:
+    """Read a page from a remote node. ask_node(method, request, type of the answer) sends the request."""
     return decode_page(ask_node("ReadFeed", encode_ask(ask), pb.ReadFeedRep))

@@ -1,8 +1,12 @@
-"""Messages in frames on a socket of the hub's: one greenlet reads them, any thread writes.
+"""Messages in frames on a socket: any thread writes, one greenlet of the hub reads.
 
-Both ends first send PREFACE, with which no other protocol begins. Then frames follow: the size of a message in bytes
-and its pb.ItemKind, as HEAD has them, and the message. It goes into the socket in the thread that has it, without a
-turn of the hub or of another thread; only what finds no room there is left to the hub.
+Both ends first send PREFACE, with which no other protocol begins. Frames follow: HEAD, with the size of the message and
+its pb.ItemKind, and the message. The thread that has a message writes it to the socket itself, without waking the hub
+or another thread. The hub writes only what the socket had no room for.
+
+A large message that others may overtake travels in pieces, if the other end supports that. Each piece is a frame of the
+message's kind whose size has the bit PIECE; the last one also has the bit LAST. Only whole messages may stand between
+two pieces.
 """
 
 from __future__ import annotations
@@ -11,55 +15,60 @@ import errno
 from _socket import (
     AF_UNIX,
     IPPROTO_TCP,
-    MSG_NOSIGNAL,
     SHUT_RDWR,
-    SO_KEEPALIVE,
-    SOL_SOCKET,
-    TCP_KEEPIDLE,
-    TCP_KEEPINTVL,
     TCP_NODELAY,
     socket,
 )
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from itertools import islice
 from struct import Struct
-from typing import Any
+from typing import Any, NamedTuple
 
 import gevent
 
-from geraft.common.forks import keep_from_children, let_children_have
+from geraft.common.forks import register_private_descriptor, unregister_private_descriptor
+from geraft.common.platform import MSG_NOSIGNAL, TCP_NOTSENT_LOWAT, close_when_silent
+from geraft.core.entries import Pieces
 from geraft.errors import GeraftError, NodeFull
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic, native_lock
-from geraft.transport.budget import Share
+from geraft.transport.limits import BudgetShare
 from geraft.transport.wire import BadMessage
 
 PREFACE = b"\xabgeraft\n"
 HEAD = Struct("<IB")
+PIECE, LAST = 1 << 31, 1 << 30
+"""Bits of the size field of a piece; the lower bits are the piece's size. A whole message is smaller than PIECE
+bytes."""
 RECEIVED_BYTES_MAX = 128 * 1024
-"""Taken from a socket at a time; the other greenlets of the hub have their turn before the next."""
+"""Limit for one read from a socket; other greenlets of the hub run before the next read."""
 FRAMES_AT_A_TIME = 64
-"""Handed in before the others have their turn."""
+"""Frames delivered before other greenlets run."""
 JOINED_BYTES_MAX = 16 * 1024
-"""A message up to this size is copied behind its head; a larger one is written from where it lies."""
+"""A message up to this size is copied behind its head; a larger one is written without a copy."""
 PIECES_AT_A_TIME = 64
-"""Written with one call of the system's, which takes up to 1024."""
-TCP_USER_TIMEOUT = 18
-"""As Linux knows it; not every Python has a name for it."""
-UNHEARD_MS = 5000
-"""After which a connection ends whose other end does not acknowledge what was sent: its machine is gone, or the way."""
+"""Buffers written with one system call, which takes up to 1024."""
+PIECE_BYTES_MAX = RECEIVED_BYTES_MAX - HEAD.size
+"""Size of a piece. Other messages wait for at most one piece."""
+UNSENT_BYTES_MAX = 256 * 1024
+"""Limit for unsent bytes in the system's buffer on a connection with large messages, as no message overtakes another
+one there."""
+UNHEARD_SECONDS = 35
+"""The system closes a connection whose other end takes no data for this long: its machine or network is down, or its
+process has stopped. Longer than limits.UNTAKEN_SECONDS, as the system does not tell these cases apart."""
 PROBED_SECONDS = 5
-"""After which the system asks the other end of a silent connection for a sign of life, so that it notices, too."""
+"""After this long without data the system probes the other end, so that a silent connection is closed, too."""
 PATIENCE_STEP_SECONDS = 0.02
 LAST_WORDS_SECONDS = 1.0
-"""For so long an end that was told why the connection ends may take to end it."""
+"""Time for the other end to read the reason for a closed connection and to close it first."""
 READ, WRITE = 1, 2
 
 Frames = Iterator[tuple[int, bytes]]
-"""What comes over a connection: messages, each with its kind."""
+"""Messages from a connection, each with its kind."""
 
 
 def frame(kind: int, encoded: bytes) -> bytes:
@@ -67,50 +76,81 @@ def frame(kind: int, encoded: bytes) -> bytes:
 
 
 class FrameOutbox:
-    """What leaves on one connection, also before there is one. put and close are for any thread; nothing blocks.
-
-    An item is a pb.ItemKind and an encoded message.
-    """
+    """Messages to be sent on one connection; filled also before the connection exists. An item is a pb.ItemKind and an
+    encoded message. put and close: any thread; never blocks."""
 
     def __init__(self, hub: HubThread) -> None:
         self._hub = hub
-        self._lock = native_lock()  # of what follows; never held while something is sent
+        self._lock = native_lock()  # protects the fields below; never held while writing to the socket
         self._pieces: deque[bytes | memoryview] = deque()
+        self._large: deque[tuple[int, memoryview]] = deque()  # unsent rest of each message that others may overtake
+        self.splits_large = False
+        """Whether later messages may overtake every large one. Only for another end that supports pieces."""
         self.waiting_bytes = 0
+        self.sent_bytes = 0
         self.closed = False
         self._socket: socket | None = None
-        self._writing = False  # somebody sends just now
-        self._full = True  # the hub will say when there is room; before there is a connection, there is none
-        self._let_go = False
-        self._room: Any = None
+        self._writing = False  # a thread is writing to the socket
+        self._full = True  # the hub waits for room in the socket, or there is no connection yet
+        self._is_released = False
+        self._writable: Any = None
         self.drained: Callable[[], object] | None = None
-        """Told each time when all has left. In any thread; must not block."""
+        """Called each time all messages have left. In any thread; must not block."""
 
     @property
     def waiting_count(self) -> int:
-        """How much waits, in pieces: a large message has two."""
-        return len(self._pieces)
+        """Number of queued buffers; a large message has several."""
+        return len(self._pieces) + len(self._large)
 
-    def put(self, item: tuple[int, bytes], size_bytes: int = 0) -> None:
-        """Send it after what waits, or drop it after close()."""
+    def put(self, item: tuple[int, bytes | Pieces], size_bytes: int = 0) -> None:
+        """Queue the message and send it if the socket has room. Dropped after close()."""
         kind, encoded = item
         head = HEAD.pack(len(encoded), kind)
         with self._lock:
             if self.closed:
                 return
-            if len(encoded) <= JOINED_BYTES_MAX:
+            if isinstance(encoded, Pieces):
+                self._pieces.extend((head, *encoded.buffers))
+            elif len(encoded) <= JOINED_BYTES_MAX:
                 self._pieces.append(head + encoded)
+            elif self.splits_large and len(encoded) > PIECE_BYTES_MAX:
+                self._large.append((kind, memoryview(encoded)))
+                self.waiting_bytes -= len(head)  # counted for each piece
             else:
                 self._pieces.extend((head, encoded))
             self.waiting_bytes += len(head) + len(encoded)
             if self._writing or self._full:
-                return  # who sends, or waits for room, takes it along
+                return  # the writing thread, or the hub once there is room, sends it as well
             self._writing = True
         self._write()
 
+    def put_low_priority(self, item: tuple[int, bytes]) -> None:
+        """As `put`, but later messages may overtake this one unless they are sent with put_low_priority as well. For
+        another end that supports pieces."""
+        kind, encoded = item
+        with self._lock:
+            if self.closed:
+                return
+            self._large.append((kind, memoryview(encoded)))
+            self.waiting_bytes += len(encoded)
+            if self._writing or self._full:
+                return
+            self._writing = True
+        self._write()
+
+    def _take_piece(self) -> None:
+        """Queue the next piece of a large message. Needs the lock."""
+        kind, rest = self._large.popleft()
+        piece, rest = rest[:PIECE_BYTES_MAX], rest[PIECE_BYTES_MAX:]
+        if rest:
+            self._large.appendleft((kind, rest))
+        head = HEAD.pack(len(piece) | (PIECE if rest else PIECE | LAST), kind)
+        self._pieces.extend((head, piece))
+        self.waiting_bytes += len(head)
+
     def begin(self, sock: socket) -> None:
-        """Send by this socket from now on, what waits first. On the hub."""
-        self._room = self._hub.hub.loop.io(sock.fileno(), WRITE)
+        """Use this socket from now on, and send what is queued. On the hub."""
+        self._writable = self._hub.hub.loop.io(sock.fileno(), WRITE)
         with self._lock:
             self._socket = sock
             if self.closed:
@@ -121,14 +161,16 @@ class FrameOutbox:
         self._write()
 
     def _write(self) -> None:
-        """Send until nothing waits, or there is no room. By who has set _writing."""
+        """Write until the queue is empty or the socket is full. Only for the thread that has set _writing."""
         sock = self._socket
         assert sock is not None
         while True:
             with self._lock:
+                if not self._pieces and self._large:
+                    self._take_piece()
                 if self.closed or not self._pieces:
                     self._writing = False
-                    if self._let_go:
+                    if self._is_released:
                         sock.close()
                     break
                 pieces = list(islice(self._pieces, PIECES_AT_A_TIME))
@@ -146,24 +188,25 @@ class FrameOutbox:
             self.drained()
 
     def _leave_to_hub(self, sock: socket) -> None:
-        """There is no room: the hub goes on once there is."""
+        """The socket is full: have the hub continue once there is room."""
         with self._lock:
             self._writing = False
             self._full = True
-            if self._let_go:
+            if self._is_released:
                 sock.close()
                 return
         try:
             self._hub.post(self._wait_for_room)
         except GeraftError:
-            self.close()  # the hub has ended, and nobody reads any more either
+            self.close()  # the hub has ended, and the reader with it
 
     def _forget(self, sent: int) -> None:
-        """So many bytes have left."""
+        """Remove this many sent bytes from the queue. Needs the lock."""
         if self.closed:
-            return  # and all the rest was dropped
+            return  # close() has emptied the queue
         pieces = self._pieces
         self.waiting_bytes -= sent
+        self.sent_bytes += sent
         while sent:
             size = len(pieces[0])
             if size > sent:
@@ -173,175 +216,256 @@ class FrameOutbox:
             sent -= size
 
     def _wait_for_room(self) -> None:
-        if not self._let_go:
-            self._room.start(self._has_room)
+        if not self._is_released:
+            self._writable.start(self._has_room)
 
     def _has_room(self) -> None:
-        self._room.stop()
+        self._writable.stop()
         with self._lock:
             self._full = False
             self._writing = True
         self._write()
 
     def close(self) -> None:
-        """End the connection at once, and drop what waits. Again is no error."""
+        """Close the connection at once and drop all queued messages. Idempotent."""
         with self._lock:
             if self.closed:
                 return
             self.closed = True
             self._pieces.clear()
+            self._large.clear()
             self.waiting_bytes = 0
-            if self._socket is not None and not self._let_go:
-                shut(self._socket)  # which its reader sees
+            if self._socket is not None and not self._is_released:
+                shut(self._socket)  # the reader notices that
 
     def close_soon(self) -> None:
-        """Close once the other end has had time to hear what was said last, and to do it first. Any thread."""
+        """Close the connection after the other end had time to read the last message and to close it first. Any
+        thread."""
         try:
             self._hub.post(gevent.spawn_later, LAST_WORDS_SECONDS, self.close)
         except GeraftError:
             self.close()
 
-    def let_go(self) -> None:
-        """Close, and give the socket back; if somebody sends just now, he does it. On the hub."""
+    def release(self) -> None:
+        """Close the connection and the socket's descriptor. If a thread is writing to the socket, that thread closes
+        the descriptor. On the hub."""
         self.close()
-        if self._room is not None:
-            self._room.stop()
-            self._room.close()
+        if self._writable is not None:
+            self._writable.stop()
+            self._writable.close()
         with self._lock:
-            if self._socket is not None and not self._let_go and not self._writing:
+            if self._socket is not None and not self._is_released and not self._writing:
                 self._socket.close()
-            self._let_go = True
+            self._is_released = True
+
+
+class LargeMessages(NamedTuple):
+    """Exception to the size limit for messages of one pb.ItemKind, up to bytes_max. share: of the memory for them."""
+
+    kind: int
+    bytes_max: int
+    share: BudgetShare
 
 
 class FrameReader(ABC):
-    """Finds the messages in what comes.
+    """Decodes frames from received bytes.
 
-    bytes_max: of a message that may come. share: of what half messages may take in memory, if there is a bound on that.
+    bytes_max: largest message that may arrive. share: memory for incomplete messages; None for no limit. large:
+    messages that may be larger; None by default.
     """
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
-        self.share: Share | None = None
+        self.share: BudgetShare | None = None
+        self.large: LargeMessages | None = None
         self.patience_seconds = 0.0
-        """For so long a large message may wait for a share of the memory."""
+        """Longest time that a large message waits for memory."""
+        self.has_received = True
+        """Set whenever bytes arrive, also in the middle of a large message: the sender lives."""
+        self.arriving: Callable[[int], object] | None = None
+        """Called repeatedly while a large message arrives, with the number of new bytes."""
+        self.takes_pieces = False
+        """Whether messages may arrive in pieces."""
+        self._parts = bytearray()  # of the incomplete message; objects for small pieces would take more than the share
         self._received = b""
 
     @abstractmethod
     def receive(self, size: int) -> bytes:
-        """What has come, up to so many bytes and at least one. Blocks until there is any. Raises OSError at the end."""
+        """Return received bytes, at least one. Blocks until there are any. Raises OSError when the connection has
+        ended."""
 
     def preface(self) -> bytes:
-        """The first bytes that come, as many as a preface has. Raises OSError."""
+        """Return the first bytes of the connection, as many as PREFACE has. Raises OSError."""
         while len(self._received) < len(PREFACE):
             self._received += self.receive(RECEIVED_BYTES_MAX)
         preface, self._received = self._received[: len(PREFACE)], self._received[len(PREFACE) :]
         return preface
 
     def frames(self) -> Frames:
-        """All messages after the preface, each with its kind; once. Raises OSError at their end, and BadMessage for one
-        that is too large."""
+        """Iterate over all messages after the preface; for one call. Raises OSError when the connection has ended, and
+        BadMessage for a message that is too large."""
         data, self._received = self._received, b""
         taken = 0
-        while True:
-            at = 0
-            while len(data) - at >= HEAD.size:
-                size, kind = HEAD.unpack_from(data, at)
-                if size > self.bytes_max:
-                    raise BadMessage(
-                        f"a message of {size} bytes came, and {self.bytes_max} are taken at most (message_bytes_max"
-                        " must be the same on all nodes)"
-                    )
-                begin = at + HEAD.size
-                at = begin + size
-                if at <= len(data):
-                    message = data[begin:at]
-                else:
-                    message = self._rest_of(data[begin:], size)
-                    data, at = b"", 0
-                taken += 1
-                if taken % FRAMES_AT_A_TIME == 0:
-                    gevent.sleep(1e-6)  # after sleep(0) the loop may not look at the others' sockets
-                yield kind, message
-            data = data[at:] + self.receive(RECEIVED_BYTES_MAX)
+        try:
+            while True:
+                at = 0
+                while len(data) - at >= HEAD.size:
+                    size, kind = HEAD.unpack_from(data, at)
+                    begin = at + HEAD.size
+                    if size <= self.bytes_max:
+                        share = self.share
+                    elif size & PIECE and self.takes_pieces:
+                        is_last, end = size & LAST, begin + size % LAST
+                        self._take_piece(data[begin:end], size % LAST)
+                        data, at = (data, end) if end <= len(data) else (b"", 0)
+                        if is_last:
+                            yield kind, self._joined()
+                        continue
+                    else:
+                        share = self._share_for_large(size, kind)
+                    at = begin + size
+                    if at <= len(data):
+                        message = data[begin:at]
+                    else:
+                        message = self._rest_of(data[begin:], size, share)
+                        data, at = b"", 0
+                    taken += 1
+                    if taken % FRAMES_AT_A_TIME == 0:
+                        gevent.sleep(1e-6)  # after sleep(0) the event loop may skip the other sockets
+                    yield kind, message
+                    message = b""  # frees a large message while the connection waits for the next one
+                data = data[at:] + self.receive(RECEIVED_BYTES_MAX)
+                self.has_received = True
+        finally:
+            self._joined()
 
-    def _rest_of(self, begun: bytes, size: int) -> bytes:
-        """The whole of a message that has begun. It takes memory as it comes, not as it was announced."""
-        whole, share, held_bytes = bytearray(begun), self.share, 0
+    def _share_for_large(self, size: int, kind: int) -> BudgetShare:
+        """The share for a message beyond the usual limit. Raises BadMessage unless `large` allows the message."""
+        large = self.large
+        if large is None or kind != large.kind or size > large.bytes_max:
+            raise self._too_large(size)
+        return large.share
+
+    def _too_large(self, size: int) -> BadMessage:
+        return BadMessage(
+            f"a message of {size} bytes came, and {self.bytes_max} are taken at most: set message_bytes_max to"
+            f" {size} or more on all nodes"
+        )
+
+    def _rest_of(self, begun: bytes, size: int, share: BudgetShare | None) -> bytes:
+        """Receive the rest of a message. Memory is taken for bytes that arrived, not for the announced size."""
+        whole, held_bytes = bytearray(begun), 0
         try:
             while len(whole) < size:
-                more = self.receive(min(size - len(whole), RECEIVED_BYTES_MAX))
-                if share is not None:
-                    self._wait_for_share(share, len(more))
-                    held_bytes += len(more)
+                more = self._more(size - len(whole), share)
+                held_bytes += len(more)
                 whole += more
             return bytes(whole)
         finally:
             if share is not None:
-                share.give(held_bytes)
+                share.release(held_bytes)
 
-    def _wait_for_share(self, share: Share, size_bytes: int) -> None:
-        """Raises NodeFull if others take all there is for too long."""
+    def _more(self, size: int, share: BudgetShare | None) -> bytes:
+        """Receive some of the message, up to this many bytes, and reserve memory for it."""
+        more = self.receive(min(size, RECEIVED_BYTES_MAX))
+        self.has_received = True
+        if self.arriving is not None:
+            self.arriving(len(more))
+        if share is not None:
+            self._wait_for_share(share, len(more))
+        return more
+
+    def _take_piece(self, begun: bytes, size: int) -> None:
+        """Receive a piece of this size, of which `begun` has arrived."""
+        if len(self._parts) + size > self.bytes_max:
+            raise self._too_large(len(self._parts) + size)
+        if self.share is not None:
+            self._wait_for_share(self.share, len(begun))
+        self._parts += begun
+        left = size - len(begun)
+        while left:
+            more = self._more(left, self.share)
+            self._parts += more
+            left -= len(more)
+
+    def _joined(self) -> bytes:
+        """Join the pieces of a complete message and release their memory."""
+        parts, self._parts = self._parts, bytearray()
+        if self.share is not None:
+            self.share.release(len(parts))
+        return bytes(parts)
+
+    def _wait_for_share(self, share: BudgetShare, size_bytes: int) -> None:
+        """Reserve memory. Raises NodeFull if there is none for patience_seconds."""
         until = monotonic() + self.patience_seconds
-        while not share.take(size_bytes):
+        while not share.reserve(size_bytes):
             if monotonic() >= until:
                 raise NodeFull("too many large messages arrive at the same time: send it again")
             gevent.sleep(PATIENCE_STEP_SECONDS)
+            if self.arriving is not None:
+                self.arriving(0)
 
 
 class FrameConnection(FrameReader):
-    """A connected socket that carries frames both ways. For one greenlet of the hub, which calls let_go at last.
-
-    outbox: what leaves, once begin was called.
-    """
+    """A connected socket that carries frames in both directions. For one greenlet of the hub, which must call release
+    at the end. outbox: messages to send, once `begin` was called."""
 
     proven_member: str | None = None
-    """The id of the member at the other end, "" if it is none; None where nothing is proven."""
+    """Id of the member at the other end, "" if it is no member; None without authentication."""
     caller: Any = None
-    """The access.Caller at the other end; None where nothing is proven."""
+    """The authorization.IdentifiedConnection; None without authentication."""
 
     def __init__(self, hub: HubThread, sock: socket, bytes_max: int, outbox: FrameOutbox | None = None) -> None:
         super().__init__(bytes_max)
         sock.setblocking(False)
-        if sock.family != AF_UNIX:  # of which the system knows when the other end is gone
+        if sock.family != AF_UNIX:  # for a Unix socket the system knows when the other end has closed
             sock.setsockopt(IPPROTO_TCP, TCP_NODELAY, 1)
-            sock.setsockopt(SOL_SOCKET, SO_KEEPALIVE, 1)
-            sock.setsockopt(IPPROTO_TCP, TCP_KEEPIDLE, PROBED_SECONDS)
-            sock.setsockopt(IPPROTO_TCP, TCP_KEEPINTVL, PROBED_SECONDS)
-            sock.setsockopt(IPPROTO_TCP, TCP_USER_TIMEOUT, UNHEARD_MS)
+            close_when_silent(sock, PROBED_SECONDS, UNHEARD_SECONDS)
         self.outbox = outbox or FrameOutbox(hub)
         self._hub = hub
         self._socket = sock
         self._descriptor = sock.fileno()
-        keep_from_children(self._descriptor)
+        register_private_descriptor(self._descriptor)
         self._news = hub.hub.loop.io(self._descriptor, READ)
         self._begun = False
 
-    def say(self, said: bytes) -> None:
+    def limit_send_buffer(self) -> None:
+        """Keep the system's send buffer small, so that small messages soon overtake a large one."""
+        with suppress(OSError):  # a Unix socket has a small buffer anyway, and not every system has the option
+            self._socket.setsockopt(IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+
+    def send_now(self, said: bytes) -> None:
         """Send a few bytes before the outbox begins. Raises OSError."""
         if self._socket.send(said, MSG_NOSIGNAL) != len(said):
             raise OSError(errno.EAGAIN, "a new connection has no room for its first bytes")
 
-    def take_up(self, bytes_max: int, *, tells_cluster: bool = False) -> None:
-        """Answer a hello: what comes is heard, up to so many bytes a message. Raises OSError.
+    def accept_hello(self, bytes_max: int, *, tells_cluster: bool = False, takes_timeout_now: bool = False) -> None:
+        """Accept the connection: answer the hello and start the outbox. Raises OSError.
 
-        tells_cluster: whether we say who leads, when we are asked for it over this connection.
+        bytes_max: largest message that this end takes. tells_cluster: whether this end answers the question who leads
+        over the connection. takes_timeout_now: whether a leader may transfer its leadership over it.
         """
-        answer = pb.HelloRep(message_bytes_max=bytes_max, tells_cluster=tells_cluster).SerializeToString()
-        self.say(PREFACE + frame(pb.ITEM_KIND_HELLO_REP, answer))
+        answer = pb.HelloRep(
+            message_bytes_max=bytes_max,
+            tells_cluster=tells_cluster,
+            takes_timeout_now=takes_timeout_now,
+            takes_pieces=self.takes_pieces,
+        )
+        self.send_now(PREFACE + frame(pb.ITEM_KIND_HELLO_REP, answer.SerializeToString()))
         self.begin()
 
-    def say_last(self, kind: int, encoded: bytes) -> None:
-        """Send a short message before the end, if that can be done at once."""
+    def send_last(self, kind: int, encoded: bytes) -> None:
+        """Send a short last message, if the socket has room at once."""
         try:
             if self._begun:
                 self.outbox.put((kind, encoded))
             else:
-                self.say(PREFACE + frame(kind, encoded))
+                self.send_now(PREFACE + frame(kind, encoded))
         except OSError:
-            pass  # the other side is gone
+            pass  # the other end has disconnected
 
     def begin(self) -> None:
-        """Let out what the outbox has, and will get."""
+        """Start sending the messages in the outbox, present and future ones."""
         self._begun = True
         self.outbox.begin(self._socket)
 
@@ -356,19 +480,19 @@ class FrameConnection(FrameReader):
                 raise OSError(errno.ECONNRESET, "the peer ended the connection")
             return data
 
-    def let_go(self) -> None:
-        """End the connection, whatever state it is in."""
+    def release(self) -> None:
+        """Close the connection in any state."""
         self._news.stop()
         self._news.close()
-        let_children_have(self._descriptor)
-        self.outbox.let_go()
+        unregister_private_descriptor(self._descriptor)
+        self.outbox.release()
         if not self._begun:
             self._socket.close()
 
 
 def shut(sock: Any, how: int = SHUT_RDWR) -> None:
-    """End the connection, or one way of it; its descriptor stays. Again is no error."""
+    """Shut the connection down, or one direction of it; the descriptor stays open. Idempotent."""
     try:
         sock.shutdown(how)
     except OSError:
-        pass  # it has ended by itself
+        pass  # it has ended already

@@ -1,7 +1,7 @@
-"""Several groups behind one address: how a call says which of them it is meant for.
+"""Names of Raft groups, and how an RPC names its group.
 
-A *group* is a Raft cluster that shares its processes, and their ports, with others. Its name travels in the metadata of
-every RPC that is meant for one group of a process with several.
+A *group* is a Raft cluster whose nodes share their processes and ports with nodes of other clusters. The group's name
+travels in the metadata of every RPC for a process with several groups.
 """
 
 from __future__ import annotations
@@ -14,20 +14,17 @@ from geraft.errors import ConfigError, UnknownGroup
 from geraft.names import abridged
 
 GROUP_KEY = "geraft-group"
-"""Metadata key of every RPC that is meant for one group of a process with several; absent or empty: the only node
-there."""
+"""Metadata key of an RPC's group. Without it, or empty, the RPC is for the only node of the process."""
 GROUP_CHARACTERS_MAX = 100
 NAMES_TOLD = 10
-"""So many of its groups a server names to one who asked for another."""
+"""Limit for the number of group names in an error message."""
 
 _NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{GROUP_CHARACTERS_MAX}}}")
 
 
 def check_group(name: str) -> None:
-    """Raise ConfigError unless it can name a group: 1 to 100 letters, digits, dots, dashes and underlines of ASCII.
-
-    "" is allowed: it means no group.
-    """
+    """Raise ConfigError unless the name is valid: 1 to 100 ASCII letters, digits, dots, dashes and underscores. "" is
+    valid and means no group."""
     if not isinstance(name, str) or (name and (_NAME.fullmatch(name) is None or not name.strip("."))):
         raise ConfigError(
             f"a group is named by up to {GROUP_CHARACTERS_MAX} of A-Z, a-z, 0-9, '.', '_' and '-', and not by dots"
@@ -35,13 +32,13 @@ def check_group(name: str) -> None:
         )
 
 
-def metadata_of(group: str) -> tuple[tuple[str, str], ...]:
-    """What an RPC for the group carries; empty for no group."""
+def group_metadata(group: str) -> tuple[tuple[str, str], ...]:
+    """Metadata of an RPC for the group; empty for no group."""
     return ((GROUP_KEY, group),) if group else ()
 
 
-def group_of(metadata: Iterable[Any] | None) -> str:
-    """The group that an RPC with this metadata is meant for; "" if it names none. Any caller may have written it."""
+def group_in_metadata(metadata: Iterable[Any] | None) -> str:
+    """Group in the metadata of an RPC; "" without one. The text comes from the caller and is not checked."""
     for key, value in metadata or ():
         if key == GROUP_KEY:
             return str(value)
@@ -49,10 +46,8 @@ def group_of(metadata: Iterable[Any] | None) -> str:
 
 
 def unknown_group(group: str, where: str, groups: Iterable[str] = ()) -> UnknownGroup:
-    """What a call is told that names a group which is not there, or none where there are several.
-
-    where: the server, for people. groups: those that it has; none if it is a node that has no group.
-    """
+    """The error for an RPC that names an unknown group, or no group where there are several. where: the server, for
+    people. groups: names of the server's groups; empty if its node has no group."""
     names = sorted(groups)
     having = ", ".join(names[:NAMES_TOLD]) + (f" and {more} more" if (more := len(names) - NAMES_TOLD) > 0 else "")
     if not group:

@@ -1,14 +1,12 @@
-"""The two ways in which gRPC runs, behind one face.
+"""The two ways to run gRPC, behind one interface.
 
-In an unpatched process gRPC works on native threads: readers are threads of ours, outboxes are C queues. In a
-monkey-patched process it works in its gevent mode on one hub: readers are greenlets of that hub, outboxes wake through
-it, and every gRPC object is made, used and closed in its greenlets.
+In an unpatched process gRPC uses native threads: readers are native threads, and outboxes are C queues. In a
+monkey-patched process it runs in its gevent mode on one hub: readers are greenlets of that hub, outboxes wake them
+through the hub, and every gRPC object is created, used and closed in those greenlets.
 """
 
 from __future__ import annotations
 
-import sys
-import threading
 from _queue import Empty, SimpleQueue
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -19,11 +17,12 @@ import gevent
 from gevent.event import Event as GeventEvent
 
 from geraft.common.logs import Logger
-from geraft.errors import GeraftError
+from geraft.errors import GeraftError, NodeStopped
 from geraft.threads.hub import HubThread
+from geraft.threads.native import interpreter_is_ending as interpreter_is_ending
 from geraft.threads.native import native_lock, start_native_thread
-from geraft.threads.pool import Pool
-from geraft.threads.waiters import Waiter, run_for
+from geraft.threads.pool import ThreadPool
+from geraft.threads.waiters import Waiter, run_and_answer
 
 log = Logger(__name__)
 
@@ -32,14 +31,14 @@ T = TypeVar("T")
 _CLOSE: Any = object()
 
 
-class Outlet(Protocol):
-    """What waits to leave on one stream. Filled by any thread."""
+class SendQueue(Protocol):
+    """Messages to be sent on one stream. Filled by any thread."""
 
     def put(self, item: Any, size_bytes: int = 0) -> None:
-        """Never blocks. After close() the item is dropped."""
+        """Queue the item. Never blocks. Drops the item after close()."""
 
     def close(self) -> None:
-        """Take nothing more. Again is no error."""
+        """Accept no more items. Idempotent."""
 
     @property
     def waiting_count(self) -> int: ...
@@ -51,11 +50,12 @@ class Outlet(Protocol):
     def closed(self) -> bool: ...
 
 
-class Outbox(Outlet, Protocol):
-    """One that is iterated by who sends. close() lets that end once what was put before has been taken."""
+class Outbox(SendQueue, Protocol):
+    """A SendQueue that the sender iterates over. The iteration ends after close(), once all earlier items were
+    taken."""
 
     def take_more(self) -> Any:
-        """The next item if one waits, else None: for a sender that packs many into one message. Sender only."""
+        """Return the next item, or None if none is queued. For a sender that packs several items into one message."""
 
     def __iter__(self) -> Iterator[Any]: ...
 
@@ -63,7 +63,8 @@ class Outbox(Outlet, Protocol):
 
 
 class _Counted:
-    """How much waits: two counters that only grow, one written under the putters' lock, one by the only taker."""
+    """Counts queued items and bytes. Only putters write the first two counters, under their lock; only the one taker
+    writes the other two."""
 
     def __init__(self) -> None:
         self._lock = native_lock()
@@ -83,7 +84,7 @@ class _Counted:
 
 
 class NativeOutbox(_Counted):
-    """An Outbox whose taker is a native thread."""
+    """An Outbox for a sender in a native thread."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -95,7 +96,7 @@ class NativeOutbox(_Counted):
                 return
             self._put_count += 1
             self._put_bytes += size_bytes
-            self._queue.put((item, size_bytes))  # within the lock, so that nothing lands behind the end
+            self._queue.put((item, size_bytes))  # within the lock, so that no item follows _CLOSE
 
     def close(self) -> None:
         with self._lock:
@@ -122,7 +123,7 @@ class NativeOutbox(_Counted):
 
     def _taken(self, entry: Any) -> Any:
         if entry is _CLOSE:
-            self._queue.put(_CLOSE)  # for the next look
+            self._queue.put(_CLOSE)  # for later calls
             raise StopIteration
         item, size_bytes = entry
         self._taken_count += 1
@@ -131,7 +132,7 @@ class NativeOutbox(_Counted):
 
 
 class GeventOutbox(_Counted):
-    """An Outbox whose taker is a greenlet of the hub."""
+    """An Outbox for a sender in a greenlet of the hub."""
 
     def __init__(self, hub: HubThread) -> None:
         super().__init__()
@@ -166,8 +167,8 @@ class GeventOutbox(_Counted):
             else:
                 self._hub.post(self._news.set)
         except GeraftError:
-            pass  # the hub has ended, and the taker with it
-        except BaseException:  # raised by a signal handler, perhaps before the taker was told
+            pass  # the hub has ended, and the sender with it
+        except BaseException:  # a signal handler raised it, perhaps before the sender was woken
             self._woken = False
             raise
 
@@ -180,7 +181,7 @@ class GeventOutbox(_Counted):
                 raise StopIteration
             self._news.wait()
             self._news.clear()
-            self._woken = False  # before the next look: whatever is put from now on wakes us again
+            self._woken = False  # before the next check, so that each later put wakes this greenlet again
         return self._taken()
 
     def take_more(self) -> Any:
@@ -194,24 +195,23 @@ class GeventOutbox(_Counted):
 
 
 class GrpcMode(Protocol):
-    """How to wait, to start work beside, and to reach gRPC."""
+    """How to block, to start background work and to enter the context where gRPC may be used."""
 
     def outbox(self) -> Outbox: ...
 
     def spawn(self, run: Callable[..., object], *args: Any, name: str) -> None:
-        """Run it beside us, where it may block. Any thread."""
+        """Run the function in the background, where it may block. Any thread."""
 
     def enter(self, run: Callable[..., object], *args: Any, name: str) -> None:
-        """Run it where gRPC may be used: at once in native mode, soon in gevent mode. It must not block. Any thread."""
+        """Run the function where gRPC may be used: at once in native mode, soon in gevent mode. It must not block. Any
+        thread."""
 
     def call(self, run: Callable[..., T], *args: Any, timeout_seconds: float | None = None) -> T:
-        """Run it where gRPC may be used and wait for its result, in native mode at once if there is no timeout.
-
-        Any thread. Raises GeraftError if it took longer; it goes on then.
-        """
+        """Run the function where gRPC may be used and return its result. In native mode without a timeout it runs in
+        the calling thread. Any thread. Raises GeraftError after the timeout; the function continues then."""
 
     def executor(self, workers_max: int) -> futures.Executor:
-        """What a gRPC server runs its handlers on; nothing of it keeps the interpreter from ending."""
+        """Executor for the handlers of a gRPC server. It never delays the end of the interpreter."""
 
 
 class NativeMode:
@@ -227,11 +227,16 @@ class NativeMode:
         run(*args)
 
     def call(self, run: Callable[..., T], *args: Any, timeout_seconds: float | None = None) -> T:
-        if timeout_seconds is None or interpreter_ends():
+        if timeout_seconds is None:
             return run(*args)
         waiter = Waiter()
-        # In a thread of its own: the caller may be a greenlet, whose hub must not stand still.
-        start_native_thread(lambda: run_for(waiter, run, *args), name="geraft call")
+        # In another thread, as the caller may be a greenlet whose hub must not block.
+        try:
+            start_native_thread(lambda: run_and_answer(waiter, run, *args), name="geraft call")
+        except NodeStopped:
+            if not interpreter_is_ending():
+                raise
+            return run(*args)
         result: T = waiter.result(timeout_seconds, lambda: GeraftError(f"{run} took longer than {timeout_seconds} s"))
         return result
 
@@ -262,51 +267,49 @@ class GeventMode:
         return GreenletExecutor()
 
 
-def interpreter_ends() -> bool:
-    """Whether no thread can be started any more because the interpreter is ending."""
-    return sys.version_info >= (3, 12) and not threading.main_thread().is_alive()
-
-
 def sleep(seconds: float) -> None:
-    """Block the calling native thread, or the calling greenlet alone if it is one, patched or not."""
+    """Block the calling native thread, or only the calling greenlet if there is one. Works in patched and unpatched
+    processes."""
     if seconds > 0:
         Waiter().wait(seconds)
 
 
 def mode_for(hub: HubThread) -> GrpcMode:
-    """The mode in which gRPC runs beside this hub."""
+    """The mode for a process with this hub."""
     return GeventMode(hub) if hub.patched else NativeMode()
 
 
 class ThreadExecutor(futures.Executor):
-    """Native threads, made when needed and kept; unlike those of a ThreadPoolExecutor nobody joins them at exit."""
+    """Native threads, started when needed and then kept. Unlike those of a ThreadPoolExecutor they are not joined at
+    exit."""
 
     def __init__(self, workers_max: int) -> None:
-        self._pool = Pool("geraft rpc", workers_max)
+        self._pool = ThreadPool("geraft rpc", workers_max)
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> futures.Future[T]:
         future: futures.Future[T] = futures.Future()
-        self._pool.submit(lambda: _run_task(future, fn, args, kwargs))
+        self._pool.submit(lambda: run_task(future, fn, args, kwargs))
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Let the workers end once they are idle; never waits."""
+        """End the threads once they are idle. Never waits."""
         self._pool.end_soon()
 
 
 class GreenletExecutor(futures.Executor):
-    """A greenlet of the current hub per task."""
+    """Runs each task in a greenlet of the current hub."""
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> futures.Future[T]:
         future: futures.Future[T] = futures.Future()
-        gevent.spawn(_run_task, future, fn, args, kwargs)
+        gevent.spawn(run_task, future, fn, args, kwargs)
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         pass
 
 
-def _run_task(future: futures.Future[Any], fn: Callable[..., Any], args: Any, kwargs: Any) -> None:
+def run_task(future: futures.Future[Any], fn: Callable[..., Any], args: Any, kwargs: Any) -> None:
+    """Call the function and set the future to its result or exception."""
     if not future.set_running_or_notify_cancel():
         return
     try:

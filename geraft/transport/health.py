@@ -1,6 +1,6 @@
-"""The standard health service (grpc.health.v1) and the reflection service of a node's gRPC server.
+"""The standard health service (grpc.health.v1) and the reflection service.
 
-Watch streams hold a thread each in native mode, as reflection streams do, so both are bounded.
+In native mode each Watch and reflection stream holds a thread, so the number of both is limited.
 """
 
 from __future__ import annotations
@@ -14,35 +14,35 @@ from grpc_reflection.v1alpha import reflection_pb2
 from geraft.threads.native import native_lock
 from geraft.transport.grpc_mode import GrpcMode, Outbox
 from geraft.transport.lazy_grpc import grpc
-from geraft.transport.limits import Room
+from geraft.transport.limits import ConcurrencyLimit
 
 OVERALL = ""
-"""What the health service calls the server as a whole."""
+"""The health service's name for the whole server."""
 HEALTH_SERVICE = "grpc.health.v1.Health"
 REFLECTION_SERVICE = "grpc.reflection.v1alpha.ServerReflection"
 
 WATCHES_MAX = 64
-"""Streams at a time that watch."""
+"""Limit for Watch streams."""
 
 SERVING = pb.HealthCheckResponse.SERVING
 NOT_SERVING = pb.HealthCheckResponse.NOT_SERVING
 SERVICE_UNKNOWN = pb.HealthCheckResponse.SERVICE_UNKNOWN
 
 
-class Health:
-    """Which services of a server serve: those that were told of, and OVERALL. Any thread."""
+class HealthService:
+    """Health of the services of one server, and of OVERALL. Any thread."""
 
-    def __init__(self, mode: GrpcMode, room: Room) -> None:
-        """room: of checks."""
+    def __init__(self, mode: GrpcMode, limit: ConcurrencyLimit) -> None:
+        """room: limit for health checks."""
         self._mode = mode
-        self._room = room
+        self._limit = limit
         self._lock = native_lock()
         self._statuses: dict[str, Any] = {OVERALL: NOT_SERVING}
         self._watches: dict[Outbox, str] = {}
         self._ended = False
 
-    def tell(self, changes: Mapping[str, bool | None]) -> None:
-        """Whether each of these services serves; None: there is no such service any more."""
+    def update(self, changes: Mapping[str, bool | None]) -> None:
+        """Set the health of services. None removes a service."""
         with self._lock:
             if self._ended:
                 return
@@ -60,18 +60,18 @@ class Health:
                     outbox.put(changed[service])
 
     def serves(self, service: str) -> bool | None:
-        """Whether that service serves; None if there is none."""
+        """Whether the service is healthy; None if it is unknown."""
         status = self._statuses.get(service)
         return None if status is None else status == SERVING
 
     @property
     def serves_all(self) -> bool:
-        """Whether every service serves."""
+        """Whether all services are healthy."""
         return all(status == SERVING for status in list(self._statuses.values()))
 
     def end(self) -> None:
-        """Nothing is served any more; every Watch stream ends once it has said so."""
-        self.tell(dict.fromkeys(list(self._statuses), False))
+        """Set all services to NOT_SERVING, and end every Watch stream after that."""
+        self.update(dict.fromkeys(list(self._statuses), False))
         with self._lock:
             self._ended = True
             watches = list(self._watches)
@@ -79,8 +79,8 @@ class Health:
             outbox.close()
 
     def handlers(self) -> list[grpc.GenericRpcHandler]:
-        """What a gRPC server is given to serve health."""
-        check = self._room.unary(
+        """gRPC handlers of the health service."""
+        check = self._limit.unary(
             self._check, pb.HealthCheckRequest.FromString, pb.HealthCheckResponse.SerializeToString
         )
         watch = grpc.stream_stream_rpc_method_handler(
@@ -94,17 +94,17 @@ class Health:
         status = self._statuses.get(request.service)
         if status is None:
             services = ", ".join(repr(service) for service in self._statuses)
-            context.abort(grpc.StatusCode.NOT_FOUND, f"health is known of {services}")
+            context.abort(grpc.StatusCode.NOT_FOUND, f"unknown service: this server has {services}")
         return pb.HealthCheckResponse(status=status)
 
     def _watch(
         self, requests: Iterator[pb.HealthCheckRequest], context: grpc.ServicerContext
     ) -> Iterator[pb.HealthCheckResponse]:
-        place = self._room.enter(context)  # until we know what is to be watched
+        slot = self._limit.enter(context)  # until the watched service is known
         try:
-            request = self._room.read(place, requests, context)
+            request = self._limit.read(slot, requests, context)
         finally:
-            place.leave()
+            slot.release()
         outbox = self._mode.outbox()
         with self._lock:
             full = len(self._watches) >= WATCHES_MAX
@@ -114,7 +114,7 @@ class Health:
         if full:
             context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"{WATCHES_MAX} callers watch already: use Check")
         try:
-            if self._ended or not context.add_callback(outbox.close):  # the caller is gone, or soon will be
+            if self._ended or not context.add_callback(outbox.close):  # the caller has disconnected or soon will
                 outbox.close()
             last: Any = None
             for status in outbox:
@@ -129,50 +129,51 @@ class Health:
 
 
 class NodeHealth:
-    """The health of one node, as its server's Health tells it. Any thread.
+    """Health of one node within the HealthService of its server. Any thread.
 
-    Of its Raft service, for calls that need a leader, and, if the server is the node's alone, of the server as a whole.
+    Sets the health of the node's Raft service, for calls that need a leader. If the node has the server for itself, it
+    also sets that of the whole server.
     """
 
-    def __init__(self, health: Health, service: str, *, alone: bool) -> None:
+    def __init__(self, health: HealthService, service: str, *, alone: bool) -> None:
         self._health = health
         self._service = service
         self._alone = alone
         self._running = False
         self._leader_known = False
-        self._tell()
+        self._update()
 
     def set_running(self, running: bool) -> None:
-        """The node takes part, or begins to stop."""
+        """Set whether the node takes part in its cluster. False when it begins to stop."""
         self._running = running
-        self._tell()
+        self._update()
 
     def set_leader_known(self, known: bool) -> None:
         self._leader_known = known
-        self._tell()
+        self._update()
 
     def end(self) -> None:
-        """The node serves nothing any more."""
+        """Remove the node's service, or end the HealthService if the node has it for itself."""
         if self._alone:
             self._health.end()
         else:
-            self._health.tell({self._service: None})
+            self._health.update({self._service: None})
 
-    def _tell(self) -> None:
+    def _update(self) -> None:
         overall = {OVERALL: self._running} if self._alone else {}
-        self._health.tell({**overall, self._service: self._running and self._leader_known})
+        self._health.update({**overall, self._service: self._running and self._leader_known})
 
 
-class Reflection:
-    """Tells callers such as grpcurl which services and messages there are."""
+class ReflectionService:
+    """Lists services and messages for tools such as grpcurl."""
 
     def __init__(self, services: Sequence[str], streams_max: int) -> None:
         self._services = (*services, REFLECTION_SERVICE)
-        self._room = Room("reflection streams (reflection_streams_max)", streams_max)
+        self._limit = ConcurrencyLimit("reflection streams (reflection_streams_max)", streams_max)
         self._servicer: Any = None
 
     def handlers(self) -> list[grpc.GenericRpcHandler]:
-        """What a gRPC server is given to serve reflection."""
+        """gRPC handlers of the reflection service."""
         info = grpc.stream_stream_rpc_method_handler(
             self._info,
             request_deserializer=reflection_pb2.ServerReflectionRequest.FromString,
@@ -181,13 +182,13 @@ class Reflection:
         return [grpc.method_handlers_generic_handler(REFLECTION_SERVICE, {"ServerReflectionInfo": info})]
 
     def _info(self, requests: Iterator[Any], context: grpc.ServicerContext) -> Iterator[Any]:
-        place = self._room.enter(context)  # until others need it
+        slot = self._limit.enter(context)  # until another stream needs it
         try:
             if self._servicer is None:
-                # Here and not above: it brings asyncio with it, which a node that nobody asks need not load.
+                # Imported here, as it loads asyncio, which few nodes need.
                 from grpc_reflection.v1alpha.reflection import ReflectionServicer
 
                 self._servicer = ReflectionServicer(self._services)
             yield from self._servicer.ServerReflectionInfo(requests, context)
         finally:
-            place.leave()
+            slot.release()

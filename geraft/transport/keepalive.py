@@ -1,4 +1,4 @@
-"""Signs of life between two processes, which stand for the heartbeats of all groups that are quiescent (see
+"""Signs of life between two processes. They replace the heartbeats of all quiescent groups (see
 runtime/quiescence.py)."""
 
 from __future__ import annotations
@@ -11,12 +11,11 @@ from geraft.errors import GeraftError
 from geraft.threads.native import monotonic
 
 
-class KeepAlive:
-    """The signs of life of another process, as heard on one stream.
+class ProcessKeepalive:
+    """Signs of life of another process, received on one stream.
 
-    Nodes rest as long as they come; each is woken when they stop.
-
-    seen and end are for any thread, the rest for the hub. post: has something run on the hub soon.
+    Nodes may be quiescent as long as they arrive. When they stop, each of those nodes is woken. `seen` and `end`: any
+    thread; the rest: on the hub. post: runs a function on the hub soon.
     """
 
     def __init__(self, post: Callable[[Callable[[], None]], None], clock: Callable[[], float] = monotonic) -> None:
@@ -28,19 +27,20 @@ class KeepAlive:
         self._patience_seconds = 0.0
 
     def seen(self) -> None:
-        """The process lives."""
+        """Note a sign of life."""
         self.seen_at = self._clock()
 
     def end(self) -> None:
-        """The stream is gone: nobody can quiesce any more."""
+        """The stream has ended: wake all nodes, and accept none any more."""
         self.ended = True
         try:
             self._post(self._wake_all)
         except GeraftError:
-            pass  # the hub has ended, and all that could quiesce
+            pass  # the hub has ended, and with it all nodes
 
     def quiesce(self, wake: Callable[[], None], patience_seconds: float) -> bool:
-        """Have somebody woken once nothing was seen for so long, or the stream is gone; False if it is gone already."""
+        """Register a node's wake function. It is called when no sign of life arrived for patience_seconds, or the
+        stream ended. Returns False if the stream has ended already."""
         if self.ended:
             return False
         if not self._quiescent or patience_seconds < self._patience_seconds:
@@ -49,7 +49,7 @@ class KeepAlive:
         return True
 
     def leave(self, wake: Callable[[], None]) -> None:
-        """Again is no error."""
+        """Remove a registered function. Idempotent."""
         self._quiescent.pop(wake, None)
 
     @property
@@ -57,7 +57,7 @@ class KeepAlive:
         return len(self._quiescent)
 
     def check(self, now: float) -> None:
-        """Wake everybody if nothing was seen for longer than the least patient bears."""
+        """Wake all nodes if the last sign of life is older than the shortest patience_seconds."""
         if self._quiescent and now - self.seen_at > self._patience_seconds:
             self._wake_all()
 
@@ -69,18 +69,19 @@ class KeepAlive:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QuiesceOffer:
-    """A leader wants us, its follower, to quiesce while `keepalive` beats. number 0: it is quiescent no more itself."""
+    """A leader asks this node, its follower, to be quiescent while `keepalive` receives signs of life. number 0: the
+    leader itself is not quiescent any more."""
 
     sender: str
     term: int
     last_entry: EntryId
     number: int
-    keepalive: KeepAlive
+    keepalive: ProcessKeepalive
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QuiesceAnswer:
-    """Whether a follower of ours is quiescent, as it said to the offer of that number."""
+    """Whether a follower is quiescent, in answer to the offer with this number."""
 
     sender: str
     number: int

@@ -1,7 +1,7 @@
-"""gRPC, which is loaded when something of it is first used: most nodes and clients speak in frames alone.
+"""gRPC, loaded at its first use: most nodes and clients use only frames.
 
-It takes 20 MB, and a fifth of the time in which a program with a node starts.
-`from geraft.transport.lazy_grpc import grpc` stands for `import grpc`.
+gRPC takes 20 MB of memory, and a fifth of the start time of a program with a node. `from geraft.transport.lazy_grpc
+import grpc` replaces `import grpc`.
 """
 
 from __future__ import annotations
@@ -9,27 +9,27 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Any
 
-from geraft.common.forks import load_grpc
+from geraft.common.forks import import_grpc
 
 if TYPE_CHECKING:
     import grpc as grpc
 else:
 
     class _NeverRaised(Exception):
-        """Stands for the errors of a library that is not loaded, so that an `except` for them doesn't load it."""
+        """Stands in for gRPC's exceptions while gRPC is not loaded, so that an `except` clause does not load it."""
 
     class _Late:
-        """Has what gRPC has."""
+        """Loads gRPC at the first access to one of its names."""
 
         GenericRpcHandler = object
-        """Its servers take whatever has a method `service`."""
+        """gRPC servers accept any object with a method `service`."""
 
         def __getattr__(self, name: str) -> Any:
             if name.startswith("__"):
-                raise AttributeError(name)  # whoever looks for these wants to know what kind of object this is
+                raise AttributeError(name)  # callers look for such names to inspect the type of an object
             if name in ("RpcError", "FutureCancelledError") and "grpc" not in sys.modules:
                 return _NeverRaised
-            found = self.__dict__[name] = getattr(load_grpc(), name)
+            found = self.__dict__[name] = getattr(import_grpc(), name)
             return found
 
     grpc = _Late()

@@ -1,117 +1,118 @@
-"""What leads to one member and brings its replies. Messages are a kind and bytes, whatever carries them.
+"""Streams to one other member, and their form over gRPC. The form in frames is peer_streams_frames.py.
 
-Messages to a stream that is not up are dropped: Raft sends again. So nothing here waits, and nothing piles up.
+A message for a stream that is not up is dropped, as Raft sends it again. So sending never blocks, and queues stay
+short.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Protocol
 
 from geraft.calls.requests import Call
 from geraft.common.logs import Logger
 from geraft.config import Config
+from geraft.core.entries import Pieces
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock
 from geraft.transport import failures
-from geraft.transport.call_client import Returned
-from geraft.transport.dialer import LazyChannel
-from geraft.transport.grpc_mode import GrpcMode, Outbox, Outlet, sleep
-from geraft.transport.keepalive import KeepAlive
+from geraft.transport.call_client import CallStream, GrpcCallStream, ReturnUnexecuted
+from geraft.transport.dialer import Dialer, LazyChannel
+from geraft.transport.grpc_mode import GrpcMode, Outbox, SendQueue, sleep
+from geraft.transport.keepalive import ProcessKeepalive
 from geraft.transport.lazy_grpc import grpc
-from geraft.transport.opening import HEADER_KEY, wait_until_up
+from geraft.transport.rpcs import HEADER_KEY, wait_until_accepted
 from geraft.transport.wire import BadMessage
 
 log = Logger(__name__)
 
 OPENING_COUNT_MAX = 8
-"""Messages kept for a stream that is being opened."""
+"""Queued messages while a stream is being opened."""
 OPENING_SECONDS = 1.0
-"""After which a stream that is still being opened takes no more messages."""
+"""A stream that takes longer to open accepts no more messages."""
 WAITING_COUNT_MAX = 4096
-"""Messages that wait on one stream."""
+"""Queued messages on one open stream."""
 WANTED_SECONDS = 3.0
-"""A stream over which nobody tried to send for so long is not reopened."""
+"""A broken stream is not reopened if nothing was sent for this long."""
 RETRY_SECONDS = 0.05
 RETRY_SECONDS_MAX = 0.5
-"""Pause before a broken stream is opened again; doubles while it breaks at once."""
+"""Pause before a broken stream is reopened. Doubles while the stream keeps breaking at once."""
 
 
-class Connection(Protocol):
-    """All that leads to one member: streams of its own, or a share of those that lead to its process.
-
-    For any thread, and nothing blocks; but close is called where gRPC may be used.
-    """
+class PeerConnection(Protocol):
+    """All streams to one member, or its part of the link to its process. Any thread; never blocks; `close` only where
+    gRPC may be used."""
 
     @property
     def channel(self) -> LazyChannel:
-        """For calls that are no part of a stream."""
+        """For unary calls."""
 
     @property
     def up(self) -> bool:
-        """Whether appends get through."""
+        """Whether appends can be sent."""
 
     @property
-    def stands(self) -> bool:
-        """Whether anything of it is up."""
+    def any_up(self) -> bool:
+        """Whether any stream is up."""
 
     @property
     def message_bytes_max(self) -> int:
-        """The size of a message that the member takes, as far as we know."""
+        """Largest message that the member takes, as far as known."""
 
     @property
-    def keepalive(self) -> KeepAlive | None:
-        """The keep-alive of the member's process, where there is one and it is felt."""
+    def keepalive(self) -> ProcessKeepalive | None:
+        """Signs of life of the member's process, if it holds many groups and its stream is up."""
 
     @property
     def unanswered(self) -> int:
-        """Callers' calls that were forwarded and have no answer yet, as far as it matters to who closes it."""
+        """Forwarded calls without an answer that `close` would interrupt."""
 
-    def put(self, kind: int, encoded: bytes) -> None:
-        """Send a message of that pb.ItemKind; may be lost."""
+    def put(self, kind: int, encoded: bytes | Pieces) -> None:
+        """Send a message of this pb.ItemKind; it may be lost."""
 
-    def forward(self, calls: list[Call], returned: Returned) -> None:
-        """Send callers' calls; each is answered, or returned."""
+    def forward(self, calls: list[Call], returned: ReturnUnexecuted) -> None:
+        """Forward callers' calls; each is answered or returned."""
 
     def tune(self, config: Config) -> None: ...
 
     def close(self) -> None: ...
 
 
-class Link(Protocol):
-    """Whom a connection serves (peer.PeerLink): it is told how things stand, and gets the replies."""
+class PeerConnectionOwner(Protocol):
+    """The user of a connection (peer.PeerLink): it is notified of changes and gets the replies."""
 
     peer: str
     address: str
 
     def header(self) -> bytes:
-        """What a stream is opened with: who we are and whom we mean."""
+        """Header that opens a stream: it names this node and the peer."""
 
     def connected(self, carrier: str = "grpc") -> None:
-        """Appends get through from now on. carrier: grpc, or frames."""
+        """Appends can be sent from now on. carrier: grpc or frames."""
 
     def disconnected(self, reason: str) -> None: ...
 
     def failed(self, error: Any) -> None: ...
 
-    def told(self, failure: pb.Failure) -> str:
-        """The member has ended a stream for that; in words."""
+    def connection_rejected(self, failure: pb.Failure) -> str:
+        """The member ended a stream with this failure. Returns its text."""
 
-    def not_heard(self, sentence: str, *, passing: bool = False) -> None: ...
+    def sender_rejected(self, sentence: str, *, passing: bool = False) -> None: ...
 
     def take(self, kind: int, record: Any) -> None:
-        """A reply. Raises BadMessage."""
+        """Deliver a decoded reply. Raises BadMessage."""
 
     def take_encoded(self, kind: int, encoded: bytes) -> None:
-        """A reply. Raises BadMessage."""
+        """Deliver an encoded reply. Raises BadMessage."""
 
     def ask(self, method: str, encoded: bytes, kind: int | None) -> None:
-        """Send a request by a call of its own. kind: of the reply; None if it says nothing."""
+        """Send a request as a unary call. kind: of the reply; None to ignore it."""
 
 
 class StreamOwner(Protocol):
-    """What a stream needs of whom it belongs to."""
+    """What a stream needs of its owner."""
 
     peer: str
     mode: GrpcMode
@@ -127,11 +128,12 @@ class StreamOwner(Protocol):
     def failed(self, error: Any) -> None: ...
 
 
-class KeptStream(ABC):
-    """A stream to a peer: opened at its first message, and again when it broke while there is something to send.
+class ReconnectingStream(ABC):
+    """A stream to a peer. It is opened for the first message, and reopened after a break while there is something to
+    send.
 
-    newest_waits: whether the newest message is kept for when it is up. reports: whether the link is told how it stands.
-    opening_count_max: messages kept for it while it is being opened, waiting_count_max: while it is open.
+    newest_waits: keep the newest message until the stream is up. reports: notify the owner when the stream is up or
+    down. opening_count_max, waiting_count_max: queued messages while the stream is being opened, and while it is open.
     """
 
     retry_seconds_max = RETRY_SECONDS_MAX
@@ -147,7 +149,7 @@ class KeptStream(ABC):
         opening_count_max: int = OPENING_COUNT_MAX,
         waiting_count_max: int = WAITING_COUNT_MAX,
     ) -> None:
-        """what: it is, for the log."""
+        """what: the stream's purpose, for the log."""
         self._opening_count_max = opening_count_max
         self._waiting_count_max = waiting_count_max
         self._link = link
@@ -165,43 +167,44 @@ class KeptStream(ABC):
         self._newest: tuple[Any, int] | None = None
 
     @abstractmethod
-    def _new_outbox(self) -> Outlet:
-        """For what is to leave on the stream once it is up."""
+    def _new_outbox(self) -> SendQueue:
+        """Create the queue for the next attempt."""
 
     @abstractmethod
-    def _begin_to_run(self) -> None:
-        """Have _run called where it may block."""
+    def _start_runner(self) -> None:
+        """Call _run where it may block."""
 
     @abstractmethod
-    def _carry(self, outbox: Any) -> str:
-        """Open the stream, call _is_up once the peer has taken it, and read its replies until it ends: why it did."""
+    def _run_stream(self, outbox: Any) -> str:
+        """Open the stream, call _is_up once the peer has accepted it, and read replies until it ends. Returns the
+        reason."""
 
     @abstractmethod
-    def _cut(self) -> None:
-        """End what carries the stream just now, if anything does. Where close may be called."""
+    def _end_current(self) -> None:
+        """End the current stream, if there is one. Where close may be called."""
 
     @property
     def up(self) -> bool:
         return self._up
 
     def put(self, item: Any, size_bytes: int) -> None:
-        """Send it if the stream is up or about to be; open the stream if it isn't. Any thread."""
+        """Send the item if the stream is up or being opened; else open the stream. Any thread."""
         self.open()
         if not self._put(item, size_bytes, self._wanted_at) and self._newest_waits:
             self._newest = item, size_bytes
 
     def open(self) -> None:
-        """Open the stream if it isn't. Any thread."""
+        """Open the stream unless it is open. Any thread."""
         self._wanted_at = monotonic()
         if not self._running:
             self._start()
 
-    def leave(self) -> None:
-        """Open it no more when it breaks, until there is something to send. Any thread."""
+    def stop_reopening(self) -> None:
+        """Do not reopen the stream after a break until there is something to send. Any thread."""
         self._wanted_at = -WANTED_SECONDS
 
     def _put(self, item: Any, size_bytes: int, now: float) -> bool:
-        """False if it is dropped because the stream is not up, nor about to be."""
+        """Queue the item. Returns False if the stream is neither up nor being opened."""
         outbox = self._outbox
         if outbox is None or (
             not self._up
@@ -219,21 +222,21 @@ class KeptStream(ABC):
                 return
             self._running = True
             self._opened_at = monotonic()
-            self._outbox = self._new_outbox()  # at once, so that the first message waits in it
-        self._begin_to_run()
+            self._outbox = self._new_outbox()  # before _run, so that it can take the first message
+        self._start_runner()
 
     def close(self) -> None:
-        """End the stream for good. Where gRPC may be used."""
+        """Close the stream for good. Call this only where gRPC may be used."""
         self._closed = True
         outbox = self._outbox
         if outbox is not None:
             outbox.close()
-        self._cut()
+        self._end_current()
 
     def _run(self) -> None:
         pause = RETRY_SECONDS
         try:
-            while not self._closed and self._wanted:
+            while not self._closed and self._is_wanted:
                 started = monotonic()
                 was_up = self._attempt()
                 if was_up and monotonic() - started > 1.0:
@@ -246,7 +249,7 @@ class KeptStream(ABC):
                 self._running = False
 
     def _attempt(self) -> bool:
-        """Open the stream and read its replies until it breaks. True if it was up."""
+        """Open the stream and read replies until it breaks. Returns whether it was up."""
         link = self._link
         outbox = self._outbox
         if outbox is None:
@@ -254,12 +257,12 @@ class KeptStream(ABC):
             outbox = self._outbox = self._new_outbox()
         reason = ""
         try:
-            reason = self._carry(outbox)
+            reason = self._run_stream(outbox)
         except grpc.RpcError as error:
             reason = failures.reason_of(error)
             link.failed(error)
         except BadMessage as error:
-            reason = f"the peer sent something that is no reply: {error}"
+            reason = f"the peer sent an invalid reply: {error}"
         except Exception as error:
             if not self._closed:
                 log.exception("the stream %s to %s failed", self._what, link.peer)
@@ -269,7 +272,7 @@ class KeptStream(ABC):
             self._outbox = None
             outbox.close()
             if was_up:
-                self._went_down(reason)
+                self._on_down(reason)
         return was_up
 
     def _is_up(self, outbox: Any) -> None:
@@ -277,24 +280,25 @@ class KeptStream(ABC):
         newest, self._newest = self._newest, None
         if newest is not None:
             outbox.put(*newest)
-        self._came_up(outbox)
+        self._on_up(outbox)
 
     @property
-    def _wanted(self) -> bool:
-        """Whether it is to be opened again when it broke."""
+    def _is_wanted(self) -> bool:
+        """Whether to reopen the stream after a break."""
         return bool(monotonic() - self._wanted_at < WANTED_SECONDS)
 
-    def _came_up(self, outbox: Any) -> None:
+    def _on_up(self, outbox: Any) -> None:
         if self._reports:
             self._link.connected()
 
-    def _went_down(self, reason: str) -> None:
+    def _on_down(self, reason: str) -> None:
         if self._reports:
             self._link.disconnected(reason)
 
 
-class PeerStream(KeptStream):
-    """One over gRPC. method: that takes it. header: what it is opened with. options: those of a KeptStream."""
+class GrpcPeerStream(ReconnectingStream):
+    """A ReconnectingStream over gRPC. method: RPC to call. header: opens the stream. channel: by default that of the
+    owner. options: those of ReconnectingStream."""
 
     def __init__(
         self,
@@ -303,45 +307,160 @@ class PeerStream(KeptStream):
         on_reply: Callable[[bytes], None],
         *,
         header: Callable[[], bytes] | None = None,
+        channel: LazyChannel | None = None,
         **options: Any,
     ) -> None:
         super().__init__(link, method, **options)
         self._header = header
+        self._channel = channel or link.channel
         self._on_reply = on_reply
         self._rpc: Any = None
 
-    def _new_outbox(self) -> Outlet:
+    def _new_outbox(self) -> SendQueue:
         return self._link.mode.outbox()
 
-    def _begin_to_run(self) -> None:
+    def _start_runner(self) -> None:
         self._link.mode.spawn(self._run, name=f"geraft stream to {self._link.peer}")
 
-    def _carry(self, outbox: Any) -> str:
+    def _run_stream(self, outbox: Any) -> str:
         link = self._link
         try:
-            # Waits for the connection without a limit; the requests wait in the outbox meanwhile.
-            open_stream: Any = link.channel.get().stream_stream(self._what)
+            # Waits for the connection without a time limit; requests wait in the outbox.
+            open_stream: Any = self._channel.get().stream_stream(self._what)
             metadata = ((HEADER_KEY, self._header()),) if self._header is not None else ()
             rpc = self._rpc = open_stream(self._requests(outbox), metadata=metadata, wait_for_ready=True)
             if self._closed:
                 rpc.cancel()
-            if bytes_max := wait_until_up(rpc):
+            if bytes_max := wait_until_accepted(rpc):
                 link.message_bytes_max = bytes_max
                 self._is_up(outbox)
             for encoded in rpc:
                 self._on_reply(encoded)
             return "the peer ended the stream"
         except Exception:
-            self._cut()
+            self._end_current()
             raise
         finally:
             self._rpc = None
 
-    def _cut(self) -> None:
+    def give_up(self) -> None:
+        """End the current stream, as the peer has gone and gRPC has not noticed. Any thread."""
+        self._link.mode.enter(self._end_current, name="geraft stream end")
+
+    def _end_current(self) -> None:
         rpc = self._rpc
         if rpc is not None:
             rpc.cancel()
 
     def _requests(self, outbox: Outbox) -> Iterator[bytes]:
-        """What leaves, out of what waits."""
+        """Messages to send, made of the outbox's items."""
         return iter(outbox)
+
+
+class GrpcPeerConnection:
+    """Connection to one member over gRPC: a stream of appends over a channel of its own, a stream of heartbeats, and
+    unary calls for votes."""
+
+    keepalive: ProcessKeepalive | None = None
+
+    def __init__(self, link: PeerConnectionOwner, mode: GrpcMode, config: Config, dialer: Dialer) -> None:
+        self._link = link
+        self.mode = mode
+        self.peer = link.peer
+        self.message_bytes_max = config.message_bytes_max
+        self.channel = dialer.channel(link.address, link.peer)
+        self._patient_channel = dialer.patient_channel(link.address, link.peer)
+        self.connected, self.disconnected, self.failed = link.connected, link.disconnected, link.failed
+        self._lock = native_lock()
+        self._calls: CallStream | None = None
+        self._appends = GrpcPeerStream(
+            self,
+            "/geraft.Raft/SendAppendEntry",
+            partial(link.take_encoded, pb.ITEM_KIND_APPEND_ENTRY_REP),
+            bytes_max=2 * config.inflight_bytes_max,
+            newest_waits=False,
+            reports=True,
+            header=link.header,
+            channel=self._patient_channel,
+        )
+        self._heartbeats = HeartbeatStream(
+            self,
+            "/geraft.Raft/SendHeartbeat",
+            partial(link.take_encoded, pb.ITEM_KIND_HEARTBEAT_REP),
+            bytes_max=config.inflight_bytes_max,
+            newest_waits=True,
+            reports=False,
+            header=link.header,
+        )
+        self._heartbeats.ended = self._appends.give_up
+
+    @property
+    def up(self) -> bool:
+        return self._appends.up
+
+    @property
+    def any_up(self) -> bool:
+        return self._appends.up or self._heartbeats.up
+
+    @property
+    def unanswered(self) -> int:
+        calls = self._calls
+        return 0 if calls is None or calls.broken else calls.unanswered
+
+    def put(self, kind: int, encoded: bytes | Pieces) -> None:
+        encoded = bytes(encoded)
+        match kind:
+            case pb.ITEM_KIND_APPEND_ENTRY_REQ:
+                self._appends.put(encoded, len(encoded))
+            case pb.ITEM_KIND_HEARTBEAT_REQ:
+                self._heartbeats.put(encoded, len(encoded))
+                if not self._appends.up:
+                    self._appends.open()  # a live leader needs both streams
+            case pb.ITEM_KIND_REQUEST_VOTE_REQ:
+                self._link.ask("RequestVote", encoded, pb.ITEM_KIND_REQUEST_VOTE_REP)
+            case pb.ITEM_KIND_TIMEOUT_NOW_REQ:
+                self._link.ask("TimeoutNow", encoded, None)  # the resulting election is the answer
+
+    def stop_reopening(self) -> None:
+        """Do not reopen broken streams until there is something to send: the member may have ended them in favour of
+        frames."""
+        self._appends.stop_reopening()
+        self._heartbeats.stop_reopening()
+
+    def forward(self, calls: list[Call], returned: ReturnUnexecuted) -> None:
+        with self._lock:
+            if self._calls is None or self._calls.broken:
+                self._calls = GrpcCallStream(
+                    self.channel,
+                    self.mode,
+                    f"{self.peer} ({self._link.address})",
+                    forwarded=True,
+                    returned=returned,
+                    header=((HEADER_KEY, self._link.header()),),
+                )
+            stream = self._calls
+        stream.submit(calls)
+
+    def tune(self, config: Config) -> None:
+        self._appends.bytes_max = 2 * config.inflight_bytes_max
+        self._heartbeats.bytes_max = config.inflight_bytes_max
+
+    def close(self) -> None:
+        self._appends.close()
+        self._heartbeats.close()
+        with self._lock:
+            calls = self._calls
+        if calls is not None:
+            calls.close()
+        self.channel.close()
+        self._patient_channel.close()
+
+
+class HeartbeatStream(GrpcPeerStream):
+    """A stream that notices when the member stops responding. ended: called then."""
+
+    ended: Callable[[], object]
+
+    def _on_down(self, reason: str) -> None:
+        super()._on_down(reason)
+        self.ended()

@@ -1,11 +1,11 @@
-"""Questions of a node to servers that it knows by address only: seeds, as long as it is no member, and members."""
+"""Requests to servers known only by address: seeds, before the node is a member, and other members afterwards."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
-from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, in_ms
+from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, timeout_in_ms
 from geraft.config import Config
 from geraft.errors import GeraftError, Unreachable
 from geraft.pb import geraft_pb2 as pb
@@ -14,8 +14,9 @@ from geraft.threads.hub import HubThread
 from geraft.threads.waiters import Waiter, fail, finish
 from geraft.transport import failures, wire
 from geraft.transport.admin_requests import encode_admin_request
+from geraft.transport.call_client_frames import ask_who_leads
 from geraft.transport.dialer import Dialer
-from geraft.transport.groups import metadata_of
+from geraft.transport.groups import group_metadata
 from geraft.transport.grpc_mode import mode_for
 from geraft.transport.lazy_grpc import grpc
 from geraft.transport.wire import BadMessage
@@ -23,26 +24,25 @@ from geraft.transport.wire import BadMessage
 A = TypeVar("A")
 
 PROBE_SECONDS = 2.0
-"""How long a seed is waited for."""
+"""Time limit for the answer of a seed."""
 
 
-class Seeds:
-    """Asks one server after another over channels of its own. Blocks; for any thread, and any greenlet.
-
-    group: which of the servers' groups is meant.
-    """
+class SeedClient:
+    """Sends requests to servers over connections of its own. Blocks; for any thread and any greenlet. group: the
+    servers' group that is meant."""
 
     def __init__(
         self, hub: HubThread, config: Config, dial: Mapping[str, str], group: str = "", tls: Tls | None = None
     ) -> None:
-        self._metadata = metadata_of(group)
+        self._hub, self._group = hub, group
+        self._metadata = group_metadata(group)
         self._mode = mode_for(hub)
         self._dialer = Dialer.of(config, dial, tls)
 
     def cluster_infos(
         self, addresses: Iterable[str], timeout_seconds: float = PROBE_SECONDS
     ) -> tuple[list[pb.ClusterInfoRep], list[GeraftError]]:
-        """What those say that answer, and why the others do not."""
+        """Cluster information from the servers that answer, and the errors of the others."""
         asked = [
             (address, self._begin(address, "RequestClusterInfo", pb.ClusterInfoReq(), timeout_seconds))
             for address in addresses
@@ -56,10 +56,25 @@ class Seeds:
                 reasons.append(error)
         return answers, reasons
 
+    def clusters_at(self, addresses: Iterable[str], timeout_seconds: float) -> set[str]:
+        """Ids of the clusters whose members answer at the addresses. Uses frames, as gRPC takes long to load."""
+        waiters = []
+        for address in addresses:
+            waiter = Waiter()
+            waiters.append(waiter)
+
+            def answered(answer: pb.ClusterInfoRep | None, error: GeraftError | None, waiter: Waiter = waiter) -> None:
+                finish([waiter], [answer.cluster_id if answer is not None else ""])
+
+            ask_who_leads(self._hub, self._dialer, address, self._group, timeout_seconds, answered)
+        found = {waiter.result(timeout_seconds + 1.0, lambda: Unreachable("no answer in time")) for waiter in waiters}
+        return found - {""}
+
     def fulfil(self, address: str, admin_request: AdminRequest, cluster_id: str, timeout_seconds: float) -> None:
-        """Ask the server, which forwards it to the leader. Raises what it answers, or Unreachable."""
+        """Send an admin request to the server, which forwards it to the leader. Raises the server's error, or
+        Unreachable."""
         method, record = encode_admin_request(admin_request, forwarded=False, cluster_id=cluster_id)
-        record.timeout_ms = in_ms(timeout_seconds)
+        record.timeout_ms = timeout_in_ms(timeout_seconds)
         self._end(address, self._begin(address, method, record, timeout_seconds), pb.MembershipRep, timeout_seconds)
 
     def _begin(self, address: str, method: str, record: Any, timeout_seconds: float) -> Waiter:
@@ -74,11 +89,11 @@ class Seeds:
         try:
             answer: A = wire.parse_answer(kind.FromString, encoded)  # type: ignore[attr-defined]
         except BadMessage:
-            raise Unreachable(f"{address}: the answer is none of a geraft node") from None
+            raise Unreachable(f"{address}: the answer is not from a geraft node") from None
         return answer
 
     def _ask(self, waiter: Waiter, address: str, method: str, record: Any, timeout_seconds: float) -> None:
-        """Close it. Called where gRPC may be used."""
+        """Send the request. Call this only where gRPC may be used."""
         channel = self._dialer.channel(address)
 
         def done(future: Any) -> None:

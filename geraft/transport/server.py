@@ -1,4 +1,5 @@
-"""Which RPCs there are, and the gRPC server that listens for them."""
+"""The gRPC service of a node, and the servers that offer it: RaftServer on a port of its own, HostedServer on a gRPC
+server of the host application."""
 
 from __future__ import annotations
 
@@ -7,42 +8,43 @@ from typing import Any
 
 from geraft.common.logs import Logger
 from geraft.config import Config
-from geraft.errors import AccessDenied, UnknownGroup
+from geraft.errors import AccessDenied, NodeStopped, UnknownGroup
+from geraft.names import is_loopback, split_address
 from geraft.security.tls import Tls
 from geraft.threads.hub import HubThread
-from geraft.transport import failures
-from geraft.transport import grpc_server as listening
+from geraft.threads.native import native_lock
+from geraft.transport import failures, grpc_server
 from geraft.transport.admin import AdminRpcs
-from geraft.transport.authorization import Access, ProvenAccess, client_of
-from geraft.transport.call_server import CallStreams
+from geraft.transport.authorization import Authorizer, TlsAuthorizer
+from geraft.transport.call_server import CallService, UnaryCallRpcs
+from geraft.transport.dialer import Dialer
 from geraft.transport.feed_rpcs import FeedRpcs
-from geraft.transport.groups import group_of, unknown_group
+from geraft.transport.groups import group_in_metadata, unknown_group
 from geraft.transport.grpc_mode import GrpcMode
-from geraft.transport.grpc_server import START_SECONDS, ServerBehind
-from geraft.transport.health import HEALTH_SERVICE, Reflection
-from geraft.transport.inbound import Inbound
+from geraft.transport.grpc_server import START_SECONDS, LazyGrpcServer
+from geraft.transport.health import HEALTH_SERVICE, ReflectionService
 from geraft.transport.lazy_grpc import grpc
-from geraft.transport.limits import Room, Rooms
-from geraft.transport.peer_inbound import MemberRpcs, MemberStreams
-from geraft.transport.port import Port, Serve, ServeSite
-from geraft.transport.rpcs import Context, OpenStreams, guarded
+from geraft.transport.limits import ConcurrencyLimit, ServerLimits, client_for_quotas
+from geraft.transport.listening_sockets import bind, exposed_without_tls
+from geraft.transport.peer_inbound import InboundStreamRegistry, PeerInbox, PeerRpcs
+from geraft.transport.port import Port, ServeConnection, ServeHttp
+from geraft.transport.rpcs import Context, OpenStreams, with_failure_status
 from geraft.transport.services import Services
 from geraft.transport.snapshots import SnapshotRpcs
-from geraft.transport.tls_terminator import Gate
-from geraft.transport.unary_calls import CallRpcs
+from geraft.transport.tls_terminator import TlsTerminator
 
 log = Logger(__name__)
 
 SERVICE = "geraft.Raft"
 
 END_SECONDS = 1.0
-"""What those may take to end who are still connected when nothing is served any more."""
+"""Time for remaining connections to close after the servers have stopped."""
 REFUSALS_MAX = 256
-"""RPCs that are being refused at a time; beyond that gRPC itself answers RESOURCE_EXHAUSTED."""
+"""RPCs that are being rejected at a time; beyond that gRPC itself answers RESOURCE_EXHAUSTED."""
 
 
-class _Guarded(grpc.GenericRpcHandler):
-    """What is inside, for calls of one group; those that name another would be answered from the wrong state."""
+class _GroupHandler(grpc.GenericRpcHandler):
+    """Restricts handlers to RPCs of one group. An RPC for another group would be answered from the wrong state."""
 
     def __init__(self, inner: grpc.GenericRpcHandler, group: str, refusal: Callable[[str], UnknownGroup]) -> None:
         self._inner = inner
@@ -53,22 +55,22 @@ class _Guarded(grpc.GenericRpcHandler):
         found = self._inner.service(handler_call_details)
         if found is None:
             return None
-        named = group_of(handler_call_details.invocation_metadata)
+        named = group_in_metadata(handler_call_details.invocation_metadata)
         if not named or named == self._group:
             return found
 
         def refuse(requests: Any, context: Context) -> Any:
             failures.abort(context, self._refusal(named))
 
-        return grpc.stream_stream_rpc_method_handler(refuse)  # which serves every shape, as no message is read
+        return grpc.stream_stream_rpc_method_handler(refuse)  # this type fits every RPC, as no message is read
 
 
 class RaftHandlers:
-    """The service geraft.Raft over one node. Bytes from the wire are checked here; the node sees no wrong one.
+    """The service geraft.Raft for one node. It validates all messages, so the node gets only valid ones.
 
-    group: whose node it is, where groups have names; calls that name another are refused. services_of: the node of each
-    group of the process, or UnknownGroup; for calls that name their group inside a Call stream. By default this node
-    is alone. rooms, access: of the server.
+    group: name of the node's group; RPCs for another one are rejected. services_of: returns the node of any group in
+    the process, for calls in a Call stream that name their group; raises UnknownGroup. By default there is only this
+    node. server_limits, authorizer: limits and authorization of the server.
     """
 
     def __init__(
@@ -78,62 +80,62 @@ class RaftHandlers:
         config: Config,
         group: str = "",
         services_of: Callable[[str], Services] | None = None,
-        rooms: Rooms | None = None,
-        access: Access | None = None,
+        server_limits: ServerLimits | None = None,
+        authorizer: Authorizer | None = None,
     ) -> None:
-        self._rooms = rooms = rooms or Rooms(config)
-        access = access or Access()
+        self._server_limits = server_limits = server_limits or ServerLimits(config)
+        authorizer = authorizer or Authorizer()
         self.services = services
         self._group = group
         self._services_of_others = services_of
         self._streams = OpenStreams(mode)
-        self.inbound = Inbound(services)
-        self.members = MemberStreams(services, self.inbound, rooms.newcomers)
-        self._member_rpcs = MemberRpcs(services, self.inbound, self.members, mode, config, self._streams, access)
-        self._snapshots = SnapshotRpcs(services, rooms, self._streams, access)
-        self.calls = CallStreams(self._services_of, mode, config.message_bytes_max, rooms, access)
-        self._unary_calls = CallRpcs(services, config.message_bytes_max, rooms, access)
-        self._admin = AdminRpcs(services, rooms, access)
-        self._feeds = FeedRpcs(services, int(config.message_bytes_max), access)
+        self.inbound = PeerInbox(services)
+        self.members = InboundStreamRegistry(services, self.inbound, server_limits.newcomers)
+        self._member_rpcs = PeerRpcs(services, self.inbound, self.members, mode, config, self._streams, authorizer)
+        self._snapshots = SnapshotRpcs(services, server_limits, self._streams, authorizer)
+        self.calls = CallService(self._services_of, mode, config.message_bytes_max, server_limits, authorizer)
+        self._unary_calls = UnaryCallRpcs(services, config.message_bytes_max, server_limits, authorizer)
+        self._admin = AdminRpcs(services, server_limits, authorizer)
+        self._feeds = FeedRpcs(services, int(config.message_bytes_max), authorizer)
 
     def generic_handler(self) -> grpc.GenericRpcHandler:
-        """What a gRPC server is given to serve us. Messages pass as bytes: the handlers decode them, and say what is
-        wrong with those that are no messages. All calls that name another group than ours are refused here."""
-        return _Guarded(self._every_method(), self._group, self._no_such_group)
+        """Handlers for a gRPC server. Messages pass as bytes, as these handlers decode them and explain what is
+        invalid. RPCs for another group are rejected."""
+        return _GroupHandler(self._every_method(), self._group, self._no_such_group)
 
     def _every_method(self) -> grpc.GenericRpcHandler:
-        rooms, stream = self._rooms, grpc.stream_stream_rpc_method_handler
+        server_limits, stream = self._server_limits, grpc.stream_stream_rpc_method_handler
         members, snapshots, calls = self._member_rpcs, self._snapshots, self._unary_calls
 
-        def unary(room: Room, handler: Callable[[Any, Context], bytes], take: Any = None) -> Any:
-            taken = guarded(take) if take is not None else None
-            return room.unary(guarded(handler), take=taken, owner_of=self._owner_of)
+        def unary(limit: ConcurrencyLimit, handler: Callable[[Any, Context], bytes], take: Any = None) -> Any:
+            taken = with_failure_status(take) if take is not None else None
+            return limit.unary(with_failure_status(handler), take=taken, owner_of=self._owner_of)
 
         return grpc.method_handlers_generic_handler(
             SERVICE,
             {
                 "SendAppendEntry": stream(members.send_append_entry),
                 "SendHeartbeat": stream(members.send_heartbeat),
-                "RequestVote": unary(rooms.votes, members.request_vote),
-                "TimeoutNow": unary(rooms.votes, members.timeout_now),
+                "RequestVote": unary(server_limits.votes, members.request_vote),
+                "TimeoutNow": unary(server_limits.votes, members.timeout_now),
                 "GetSnapshot": stream(snapshots.get_snapshot),
                 "Backup": stream(snapshots.backup),
-                "TakeSnapshot": unary(rooms.admin_requests, snapshots.take_snapshot),
+                "TakeSnapshot": unary(server_limits.admin_requests, snapshots.take_snapshot),
                 "Call": stream(self.calls.serve),
-                "RequestApply": unary(rooms.calls, calls.request_apply, calls.take_apply),
-                "RequestCommit": unary(rooms.calls, calls.request_commit, calls.take_commit),
-                "OpenSession": unary(rooms.calls, calls.open_session),
-                "CloseSession": unary(rooms.calls, calls.close_session),
-                "ReadFeed": unary(rooms.feeds, self._feeds.read_feed),
-                "ReadSignals": unary(rooms.signals, self._feeds.read_signals),
-                **{method: unary(room, handler) for method, (room, handler) in self._admin.methods().items()},
+                "RequestApply": unary(server_limits.calls, calls.request_apply, calls.take_apply),
+                "RequestCommit": unary(server_limits.calls, calls.request_commit, calls.take_commit),
+                "OpenSession": unary(server_limits.calls, calls.open_session),
+                "CloseSession": unary(server_limits.calls, calls.close_session),
+                "ReadFeed": unary(server_limits.feeds, self._feeds.read_feed),
+                "ReadSignals": unary(server_limits.signals, self._feeds.read_signals),
+                **{method: unary(limit, handler) for method, (limit, handler) in self._admin.methods().items()},
             },
         )
 
     def _owner_of(self, context: Context) -> str:
         try:
-            return client_of(self.calls.access.caller(context))
-        except AccessDenied:  # whose connection has ended since it was let in
+            return client_for_quotas(self.calls.authorizer.caller(context))
+        except AccessDenied:  # the connection ended after the role check
             return ""
 
     def _no_such_group(self, group: str) -> UnknownGroup:
@@ -148,24 +150,24 @@ class RaftHandlers:
 
     @property
     def sessions(self) -> int:
-        """Callers' streams that are open."""
+        """Number of callers' open streams."""
         return len(self.calls.open)
 
     def tune(self, config: Config) -> None:
-        """Go by another config from now on. Any thread."""
+        """Apply another config. Any thread."""
         self._member_rpcs.config = config
 
     def close(self) -> None:
-        """End every open stream. Any thread."""
+        """End all open streams. Any thread."""
         self.calls.open.close()
         self._streams.close()
 
 
 class RaftServer:
-    """A gRPC server for these handlers, and for reflection if the config says so. It does not end them.
+    """A server on a port of its own for these handlers, and for reflection if the config enables it.
 
-    hub: which has the port and hands on to gRPC what is gRPC's; without it gRPC itself listens there. frames, site: who
-    takes what else may come to such a port. tls: who may come, and access: what he may; neither for anybody and all.
+    hub: owns the port and relays gRPC connections; without it gRPC owns the port. frames, http: servers for the other
+    protocols of the port. tls, authorizer: credentials and authorization; None for a server without TLS.
     """
 
     def __init__(
@@ -177,19 +179,22 @@ class RaftServer:
         rpcs_max: int,
         *,
         hub: HubThread | None = None,
-        frames: Serve | None = None,
-        site: ServeSite | None = None,
+        frames: ServeConnection | None = None,
+        http: ServeHttp | None = None,
         tls: Tls | None = None,
-        access: Access | None = None,
+        authorizer: Authorizer | None = None,
         insecure: bool = False,
     ) -> None:
-        """insecure: whether other machines may reach it without TLS. rpcs_max: that the handlers serve at a time."""
+        """insecure: other machines may reach a server without TLS. rpcs_max: limit for RPCs that the handlers serve at
+        a time."""
         self._hub = hub
-        self._gate = Gate(hub, tls, access) if hub and tls and isinstance(access, ProvenAccess) else None
-        self._access = access or Access()
+        self._terminator = (
+            TlsTerminator(hub, tls, authorizer) if hub and tls and isinstance(authorizer, TlsAuthorizer) else None
+        )
+        self._authorizer = authorizer or Authorizer()
         self._insecure = insecure
         self._frames = frames
-        self._site = site
+        self._http = http
         self._port: Port | None = None
         self._rpcs_max = rpcs_max + config.reflection_streams_max + REFUSALS_MAX
         self._handlers = handlers
@@ -197,59 +202,60 @@ class RaftServer:
         self._listen = listen
         self._config = config
         self._server: grpc.Server | None = None
-        self._behind: ServerBehind | None = None
+        self._behind: LazyGrpcServer | None = None
         self._stopped = False
         self.address = ""
-        """Where it listens; known once started."""
+        """Address with the actual port; set by `start`."""
 
     def start(self) -> None:
-        """Bind and serve. Port 0 picks one. Raises AddressInUse, or ConfigError if it is no address of this machine."""
+        """Bind the port and serve. Port 0 picks a free one. Raises AddressInUse, or ConfigError if this machine does
+        not have the address."""
         self._mode.call(self._start, timeout_seconds=START_SECONDS)
 
     def _served(self) -> list[grpc.GenericRpcHandler]:
         handlers = [*self._handlers()]
         if self._config.reflection_streams_max:
-            handlers += Reflection((SERVICE, HEALTH_SERVICE), self._config.reflection_streams_max).handlers()
-        return [self._access.guarding(each) for each in handlers]
+            handlers += ReflectionService((SERVICE, HEALTH_SERVICE), self._config.reflection_streams_max).handlers()
+        return [self._authorizer.guard(each) for each in handlers]
 
     def _start(self) -> None:
         mode, config, rpcs_max = self._mode, self._config, self._rpcs_max
         if self._hub is None:
             executor = mode.executor(rpcs_max)
-            server, self.address = listening.listen(self._listen, self._served(), executor, config, rpcs_max)
-            server.start()
+            server, self.address = grpc_server.listen(self._listen, self._served(), executor, config, rpcs_max)
+            grpc_server.start_server(server)
             self._server = server
             return
-        listeners, address, exposed = listening.bind(self._listen)
+        listeners, address, exposed = bind(self._listen)
         try:
-            if exposed and (self._gate is None or self._gate.lets_all_in):
-                if self._gate is None and not self._insecure:
-                    raise listening.exposed_without_tls(address)
+            if exposed and (self._terminator is None or self._terminator.accepts_plaintext):
+                if self._terminator is None and not self._insecure:
+                    raise exposed_without_tls(address)
                 log.warning("%s is open without TLS: other machines can take all its data, and the cluster", address)
-            behind = self._behind = ServerBehind(self._served, mode, config, rpcs_max)
+            behind = self._behind = LazyGrpcServer(self._served, mode, config, rpcs_max)
         except BaseException:
             for listener in listeners:
                 listener.close()
             raise
         port = self._port = Port(
-            self._hub, listeners, behind, listening.relayed_max(), self._frames, self._site, self._gate
+            self._hub, listeners, behind, grpc_server.relayed_max(), self._frames, self._http, self._terminator
         )
         self.address = address
         if not self._stopped:
             self._hub.call(port.begin, timeout_seconds=START_SECONDS)
-        elif self._port is port:  # whoever waited for us was interrupted, and stopped us when there was nothing to stop
+        elif self._port is port:  # the thread that waited for this start was interrupted and called stop() too early
             self._port = self._behind = None
             for listener in listeners:
                 listener.close()
 
-    def listen_beside(self, path: str, serve: Serve) -> None:
-        """Take callers of our own user at that path, too, once started. Raises OSError."""
+    def listen_unix(self, path: str, serve: ServeConnection) -> None:
+        """Also listen at this path for processes of the same user, once started. Raises OSError."""
         if self._port is not None and self._hub is not None:
-            self._hub.call(self._port.listen_beside, path, serve, timeout_seconds=START_SECONDS)
+            self._hub.call(self._port.listen_unix, path, serve, timeout_seconds=START_SECONDS)
 
     def stop(self, grace_seconds: float = 0.5, timeout_seconds: float = 5.0) -> None:
-        """Take no more RPCs, and give those under way grace_seconds to end. Ends within timeout_seconds."""
-        self._stopped = True  # first, for a start that is still under way
+        """Accept no more RPCs, and give those in progress grace_seconds to end. Returns within timeout_seconds."""
+        self._stopped = True  # before anything else, for a start in progress
         server, self._server = self._server, None
         behind, self._behind = self._behind, None
         port, self._port = self._port, None
@@ -260,6 +266,130 @@ class RaftServer:
             if behind is not None:
                 behind.stop(grace_seconds, timeout_seconds)
             if server is not None:
-                listening.stop_server(server, self._mode, grace_seconds, timeout_seconds)
+                grpc_server.stop_server(server, self._mode, grace_seconds, timeout_seconds)
             if port is not None and self._hub is not None:
                 self._hub.call(port.end, END_SECONDS, timeout_seconds=timeout_seconds)
+
+
+PROBE_BYTES = 5 * 1024 * 1024
+"""Size of a message that a gRPC server without options rejects."""
+PROBE_SECONDS = 60.0
+"""Longest wait for the host application to start its server."""
+WORKERS_MIN = 24
+"""Threads that a cluster of three needs at least: each peer holds two, and each caller's stream one."""
+
+
+class HostedHandler(grpc.GenericRpcHandler):
+    """Routes RPCs to the node. Added to the host application's server before that starts; the node may start and stop
+    later."""
+
+    def __init__(self, server: grpc.Server) -> None:
+        self._server = server
+        self._lock = native_lock()
+        self._inner: tuple[grpc.GenericRpcHandler, ...] = ()
+        _warn_if_too_few_workers(server)
+        server.add_generic_rpc_handlers((self,))
+
+    def open(self, *inner: grpc.GenericRpcHandler) -> None:
+        self._inner = inner
+
+    def close(self) -> None:
+        self._inner = ()
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
+        method: Any = handler_call_details.method
+        for handler in self._inner:
+            found = handler.service(handler_call_details)
+            if found is not None:
+                return found
+        if not self._inner and method.startswith(f"/{SERVICE}/"):
+            return grpc.stream_stream_rpc_method_handler(_not_running)
+        return None
+
+
+def _not_running(requests: Any, context: grpc.ServicerContext) -> Any:
+    failures.abort(context, NodeStopped("no node runs on this server"))
+
+
+def _warn_if_too_few_workers(server: Any) -> None:
+    """Log a warning if the executor seems too small. gRPC does not reveal its executor, so this relies on private
+    attributes."""
+    pool = getattr(getattr(server, "_state", None), "thread_pool", None)
+    workers = getattr(pool, "_max_workers", None)
+    if isinstance(workers, int) and workers < WORKERS_MIN:
+        log.warning(
+            "the server's executor has %d threads: each peer holds two of them and each caller's stream one, so make it"
+            " larger, or take geraft.service.grpc_executor()",
+            workers,
+        )
+
+
+class HostedServer:
+    """A RaftServer's interface to a gRPC server that the host application starts and stops."""
+
+    def __init__(
+        self,
+        hosted_handler: HostedHandler,
+        handlers: Sequence[grpc.GenericRpcHandler],
+        mode: GrpcMode,
+        listen: str,
+        config: Config,
+        tls: Tls | None = None,
+    ) -> None:
+        self._tls = tls
+        self._hosted_handler = hosted_handler
+        self._handlers = handlers
+        self._mode = mode
+        self._config = config
+        self._stopped = False
+        self.address = listen
+        """Address at which the host application's server can be reached."""
+
+    def start(self) -> None:
+        """Accept RPCs as soon as the host application's server runs."""
+        host, _ = split_address(self.address)
+        if self._tls is None and not is_loopback(host):
+            log.warning(
+                "the gRPC server at %s takes calls to its node without TLS: other machines can take all its data, and"
+                " the cluster",
+                self.address,
+            )
+        self._hosted_handler.open(*self._handlers)
+        self._mode.spawn(self._probe, name="geraft server probe")
+
+    def stop(self, grace_seconds: float = 0.5, timeout_seconds: float = 5.0) -> None:
+        """Accept no more RPCs; the server and its other services continue."""
+        self._stopped = True
+        self._hosted_handler.close()
+
+    def _probe(self) -> None:
+        """Send a message that a server without options rejects, and log that. Otherwise the first large command would
+        reveal it."""
+        channel = Dialer.of(self._config, tls=self._tls).channel(self.address)
+        padding = b"\xfa\x07" + _varint(PROBE_BYTES) + bytes(PROBE_BYTES)  # a field that none of geraft's messages has
+        try:
+            rpc: Any = channel.get().unary_unary(f"/{SERVICE}/Status")
+            rpc.future(padding, timeout=PROBE_SECONDS, wait_for_ready=True).result()
+        except grpc.RpcError as error:
+            status: Any = error
+            if status.code() is grpc.StatusCode.RESOURCE_EXHAUSTED and not self._stopped:
+                log.error(
+                    "the gRPC server at %s takes no message of %d bytes (%s), so entries may never reach this node:"
+                    " make it with options=geraft.raft_server_options()",
+                    self.address,
+                    PROBE_BYTES,
+                    status.details(),
+                )
+        except Exception as error:  # the probe is optional
+            log.debug("the server at %s could not be probed: %s", self.address, error)
+        finally:
+            self._mode.enter(channel.close, name="geraft server probe")
+
+
+def _varint(number: int) -> bytes:
+    encoded = bytearray()
+    while number > 0x7F:
+        encoded.append(number & 0x7F | 0x80)
+        number >>= 7
+    encoded.append(number)
+    return bytes(encoded)

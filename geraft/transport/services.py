@@ -1,4 +1,4 @@
-"""What the transport needs of the node it serves."""
+"""The node as the transport sees it."""
 
 from __future__ import annotations
 
@@ -9,18 +9,19 @@ from typing import Any, Protocol
 from geraft.calls.requests import AdminRequest, Call
 from geraft.config import Config
 from geraft.core.entries import EntryId
-from geraft.core.membership import Refusal
+from geraft.core.membership import PeerRefusal
 from geraft.core.messages import PeerMessage
 from geraft.core.snapshots import Snapshot
-from geraft.feeds.items import Ask, Page
+from geraft.feeds.items import FeedPage, FeedRequest
 from geraft.pb import geraft_pb2 as pb
 from geraft.rights import AccessRules
 from geraft.threads.waiters import Waiter
 from geraft.transport.keepalive import QuiesceNote
+from geraft.transport.member_support import MemberSupport
 
 
 class Services(Protocol):
-    """The node behind a transport. Every method is called from any thread and must not block."""
+    """Interface to the node behind a transport. Any thread; must not block unless stated otherwise."""
 
     @property
     def cluster_id(self) -> str: ...
@@ -33,44 +34,44 @@ class Services(Protocol):
 
     @property
     def group(self) -> str:
-        """The cluster's group, where the process holds nodes of several; else empty."""
+        """Group of the cluster if the process holds nodes of several groups; else ""."""
 
-    def admit(self, sender: str, sender_store: str) -> Refusal | None:
-        """Whether messages of this sender, from this store, are heard: None, or why not."""
+    def admit(self, sender: str, sender_store: str) -> PeerRefusal | None:
+        """Why messages of this sender and store are rejected; None if they are accepted."""
 
     def is_member(self, id: str) -> bool:
-        """Whether the newest configuration that we have names this server."""
+        """Whether the newest configuration includes this server."""
 
     def deliver(self, message: PeerMessage) -> None:
-        """A message of an admitted peer, meant for us."""
+        """Process a message of an admitted peer."""
 
-    def deliver_note(self, note: QuiesceNote) -> None:
-        """What another process says of quiescence, of an admitted peer."""
+    def deliver_note(self, note: QuiesceNote | MemberSupport) -> None:
+        """Process an admitted peer's note about quiescence or its feature level."""
 
     def submit(self, *calls: Waiter) -> None:
-        """Callers' writes, reads and tunings; each is to be answered with waiters.finish or waiters.fail."""
+        """Process callers' writes, reads and tuning requests. Each is answered with waiters.finish or waiters.fail."""
 
     def resubmit(self, calls: list[Call]) -> None:
-        """Calls that were forwarded to the leader and certainly did not happen: they wait for a leader again."""
+        """Queue forwarded calls again that were certainly not executed, until there is a leader."""
 
     def submit_admin_request(self, admin_request: AdminRequest) -> None:
-        """A caller's admin request for the leader; to be answered with waiters.finish or waiters.fail."""
+        """Process a caller's admin request. Answered with waiters.finish or waiters.fail."""
 
     def resubmit_admin_request(self, admin_request: AdminRequest) -> None:
-        """An admin request that was forwarded to who leads no more: it waits for the next leader."""
+        """Queue a forwarded admin request again, as the receiver does not lead any more."""
 
-    def read_feed(self, ask: Ask) -> Page:
-        """The next entries of a feed. Blocks, for about as long as the consumer waits. Raises as feeds.items.Source."""
+    def read_feed(self, ask: FeedRequest) -> FeedPage:
+        """Next entries of a feed. Blocks about as long as the consumer wants to wait. Raises as feeds.items.Source."""
 
-    def record_act(self, who: str, did: str) -> None:
-        """Have it stand in the log who did what only admins may. Nobody waits for that."""
+    def record_admin_act(self, who: str, did: str) -> None:
+        """Record an admin action in the log, without waiting for the entry."""
 
     @property
     def access_rules(self) -> AccessRules | None:
-        """What clients may do with keys, as far as the node has applied the log; None if nobody has a rule."""
+        """Access rules for keys as of the last applied entry; None if there are none."""
 
     def read_signals(self, after: int, wait_seconds: float) -> pb.ReadSignalsRep:
-        """What the node has told by signals after this number. Blocks until there is some, for at most so long."""
+        """Signals with a number above `after`. Blocks until there are some, at most for wait_seconds."""
 
     def cluster_info(self) -> pb.ClusterInfoRep: ...
 
@@ -82,68 +83,68 @@ class Services(Protocol):
     def config(self) -> Config: ...
 
     def tuning(self, changes: Mapping[str, float]) -> Waiter:
-        """What to submit for settings to be changed; its result is the new Config."""
+        """Request to submit for a change of settings; its result is the new Config."""
 
     def reading_snapshot(self, last_entry: EntryId) -> AbstractContextManager[tuple[Snapshot, Iterator[bytes]]]:
-        """A snapshot and its bytes, which stay as long as the context lasts. Raises KeyError if it is not held, and
-        what the app raises. May block: for run_beside_app."""
+        """A snapshot and its data, which are kept while the context lasts. Raises KeyError if the node does not have
+        it, and any exception of the app. May block; for run_blocking."""
 
     def visit(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
-        """Answer a request over HTTP that asks for a page: a WSGI application. May block: for run_beside_app."""
+        """Respond to an HTTP request for a page, as a WSGI application. May block; for run_blocking."""
 
-    def run_beside_app(self, run: Callable[[], None], *, name: str) -> None:
-        """Run it soon where methods of the app may be called, and may block. Any thread."""
+    def run_blocking(self, run: Callable[[], None], *, name: str) -> None:
+        """Run the function soon where methods of the app may be called and may block. Any thread."""
 
     @property
     def newest_snapshot(self) -> Snapshot | None:
-        """The newest one that is recorded."""
+        """Newest recorded snapshot."""
 
     def take_snapshot(self) -> Waiter:
-        """Have a snapshot made; the waiter gets its index."""
+        """Make a snapshot. The waiter gets its index."""
 
     def peer_connected(self, peer: str, carrier: str) -> None:
-        """The replication stream to the peer is up, and the peer hears us. What was sent before may be lost. carrier:
-        frames or grpc."""
+        """The replication stream to the peer is up, and the peer accepts this node. Earlier messages may be lost.
+        carrier: frames or grpc."""
 
     def peer_disconnected(self, peer: str, reason: str) -> None:
-        """The replication stream to the peer broke."""
+        """The replication stream to the peer is down."""
 
     def peer_gone(self, peer: str) -> bool:
-        """The process of the peer has ended: no connection with it is left, and nobody listens at its port.
-
-        Gives whether it led, so that an election will follow. On the hub."""
+        """The peer's process has ended: no connection with it is open, and nothing listens at its port. Returns whether
+        the peer led, so that an election follows. On the hub."""
 
     def peer_refused(self, peer: str, sentence: str, *, passing: bool = False) -> None:
-        """The peer does not hear us, or we do not hear it; the sentence says why and what to do. passing: it may well
-        end by itself."""
+        """The peer rejects this node, or this node rejects the peer. sentence: the reason, and what to do. passing: the
+        reason may resolve itself."""
 
 
 class SnapshotSink(Protocol):
-    """Takes the bytes of a snapshot that is fetched. One thread or greenlet puts; what it asks never blocks."""
+    """Receives the data of a snapshot. One thread or greenlet calls it; never blocks."""
 
     last_entry: EntryId
     offset: int
-    """Bytes that were put."""
+    """Number of bytes received."""
 
     @property
     def ended(self) -> bool:
-        """No more is wanted."""
+        """No more data is wanted."""
 
     @property
     def full(self) -> bool:
-        """Wait before the next put."""
+        """The caller must wait before the next `put`."""
 
     @property
     def complete(self) -> bool:
-        """All that the record tells of was put."""
+        """All data of the snapshot was received."""
 
     def begin(self, snapshot: Snapshot) -> bool:
-        """The record at the head of a stream; False if it is not the one that is wanted, or another than before."""
+        """Accept the snapshot record at the head of a stream. Returns False if it is not the requested one, or differs
+        from that of an earlier stream."""
 
     def put(self, chunk: bytes) -> None: ...
 
     def finish(self) -> None:
-        """All of it was put."""
+        """All data was received."""
 
     def fail(self, sentence: str) -> None:
-        """The rest can't be had."""
+        """The remaining data is not available."""

@@ -1,44 +1,46 @@
-"""A socket of the hub's with TLS on it, ended in Python: one greenlet reads, any thread writes, as on one without.
+"""A TLS socket for the hub: one greenlet reads and any thread writes, as on a plain socket.
 
-The handshake says who is at the other end, and that stands for all that comes later.
+The handshake authenticates the other end for the whole connection.
 """
 
 from __future__ import annotations
 
 import ssl
 import time
-from _socket import AF_UNIX, MSG_NOSIGNAL, MSG_PEEK, SHUT_RD, SOCK_STREAM, socket, socketpair
+from _socket import AF_UNIX, MSG_PEEK, SHUT_RD, SOCK_STREAM, socket, socketpair
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
+from geraft.common.platform import MSG_NOSIGNAL
 from geraft.errors import AccessDenied
-from geraft.security.identity import Identity, Unnamed, identity_of
-from geraft.security.tls import Credentials, expiry_of
+from geraft.security.identity import InvalidIdentity, TlsIdentity, identity_from_certificate
+from geraft.security.tls import TlsCredentials, expiry_of
 from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic, native_lock
 from geraft.transport.authorization import check_cluster
 from geraft.transport.frames import READ, WRITE, FrameConnection, FrameOutbox
 
 RECORD_BYTES = 17 * 1024
-"""What one record of TLS takes at most, with all that is around it."""
+"""Upper bound for one TLS record."""
 ALL_BYTES = 128 * 1024
-"""Who asks for so many gets all that has come."""
+"""A read of this size returns everything that has arrived."""
 RECEIVED_BYTES_MAX = ALL_BYTES - RECORD_BYTES
-"""Taken from the system at a time: as a record may have begun before."""
+"""Limit for one read from the system. The start of a record may have been read before."""
 SENT_BYTES_MAX = 128 * 1024
-"""Encrypted at a time: a value of 64 KiB goes out at once. It waits in our hands if the system has no room for it."""
+"""Limit for data encrypted at a time; a value of 64 KiB leaves at once. The data waits here if the system's buffer is
+full."""
 
 
-class EncryptedSocket(socket):
-    """A connected socket over which TLS goes. What was begun must be sent again: as with any socket that has no room,
-    the same bytes are offered until they are taken.
+class TlsSocket(socket):
+    """A connected socket with TLS. As with any full socket, a caller must offer the same bytes again until they are
+    taken.
 
-    identity: whom the certificate of the other end names; None if it has shown none. Known after identify.
+    identity: named by the other end's certificate; None without one. Set by `identify`.
     """
 
-    def __init__(self, sock: socket, credentials: Credentials, *, dialled: bool) -> None:
-        """sock: is ours from now on."""
+    def __init__(self, sock: socket, credentials: TlsCredentials, *, dialled: bool) -> None:
+        """sock: owned by this object from now on."""
         super().__init__(fileno=sock.detach())
         self.setblocking(False)
         self._credentials = credentials
@@ -46,26 +48,26 @@ class EncryptedSocket(socket):
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         context = credentials.dialling if dialled else credentials.listening
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=not dialled)
-        self._lock = native_lock()  # OpenSSL takes one at a time
+        self._lock = native_lock()  # OpenSSL allows one call at a time
         self._unsent: bytes | memoryview = b""
-        self._encrypted_bytes = 0  # of the caller's, that are in _unsent or left before
+        self._encrypted_bytes = 0  # plaintext bytes that are in _unsent or were sent before
         self._peeked = b""
         self.has_more = False
-        """Whether there may be something to read that no watcher tells of."""
+        """Whether decrypted data may be available of which no watcher of the event loop knows."""
         self.began_at = monotonic()
-        self.came_from = ""
-        """The host that has dialled us."""
-        self.greeting_seconds = 0.0
-        """What it took of the CPU to agree on keys."""
-        self.identity: Identity | None = None
-        self._root = b""  # the authority by which we believe the certificate, in DER
+        self.remote_host = ""
+        """Address of the host that opened the connection."""
+        self.handshake_seconds = 0.0
+        """CPU time of the handshake."""
+        self.identity: TlsIdentity | None = None
+        self._root = b""  # DER of the authority at the root of the other end's certificate
         self._expires_at = float("inf")
 
-    # Who is there
+    # Authentication
 
     def shake_hands(self, hub: HubThread) -> None:
-        """Agree on keys. In a greenlet of the hub. Raises OSError, of which ssl.SSLError is one."""
-        news, room = hub.hub.loop.io(self.fileno(), READ), hub.hub.loop.io(self.fileno(), WRITE)
+        """Do the TLS handshake. In a greenlet of the hub. Raises OSError, of which ssl.SSLError is one."""
+        readable, limit = hub.hub.loop.io(self.fileno(), READ), hub.hub.loop.io(self.fileno(), WRITE)
         try:
             while True:
                 began = time.thread_time()
@@ -76,55 +78,56 @@ class EncryptedSocket(socket):
                     done = False
                 except ssl.SSLError:
                     with suppress(OSError):
-                        self._is_flushed()  # it is told why
+                        self._is_flushed()  # sends the TLS alert with the reason
                     raise
                 finally:
-                    self.greeting_seconds += time.thread_time() - began
+                    self.handshake_seconds += time.thread_time() - began
                 while not self._is_flushed():
-                    hub.hub.wait(room)
+                    hub.hub.wait(limit)
                 if done:
                     self.has_more = True
                     return
-                hub.hub.wait(news)
+                hub.hub.wait(readable)
                 with suppress(BlockingIOError, InterruptedError):
                     self._take_in()
         finally:
-            for watcher in (news, room):
+            for watcher in (readable, limit):
                 watcher.stop()
                 watcher.close()
 
     def identify(self, *, of_our_cluster: bool = True) -> None:
-        """Learn whom the certificate names, if there is one. Raises AccessDenied for one that is valid, and that names
-        nobody who belongs here. of_our_cluster: False for clients, who leave that question to the member."""
+        """Read the identity in the other end's certificate, if there is one. Raises AccessDenied for a valid
+        certificate without an acceptable identity. of_our_cluster: False for clients, which leave the check of the
+        cluster to the member."""
         certificate = self._tls.getpeercert()
         if not certificate:
             return
         try:
-            identity = identity_of(certificate)
-        except Unnamed as error:
+            identity = identity_from_certificate(certificate)
+        except InvalidIdentity as error:
             raise AccessDenied(str(error)) from None
         if of_our_cluster:
             check_cluster(identity, self._credentials.identity)
         chain = _chain_of(self._tls)
         root = chain[-1]
         if identity.is_member and not self._credentials.may_name_members(chain):
-            raise AccessDenied(f"the authority for clients can make no certificate for {identity}")
+            raise AccessDenied(f"the authority for clients may not issue certificates for {identity}")
         self.identity, self._root, self._expires_at = identity, root, expiry_of(certificate)
 
     @property
     def proven_member(self) -> str:
-        """The id of the member at the other end; "" if it is none."""
+        """Id of the member at the other end; "" if it is no member."""
         identity = self.identity
         return identity.name if identity is not None and identity.is_member else ""
 
-    def is_outdated(self, credentials: Credentials) -> bool:
-        """Whether the certificate has ended, or the authority is one that we do not believe any more."""
+    def is_expired(self, credentials: TlsCredentials) -> bool:
+        """Whether the other end's certificate has expired, or its authority is not trusted any more."""
         return self.identity is not None and (self._expires_at < time.time() or self._root not in credentials.roots)
 
-    # As a socket
+    # Interface of a socket
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
-        """What has come, up to so many bytes; b"" at the end. Raises BlockingIOError if nothing has."""
+        """Return received data, up to this size; b"" at the end. Raises BlockingIOError if there is none."""
         with self._lock:
             if flags & MSG_PEEK:
                 self._peeked = self._peeked or self._decrypted(ALL_BYTES)
@@ -146,14 +149,14 @@ class EncryptedSocket(socket):
                     pieces.append(piece)
                     size -= len(piece)
                     if not self._incoming.pending and not self._tls.pending():
-                        self.has_more = False  # which costs less than to be told so
+                        self.has_more = False  # saves a failing read
                         return b"".join(pieces)
-                self.has_more = not size  # else all of it is out, as what is taken in at a time is no more than that
-                return b"".join(pieces)  # nothing: the other end has said goodbye
+                self.has_more = not size  # the limit for reads ensures that nothing remains undecrypted
+                return b"".join(pieces)  # without pieces the other end has closed the connection
             except ssl.SSLWantReadError:
                 self.has_more = False
                 if self._outgoing.pending:
-                    self._is_flushed()  # new keys were asked for
+                    self._is_flushed()  # the other end may have requested new keys
                 if pieces:
                     return b"".join(pieces)
             except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
@@ -171,7 +174,7 @@ class EncryptedSocket(socket):
         return self.sendmsg((data,))
 
     def sendmsg(self, buffers: Any, ancdata: Any = (), flags: int = 0, address: Any = None, /) -> int:
-        """How many bytes were taken. Raises BlockingIOError if the system has no room for them."""
+        """Encrypt and send. Returns the number of bytes taken. Raises BlockingIOError if the system has no room."""
         with self._lock:
             if not self._encrypted_bytes:
                 self._encrypted_bytes = self._encrypt(buffers)
@@ -196,7 +199,7 @@ class EncryptedSocket(socket):
         return taken
 
     def _is_flushed(self) -> bool:
-        """Send what is encrypted; whether the system took all of it."""
+        """Send encrypted data. Returns whether the system took all of it."""
         unsent: bytes | memoryview = self._unsent or self._outgoing.read()
         while unsent:
             try:
@@ -219,12 +222,10 @@ class EncryptedSocket(socket):
         super().shutdown(how)
 
 
-class EncryptedFrames(FrameConnection):
+class TlsFrameConnection(FrameConnection):
     """A FrameConnection over TLS."""
 
-    def __init__(
-        self, hub: HubThread, sock: EncryptedSocket, bytes_max: int, outbox: FrameOutbox | None = None
-    ) -> None:
+    def __init__(self, hub: HubThread, sock: TlsSocket, bytes_max: int, outbox: FrameOutbox | None = None) -> None:
         super().__init__(hub, sock, bytes_max, outbox)
         self._encrypted = self.caller = sock
         self.proven_member = sock.proven_member
@@ -240,15 +241,17 @@ class EncryptedFrames(FrameConnection):
         return super().receive(size)
 
 
-def frames_over(hub: HubThread, sock: socket, bytes_max: int, outbox: FrameOutbox | None = None) -> FrameConnection:
-    """The FrameConnection for a socket, encrypted or not."""
-    if isinstance(sock, EncryptedSocket):
-        return EncryptedFrames(hub, sock, bytes_max, outbox)
+def frame_connection(
+    hub: HubThread, sock: socket, bytes_max: int, outbox: FrameOutbox | None = None
+) -> FrameConnection:
+    """Create the FrameConnection for a socket with or without TLS."""
+    if isinstance(sock, TlsSocket):
+        return TlsFrameConnection(hub, sock, bytes_max, outbox)
     return FrameConnection(hub, sock, bytes_max, outbox)
 
 
 def unix_pair() -> tuple[socket, socket]:
-    """Both ends of a connection within the process, which do not block."""
+    """Both ends of a non-blocking connection within the process."""
     pair = socketpair(AF_UNIX, SOCK_STREAM)
     for end in pair:
         end.setblocking(False)
@@ -256,7 +259,7 @@ def unix_pair() -> tuple[socket, socket]:
 
 
 def _chain_of(tls: Any) -> list[bytes]:
-    """The verified chain up to the authority that we believe, in DER."""
-    if hasattr(tls, "get_verified_chain"):  # from Python 3.13 on
+    """DER of the verified certificate chain, up to the trusted authority."""
+    if hasattr(tls, "get_verified_chain"):  # since Python 3.13
         return list(tls.get_verified_chain())
     return [ssl.PEM_cert_to_DER_cert(each.public_bytes()) for each in tls._sslobj.get_verified_chain()]

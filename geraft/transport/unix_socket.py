@@ -1,7 +1,5 @@
-"""A socket beside the log of a node, for other processes of its own user: they need no certificate, and cost less.
-
-Its name is reached through the directory, as the whole path may be longer than the name of a socket can be.
-"""
+"""The Unix socket in a node's directory, for other processes of the same user. They need no certificate, and
+connections cost less."""
 
 from __future__ import annotations
 
@@ -10,32 +8,35 @@ from _socket import AF_UNIX, SOCK_STREAM, socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from geraft.common.platform import short_path
+
 SOCKET_MODE = 0o600
 BACKLOG = 128
 
 
 @contextmanager
 def _reachable(path: str) -> Iterator[tuple[int, str]]:
-    """The directory of the path, open, and a short name for the path as long as it is."""
-    directory, name = os.path.split(os.path.abspath(path))
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    """Open the directory of the path. Yields its descriptor, and a short path to the socket."""
+    whole = os.path.abspath(path)
+    descriptor = os.open(os.path.dirname(whole), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        yield descriptor, f"/proc/self/fd/{descriptor}/{name}"
+        with short_path(whole, descriptor) as short:
+            yield descriptor, short
     finally:
         os.close(descriptor)
 
 
-def listen_beside(path: str) -> socket:
-    """Listen at the path, in the place of whoever did so before. Only our own user can connect. Raises OSError."""
+def listen_unix(path: str) -> socket:
+    """Listen at the path, replacing any earlier socket. Only the same user can connect. Raises OSError."""
     listener = socket(AF_UNIX, SOCK_STREAM)
     try:
         listener.setblocking(False)
-        os.fchmod(listener.fileno(), SOCKET_MODE)  # which the file in the directory gets
         with _reachable(path) as (directory, name):
             temporary, last = f"{name}-new", os.path.basename(name)
             with suppress(FileNotFoundError):
                 os.unlink(f"{last}-new", dir_fd=directory)
             listener.bind(temporary)
+            os.chmod(f"{last}-new", SOCKET_MODE, dir_fd=directory)  # before anything can connect
             listener.listen(BACKLOG)
             os.rename(f"{last}-new", last, src_dir_fd=directory, dst_dir_fd=directory)
     except BaseException:
@@ -44,8 +45,8 @@ def listen_beside(path: str) -> socket:
     return listener
 
 
-def connect_beside(path: str) -> socket:
-    """A connection to who listens at the path, which does not block. Raises OSError."""
+def connect_unix(path: str) -> socket:
+    """Open a non-blocking connection to the socket at the path. Raises OSError."""
     made = socket(AF_UNIX, SOCK_STREAM)
     try:
         made.setblocking(False)

@@ -1,7 +1,4 @@
-"""Core messages as protobuf and back, and the one header of them all.
-
-What this module lets through is well-formed: nothing else reaches the core.
-"""
+"""Conversion between the core's messages and protobuf. It lets only valid messages pass to the core."""
 
 from __future__ import annotations
 
@@ -13,8 +10,11 @@ from typing import Any, Protocol, TypeVar
 from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as Record
 
-from geraft.core.entries import INDEX_MAX, STATE_HASHES_MAX, EntryId, StateHash
+from geraft.calls.requests import Call, CallKind
+from geraft.common.versions import FEATURE_LEVEL
+from geraft.core.entries import INDEX_MAX, STATE_HASHES_MAX, EntryId, Pieces, StateHash
 from geraft.core.messages import (
+    AcknowledgedState,
     AppendEntries,
     AppendEntriesReply,
     Heartbeat,
@@ -24,23 +24,22 @@ from geraft.core.messages import (
     RequestVote,
     RequestVoteReply,
     TimeoutNow,
-    Told,
 )
 from geraft.errors import ConfigError
 from geraft.names import check_id, printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import encoding as records
-from geraft.transport.keepalive import KeepAlive, QuiesceAnswer, QuiesceOffer
+from geraft.transport.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
 
 R = TypeVar("R", bound=Record)
 
 
 class BadMessage(ValueError):
-    """Bytes that no member could have sent; the message says what is wrong with them."""
+    """An invalid message, which no member could have sent."""
 
 
-class Speaker(Protocol):
-    """A node, as it names itself in all that it says."""
+class MessageSender(Protocol):
+    """The identity of a node as message headers name it."""
 
     @property
     def cluster_id(self) -> str: ...
@@ -55,13 +54,21 @@ class Speaker(Protocol):
     def store_id(self) -> str: ...
 
 
-def header_to(receiver: str, speaker: Speaker, term: int = 0) -> pb.Header:
-    """What begins each message between members: who speaks, and who is meant."""
+def header_for(receiver: str, speaker: MessageSender, term: int = 0) -> pb.Header:
+    """Header of a message to another member."""
     return _header(speaker.cluster_id, speaker.group, speaker.node_id, speaker.store_id, receiver, term)
 
 
 def _header(
-    cluster_id: str, group: str, sender: str, sender_store: str, receiver: str, term: int, *, forgot: bool = False
+    cluster_id: str,
+    group: str,
+    sender: str,
+    sender_store: str,
+    receiver: str,
+    term: int,
+    *,
+    forgot: bool = False,
+    level_allowed: int = 0,
 ) -> pb.Header:
     return pb.Header(
         cluster_id=cluster_id,
@@ -71,32 +78,48 @@ def _header(
         term=term,
         group=group,
         forgot=forgot,
+        feature_level=FEATURE_LEVEL,
+        feature_level_allowed=level_allowed,
     )
 
 
-def encode(message: PeerMessage, cluster_id: str, receiver: str, group: str = "") -> bytes:
-    """The message as it goes over the wire. Batches are encoded once, for the disk and every peer."""
+def encode(message: PeerMessage, cluster_id: str, receiver: str, group: str = "", level_allowed: int = 0) -> bytes:
+    """Encode a message. level_allowed: the highest feature level that the sender allows its cluster; 0 to omit it."""
+    return bytes(encode_in_pieces(message, cluster_id, receiver, group, level_allowed))
+
+
+def encode_in_pieces(
+    message: PeerMessage, cluster_id: str, receiver: str, group: str = "", level_allowed: int = 0
+) -> bytes | Pieces:
+    """As `encode`. Batches were encoded only once, for the disk and all peers; large ones are not copied."""
     header = _header(
-        cluster_id, group, message.sender, message.sender_store, receiver, message.term, forgot=message.forgot
+        cluster_id,
+        group,
+        message.sender,
+        message.sender_store,
+        receiver,
+        message.term,
+        forgot=message.lost_data,
+        level_allowed=level_allowed,
     )
     record: Any
     match message:
         case AppendEntries():
-            batches = [records.encode_batch(batch) for batch in message.batches]
+            batches = [records.encode_in_pieces(batch) for batch in message.batches]
             if sum(map(len, batches)) >= records.LARGE_BYTES:
                 before = pb.AppendEntryReq(header=header, prev=_entry_id(message.prev)).SerializeToString()
                 after = pb.AppendEntryReq(
-                    commit_index=message.commit_index, attempt=message.attempt, told=_told(message.told)
+                    commit_index=message.commit_index, attempt=message.attempt, told=_told(message.acknowledged)
                 ).SerializeToString()
                 number = pb.AppendEntryReq.BATCHES_FIELD_NUMBER
-                return b"".join([before, *records.encode_bytes_field(number, batches), after])
+                return records.join_small([before, *records.encode_bytes_field(number, batches), after])
             record = pb.AppendEntryReq(
                 header=header,
                 prev=_entry_id(message.prev),
-                batches=batches,
+                batches=map(bytes, batches),
                 commit_index=message.commit_index,
                 attempt=message.attempt,
-                told=_told(message.told),
+                told=_told(message.acknowledged),
             )
         case AppendEntriesReply():
             record = pb.AppendEntryRep(header=header, match_index=message.match_index)
@@ -105,15 +128,17 @@ def encode(message: PeerMessage, cluster_id: str, receiver: str, group: str = ""
                 record.hint.CopyFrom(_entry_id(message.hint))
                 record.attempt = message.attempt
         case OfferSnapshot():
-            record = pb.AppendEntryReq(header=header, snapshot=_entry_id(message.last_entry), told=_told(message.told))
+            record = pb.AppendEntryReq(
+                header=header, snapshot=_entry_id(message.last_entry), told=_told(message.acknowledged)
+            )
         case Heartbeat():
             record = pb.HeartbeatReq(
                 header=header,
                 commit_index=message.commit_index,
                 round=message.round,
-                told=_told(message.told),
+                told=_told(message.acknowledged),
                 elapsed_us=message.elapsed_us,
-                promise_seconds=message.promise_seconds,
+                promise_seconds=message.lease_seconds,
             )
         case HeartbeatReply():
             record = pb.HeartbeatRep(
@@ -122,7 +147,7 @@ def encode(message: PeerMessage, cluster_id: str, receiver: str, group: str = ""
                 last_applied=message.last_applied,
                 silent_seconds=message.silent_seconds,
                 priority=message.priority,
-                lacks=message.lacks,
+                lacks=message.lacks_acknowledged,
                 elapsed_us=message.elapsed_us,
                 wall_us=message.wall_us,
                 starved=message.starved,
@@ -152,8 +177,23 @@ def encode(message: PeerMessage, cluster_id: str, receiver: str, group: str = ""
     return encoded
 
 
+def name_of_session(answer: bytes) -> int:
+    """Return the number of an opened session from an answer's value.
+
+    Only for callers of a release before 0.1.0, which read no other field of the answer.
+    """
+    return pb.OpenSessionRep.FromString(answer).session
+
+
+def empty_answer(call: Call, answer: pb.CallAnswer) -> bytes:
+    """Value of an answer without bytes. A release before 0.1.0 identifies an opened session only by its index."""
+    if call.kind is CallKind.OPEN_SESSION and answer.index:
+        return pb.OpenSessionRep(session=answer.index, index=answer.index).SerializeToString()
+    return b""
+
+
 def header_of(record: Any) -> pb.Header:
-    """The header, with every name present and the term within bounds. Raises BadMessage."""
+    """Return the record's header, with all names present and a valid term. Raises BadMessage."""
     if not record.HasField("header"):
         raise BadMessage("the header is missing")
     header: pb.Header = record.header
@@ -161,8 +201,8 @@ def header_of(record: Any) -> pb.Header:
     return header
 
 
-def quiesce_offer(record: pb.QuiesceReq, keepalive: KeepAlive) -> QuiesceOffer:
-    """The offer in the record. keepalive: of the process that it came from."""
+def quiesce_offer(record: pb.QuiesceReq, keepalive: ProcessKeepalive) -> QuiesceOffer:
+    """Decode an offer. keepalive: signs of life of the process that sent it."""
     header = header_of(record)
     return QuiesceOffer(
         sender=header.sender,
@@ -187,10 +227,7 @@ def check_header(header: pb.Header) -> None:
 
 @lru_cache(maxsize=1024)
 def checked_id(id: str, what: str = "a node id") -> str:
-    """The id that came over the wire. Raises BadMessage unless it may be one.
-
-    Each message has four, which are always the same.
-    """
+    """Check an id from a message. Raises BadMessage. Cached, as each message has four ids that hardly ever change."""
     try:
         return check_id(id, what)
     except ConfigError as error:
@@ -198,15 +235,15 @@ def checked_id(id: str, what: str = "a node id") -> str:
 
 
 def parse(parser: Callable[[bytes], R], encoded: bytes) -> R:
-    """Raises BadMessage if the bytes are no protobuf of that kind."""
+    """Decode protobuf. Raises BadMessage."""
     try:
         return parser(encoded)
     except DecodeError:
-        raise BadMessage("the bytes are not the message that this call takes") from None
+        raise BadMessage("the bytes are not the message that this RPC takes") from None
 
 
 def parse_answer(parser: Callable[[bytes], R], encoded: bytes) -> R:
-    """As parse, of what a server says to people: with every text in it fit for a terminal."""
+    """As `parse`, for an answer that people read: makes all texts safe for a terminal."""
     record = parse(parser, encoded)
     _make_printable(record)
     return record
@@ -219,28 +256,51 @@ def _make_printable(record: Record) -> None:
         elif isinstance(value, Record):
             _make_printable(value)
         elif field.message_type is not None and field.message_type.GetOptions().map_entry:
-            told = {printable(key): each for key, each in value.items()}  # of numbers, by names
+            told = {printable(key): each for key, each in value.items()}  # a map of numbers by name
             value.clear()
             value.update(told)
-        elif field.message_type is not None:  # no repeated field of an answer holds text
+        elif field.message_type is not None:  # repeated fields of answers contain no text
             for each in value:
                 _make_printable(each)
 
 
+class LargeAppendEntryReq:
+    """An AppendEntryReq whose batches are parts of the received message, not copies."""
+
+    def __init__(self, others: pb.AppendEntryReq, batches: list[memoryview]) -> None:
+        self._others = others
+        self.batches = batches
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._others, name)
+
+
+def parse_append_entries(encoded: bytes) -> Any:
+    """Return the AppendEntryReq. Raises DecodeError."""
+    split = records.split_bytes_field(pb.AppendEntryReq.BATCHES_FIELD_NUMBER, encoded)
+    if split is None:
+        return pb.AppendEntryReq.FromString(encoded)
+    before, batches, after = split
+    return LargeAppendEntryReq(pb.AppendEntryReq.FromString(before + after), batches)
+
+
 def append_entries(record: pb.AppendEntryReq) -> AppendEntries | OfferSnapshot:
-    """Raises BadMessage, also if a batch is damaged, or the batches leave a gap or go back in term."""
+    """Decode appends or a snapshot offer. Raises BadMessage, also if a batch is damaged, indexes have a gap, or terms
+    decrease."""
     header = header_of(record)
     term = _campaign_term(header)
     if record.HasField("snapshot"):
         last_entry = checked_entry_id(record.snapshot)
         if last_entry.index == 0 or last_entry.term > term or record.batches:
-            raise BadMessage(f"a leader of term {term} can't offer a snapshot of {last_entry}, nor entries beside one")
+            raise BadMessage(
+                f"a leader of term {term} can't offer a snapshot of {last_entry}, nor send entries with an offer"
+            )
         return OfferSnapshot(
             sender=header.sender,
             sender_store=header.sender_store,
             term=term,
             last_entry=last_entry,
-            told=_checked_told(record),
+            acknowledged=_checked_told(record),
         )
     prev = checked_entry_id(record.prev)
     if prev.term > term:
@@ -255,7 +315,7 @@ def append_entries(record: pb.AppendEntryReq) -> AppendEntries | OfferSnapshot:
         if batch.first_index != last.index + 1:
             raise BadMessage(f"a batch starts at {batch.first_index}, directly after {last.index}")
         if batch.first_index == 1 and batch.configuration is None:
-            raise BadMessage("a log begins with the members of its cluster")
+            raise BadMessage("the first entry of a log must be the cluster's configuration")
         if not last.term <= batch.term <= term:
             raise BadMessage(f"a batch of term {batch.term} after one of {last.term} from a leader of term {term}")
         last = batch.last_entry
@@ -268,7 +328,7 @@ def append_entries(record: pb.AppendEntryReq) -> AppendEntries | OfferSnapshot:
         batches=tuple(batches),
         commit_index=checked_index(record.commit_index),
         attempt=checked_index(record.attempt),
-        told=_checked_told(record),
+        acknowledged=_checked_told(record),
     )
 
 
@@ -282,7 +342,7 @@ def append_entries_reply(record: pb.AppendEntryRep) -> AppendEntriesReply:
         rejected=checked_entry_id(record.rejected) if record.HasField("rejected") else None,
         hint=checked_entry_id(record.hint),
         attempt=checked_index(record.attempt),
-        forgot=header.forgot,
+        lost_data=header.forgot,
     )
 
 
@@ -294,23 +354,25 @@ def heartbeat(record: pb.HeartbeatReq) -> Heartbeat:
         term=_campaign_term(header),
         commit_index=checked_index(record.commit_index),
         round=checked_index(record.round),
-        told=_checked_told(record),
+        acknowledged=_checked_told(record),
         elapsed_us=_checked_time(record.elapsed_us),
-        promise_seconds=_checked_silence(record.promise_seconds) if record.HasField("promise_seconds") else None,
+        lease_seconds=_checked_silence(record.promise_seconds) if record.HasField("promise_seconds") else None,
     )
 
 
-def _told(told: Told | None) -> pb.Told | None:
+def _told(told: AcknowledgedState | None) -> pb.Told | None:
     if told is None:
         return None
     return pb.Told(store_id=told.store_id, term=told.entry.term, index=told.entry.index, counted=told.counted)
 
 
-def _checked_told(message: pb.HeartbeatReq | pb.AppendEntryReq) -> Told | None:
+def _checked_told(message: pb.HeartbeatReq | pb.AppendEntryReq) -> AcknowledgedState | None:
     if not message.HasField("told"):
         return None
     record = message.told
-    return Told(record.store_id, EntryId(checked_index(record.term), checked_index(record.index)), record.counted)
+    return AcknowledgedState(
+        record.store_id, EntryId(checked_index(record.term), checked_index(record.index)), record.counted
+    )
 
 
 def heartbeat_reply(record: pb.HeartbeatRep) -> HeartbeatReply:
@@ -323,19 +385,19 @@ def heartbeat_reply(record: pb.HeartbeatRep) -> HeartbeatReply:
         last_applied=checked_index(record.last_applied),
         silent_seconds=_checked_silence(record.silent_seconds),
         priority=record.priority,
-        lacks=record.lacks,
+        lacks_acknowledged=record.lacks,
         elapsed_us=_checked_time(record.elapsed_us),
         wall_us=_checked_time(record.wall_us),
         starved=record.starved,
         state_hashes=_checked_hashes(record) if record.state_hashes else (),
         state_wanted_from=checked_index(record.state_wanted_from),
-        forgot=header.forgot,
+        lost_data=header.forgot,
     )
 
 
 def _checked_hashes(record: pb.HeartbeatRep) -> tuple[StateHash, ...]:
     if len(record.state_hashes) > STATE_HASHES_MAX:
-        raise BadMessage(f"{len(record.state_hashes)} hashes of a state: {STATE_HASHES_MAX} at most are told")
+        raise BadMessage(f"{len(record.state_hashes)} state hashes in one message: the limit is {STATE_HASHES_MAX}")
     try:
         return tuple(map(records.decode_state_hash, record.state_hashes))
     except records.BadRecord as error:
@@ -370,7 +432,7 @@ def request_vote_reply(record: pb.RequestVoteRep) -> RequestVoteReply:
         removed_at=checked_index(record.removed_at),
         wall_us=_checked_time(record.wall_us),
         campaign=checked_index(record.campaign),
-        forgot=header.forgot,
+        lost_data=header.forgot,
     )
 
 
@@ -384,7 +446,7 @@ def _entry_id(entry: EntryId) -> pb.EntryId:
 
 
 def checked_entry_id(record: pb.EntryId) -> EntryId:
-    """Both within bounds, and both zero or neither: the log starts at term 1, index 1."""
+    """Check term and index. Both are zero or neither, as the log starts at term 1, index 1."""
     term, index = record.term, record.index
     if term > INDEX_MAX or index > INDEX_MAX or (term == 0) != (index == 0):
         raise BadMessage(f"no entry can have term {term} and index {index}")
@@ -405,18 +467,18 @@ def _checked_time(us: int) -> int:
 
 def _checked_silence(seconds: float) -> float:
     if not 0 <= seconds < math.inf:
-        raise BadMessage(f"nobody can keep silent for {seconds} s")
+        raise BadMessage(f"a silence of {seconds} s is impossible")
     return seconds
 
 
 def _campaign_term(header: pb.Header) -> int:
-    """The term of a message that only a candidate or leader sends."""
+    """Term of a message that only candidates and leaders send."""
     if header.term < 1:
-        raise BadMessage("a candidate or leader of term 0: terms start at 1")
+        raise BadMessage("a candidate or leader has term 0, but terms start at 1")
     return header.term
 
 
-KINDS: dict[type, int] = {
+ITEM_KINDS: dict[type, int] = {
     AppendEntries: pb.ITEM_KIND_APPEND_ENTRY_REQ,
     OfferSnapshot: pb.ITEM_KIND_APPEND_ENTRY_REQ,
     AppendEntriesReply: pb.ITEM_KIND_APPEND_ENTRY_REP,
@@ -424,19 +486,22 @@ KINDS: dict[type, int] = {
     HeartbeatReply: pb.ITEM_KIND_HEARTBEAT_REP,
     RequestVote: pb.ITEM_KIND_REQUEST_VOTE_REQ,
     RequestVoteReply: pb.ITEM_KIND_REQUEST_VOTE_REP,
+    TimeoutNow: pb.ITEM_KIND_TIMEOUT_NOW_REQ,
 }
-"""As what each message travels over a stream."""
+"""pb.ItemKind of each message on a stream."""
 
 PARSERS: dict[int, tuple[Callable[[bytes], Any], Callable[[Any], Any]]] = {
-    pb.ITEM_KIND_APPEND_ENTRY_REQ: (pb.AppendEntryReq.FromString, append_entries),
+    pb.ITEM_KIND_APPEND_ENTRY_REQ: (parse_append_entries, append_entries),
     pb.ITEM_KIND_APPEND_ENTRY_REP: (pb.AppendEntryRep.FromString, append_entries_reply),
     pb.ITEM_KIND_HEARTBEAT_REQ: (pb.HeartbeatReq.FromString, heartbeat),
     pb.ITEM_KIND_HEARTBEAT_REP: (pb.HeartbeatRep.FromString, heartbeat_reply),
     pb.ITEM_KIND_REQUEST_VOTE_REQ: (pb.RequestVoteReq.FromString, request_vote),
     pb.ITEM_KIND_REQUEST_VOTE_REP: (pb.RequestVoteRep.FromString, request_vote_reply),
     pb.ITEM_KIND_QUIESCE_REP: (pb.QuiesceRep.FromString, quiesce_answer),
+    pb.ITEM_KIND_TIMEOUT_NOW_REQ: (pb.TimeoutNowReq.FromString, timeout_now),
 }
-"""How each kind is read: the record, and the message in it. A quiesce offer needs to know who brings it."""
+"""Parser of each pb.ItemKind, and decoder of the parsed record. Quiesce offers are missing, as decoding one needs the
+stream."""
 
 REPLY_KINDS = frozenset(
     {

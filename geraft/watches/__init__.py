@@ -1,6 +1,7 @@
-"""How callers learn that something has changed: keys of a dict or of the key-value store, and whose turn it is.
+"""How callers wait for changes: of the keys of a dict or the key-value store, or of their place in a queue.
 
-notifications tell and wait_for: who waits looks again, at once if there is news
-changes  KeyChanges: which keys have changed last, as a node remembers it
-watch    Watch: what changes under a prefix, for its caller
+notifications  wait_for, which polls a condition, and notify, which lets the callers waiting for it poll at once
+applied        AppliedEntryListener: notifies callers when the leader runs in another process
+changes        KeyChanges: the recently changed keys, recorded by a node
+watch          Watch: the iterator over changed keys that users get
 """

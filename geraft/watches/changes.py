@@ -1,4 +1,4 @@
-"""KeyChanges: which keys have changed last, as a node remembers it while somebody watches them."""
+"""KeyChanges: the recently changed keys, recorded by a node while there are watches."""
 
 from __future__ import annotations
 
@@ -8,27 +8,28 @@ from collections.abc import Hashable, Iterator
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
-from geraft.watches.notifications import tell
+from geraft.watches.notifications import notify
 
 CHANGES_MAX = 10_000
-"""So many changes are remembered."""
+"""How many changes are kept."""
 UNASKED_MAX = 10 * CHANGES_MAX
-"""After so many that nobody has asked for, nobody watches any more."""
+"""After this many changes without a query, there is no watch any more."""
 INDEX_UNKNOWN = 2**63
-"""The beginning of a memory whose state has just been restored, and does not know of which entry it is."""
+"""The start index of a record whose state was just restored, so that its entry is not known."""
 
 
-class Entry(Protocol):
-    """Who knows which entry is applied, as the context of a replicated object does."""
+class AppliedIndex(Protocol):
+    """Anything with the index of the last applied entry, such as the context of a replicated object."""
 
     index: int
 
 
-class Place(NamedTuple):
-    """How far somebody has seen the changes.
+class WatchPosition(NamedTuple):
+    """How far a watch has read the changes.
 
-    memory, seen: of which KeyChanges he has seen how many. index: of the entry that was applied last then. By it alone
-    another node, or a later life of this one, can go on: with the changes of that entry, which may come again.
+    memory, seen: the id of a KeyChanges, and how many of its changes were read. index: the entry that was applied last
+    at that time. With the index alone, another node, or this one after a restart, can continue from the changes of that
+    entry, some of which may be repeated.
     """
 
     memory: int
@@ -37,15 +38,15 @@ class Place(NamedTuple):
 
 
 class KeyChanges:
-    """The keys that have changed last, in order. A memory of one node's, and no part of the state that all share.
+    """The recently changed keys, in order. Local to a node, and not part of the replicated state.
 
-    what: of which news is told. entry: its index is that of the entry that is applied, or was last; 0 if that is not
-    known. Under the lock of the state.
+    what: the topic to notify. entry: supplies the index of the entry that is being applied, or was applied last; 0 if
+    unknown. Callers hold the lock of the state.
     """
 
     __slots__ = ("_began_at", "_changes", "_count", "_entry", "_memory", "_unasked", "_what")
 
-    def __init__(self, what: Hashable, entry: Entry) -> None:
+    def __init__(self, what: Hashable, entry: AppliedIndex) -> None:
         self._what = what
         self._entry = entry
         self._memory = secrets.randbits(62) + 1
@@ -56,23 +57,23 @@ class KeyChanges:
 
     @property
     def is_over(self) -> bool:
-        """Nobody watches any more: let go of this."""
+        """Whether there is no watch any more, so that this object can be dropped."""
         return self._unasked > UNASKED_MAX
 
     def note(self, key: Any) -> None:
-        """The key was changed."""
+        """Record that the key was changed."""
         self._changes.append((self._entry.index, key))
         self._count += 1
         self._unasked += 1
-        tell(self._what)
+        notify(self._what)
 
     @property
-    def place(self) -> Place:
-        """Who sees the state now has seen all changes up to here."""
-        return Place(self._memory, self._count, self._entry.index)
+    def place(self) -> WatchPosition:
+        """The present position: a reader of the present state has seen all changes up to here."""
+        return WatchPosition(self._memory, self._count, self._entry.index)
 
-    def since(self, place: Place) -> list[Any] | None:
-        """The keys that have changed since, each once; None if some of that may be forgotten."""
+    def since(self, place: WatchPosition) -> list[Any] | None:
+        """Return the keys that have changed since the position, each once; None if some changes are no longer kept."""
         self._unasked = 0
         changes = self._changes
         if place.memory == self._memory:

@@ -1,15 +1,15 @@
-"""How callers wait for their turn or for a change: they look again with growing pauses, at once if there is news.
+"""Waiting for a condition: callers poll it with growing pauses, and at once when they are notified.
 
-News reaches those whose process runs a node: its state says that something has changed, and they need not wait out
-their pause. For everybody else the pauses alone must do. News changes nothing, so it may come too often or never.
+Notifications come from the state on a node in the same process. In processes without the leader, `applied` supplies
+them. They are hints: a missing or superfluous one changes only the delay.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from geraft.errors import NodeStopped, NothingHappened
+from geraft.errors import NodeForked, NodeStopped, NothingHappened
 
 if TYPE_CHECKING:
     from geraft.threads.waiters import Waiter
@@ -18,13 +18,19 @@ T = TypeVar("T")
 
 PAUSE_SECONDS = 0.005
 PAUSE_SECONDS_MAX = 0.25
-"""Between two looks: from, growing, to."""
+"""Shortest and longest pause between two polls."""
+PAUSE_SECONDS_FAR = 5.0
+"""Longest pause of callers that are notified of each applied entry, as each of their polls is a call to another
+process.
+"""
 
 _waiting: dict[Hashable, list[Waiter]] = {}
 
 
-def tell(what: Hashable) -> None:
-    """Let those look again who wait for this. For commands: any thread, never blocks, costs nothing if nobody waits."""
+def notify(what: Hashable) -> None:
+    """Let the callers that wait for this topic poll at once. For commands: any thread, never blocks, free without
+    waiters.
+    """
     if what in _waiting:
         waiters = _waiting.pop(what, [])
         from geraft.threads.waiters import finish
@@ -32,11 +38,29 @@ def tell(what: Hashable) -> None:
         finish(waiters, [None] * len(waiters))
 
 
-def wait_for(look: Callable[[], T | None], what: Hashable, deadline: float | None) -> T | None:
-    """What look() gives once that is something; None if nothing came until the deadline (None: there is none).
+def notify_all() -> None:
+    """Let all waiting callers of this process poll at once. Any thread."""
+    for what in list(_waiting):
+        notify(what)
 
-    what: of which tell would tell. Blocks the calling thread, or greenlet. While the cluster can't be asked it goes on;
-    what else look raises comes out.
+
+def waiting_count() -> int:
+    """Return the number of waiting callers in this process."""
+    return sum(map(len, list(_waiting.values())))
+
+
+def wait_for(
+    look: Callable[[], T | None], what: Hashable, deadline: float | None, store: Any = None, *, answered: bool = True
+) -> T | None:
+    """Call look() until it returns something other than None, and return that; None after the deadline (None: no
+    limit).
+
+    what: the topic of notify that announces changes. store: the object that look() queries, whose node may run in
+    another process. answered: False for callers that have to know whether the cluster was reached: if it never was,
+    this raises the last error.
+
+    Blocks the calling thread or greenlet. Continues while the cluster can't be reached; other errors of look() are
+    raised.
     """
     from geraft.threads.native import monotonic
     from geraft.threads.waiters import Waiter
@@ -44,13 +68,20 @@ def wait_for(look: Callable[[], T | None], what: Hashable, deadline: float | Non
     pause_seconds = PAUSE_SECONDS
     while True:
         waiter = Waiter()
-        _waiting.setdefault(what, []).append(waiter)  # before the look, or what changes just after it would be missed
+        _waiting.setdefault(what, []).append(waiter)  # before look(), or a change right after it would be missed
         try:
+            is_notified = store is not None and store._geraft_listen()
+            if is_notified:
+                pause_seconds = max(pause_seconds, PAUSE_SECONDS_MAX)
+            pause_seconds_max = PAUSE_SECONDS_FAR if is_notified else PAUSE_SECONDS_MAX
             try:
                 found = look()
-            except NodeStopped:
+                answered = True
+            except (NodeStopped, NodeForked):
                 raise
             except NothingHappened:
+                if not answered and deadline is not None and monotonic() >= deadline:
+                    raise
                 found = None
             if found is not None:
                 return found
@@ -66,4 +97,4 @@ def wait_for(look: Callable[[], T | None], what: Hashable, deadline: float | Non
                 others.remove(waiter)
                 if not others:
                     _waiting.pop(what, None)
-        pause_seconds = min(pause_seconds * 1.5, PAUSE_SECONDS_MAX)
+        pause_seconds = min(pause_seconds * 1.5, pause_seconds_max)

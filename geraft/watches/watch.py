@@ -1,4 +1,4 @@
-"""Watch: what changes under a prefix, for its caller."""
+"""Watch: an iterator over the changes below a prefix."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 from geraft.threads.native import monotonic
-from geraft.watches.changes import Place
+from geraft.watches.changes import WatchPosition
 from geraft.watches.notifications import wait_for
 
 K = TypeVar("K")
@@ -15,7 +15,7 @@ V = TypeVar("V")
 
 
 class KeyChange(NamedTuple, Generic[K, V]):
-    """A key that has another value now. deleted: it has none any more, and value is None."""
+    """A changed key with its new value. deleted: the key was deleted, and value is None."""
 
     key: K
     value: V | None
@@ -23,55 +23,63 @@ class KeyChange(NamedTuple, Generic[K, V]):
 
 
 class FellBehind:
-    """Changes are lost to this watch, as nobody remembers them any more: read all keys now, and go on with what comes.
+    """Some changes are lost, as the nodes no longer keep them: read all keys now, and continue with the following
+    changes.
 
-    Only who begins with `after` can get it. Who begins without it has a copy, by which the watch finds them itself.
+    Only watches that start with `after` return it. Other watches have a copy of the items, and find the changes
+    themselves.
     """
 
     def __repr__(self) -> str:
         return "<FellBehind: read all keys anew, and go on>"
 
 
-Look = Callable[[Place | None], tuple[Place, Iterable[tuple[Any, ...]] | None]]
-"""Asks the state what has changed since that place, or for a place to begin with: gives the place that it has come to,
-and (key, value) or (key,) of each key that has changed; None if that is forgotten."""
+ReadChanges = Callable[[WatchPosition | None], tuple[WatchPosition, Iterable[tuple[Any, ...]] | None]]
+"""Reads the changes since a position, or None for the first call. Returns the present position, and (key, value) or
+(key,) for each changed key; None if some changes are lost.
+"""
 
 
 class Watch(Iterator[KeyChange[K, V]]):
-    """What changes, as it does. It waits for more, and ends after timeout_seconds without a change; None: never.
+    """An iterator over changes. It waits for more, and ends after timeout_seconds without a change; None: never.
 
-    index: give it as `after` to another watch, in another process or later, and that one misses nothing; what changed
-    last may come again. Who watches learns the newest value of each key, though not each one that it had between.
+    If the cluster could not be reached in that time, it raises the errors of a read. It returns the newest value of
+    each changed key; intermediate values may be skipped.
+
+    index: pass it as `after` to another watch, in another process or later. That one misses nothing; the last changes
+    may be repeated.
     """
 
     def __init__(
         self,
-        look: Look,
+        look: ReadChanges,
         read: Callable[[], Iterable[tuple[K, V]]],
         what: Hashable,
         *,
         initial: bool = False,
         after: int | None = None,
         timeout_seconds: float | None = None,
+        store: Any = None,
     ) -> None:
-        """read: gives all keys with their values. what: of which there is news when something has changed."""
+        """read: returns all keys with their values. what: the topic notified of changes. store: as in wait_for."""
+        self._store = store
         self._ask = look
         self._read = read
         self._what = what
         self._timeout_seconds = timeout_seconds
         self._waiting: deque[Any] = deque()
         self._index = after or 0
-        self._known: dict[K, V] | None = None  # None for who begins after an entry: he has no copy
+        self._known: dict[K, V] | None = None  # None if the watch started with `after`: it keeps no copy
         if after is None:
             now = self._begin()
             self._known = now if not initial else {}
             self._waiting += self._differences(now) if initial else ()
         else:
-            self._place = Place(0, 0, after)
+            self._place = WatchPosition(0, 0, after)
 
     @property
     def index(self) -> int:
-        """Everything up to that entry has been given."""
+        """All changes up to this entry have been returned."""
         return self._index if self._waiting else self._place.index
 
     def __iter__(self) -> Self:
@@ -81,7 +89,8 @@ class Watch(Iterator[KeyChange[K, V]]):
         if not self._waiting:
             self._index = self._place.index
             seconds = self._timeout_seconds
-            changes = wait_for(self._look, self._what, None if seconds is None else monotonic() + seconds)
+            deadline = None if seconds is None else monotonic() + seconds
+            changes = wait_for(self._look, self._what, deadline, self._store, answered=False)
             if changes is None:
                 raise StopIteration
             self._waiting += changes
@@ -89,12 +98,12 @@ class Watch(Iterator[KeyChange[K, V]]):
         return change
 
     def _begin(self) -> dict[K, V]:
-        """What is there now. What changes from here on is remembered."""
+        """Return the present items. The node records the changes from here on."""
         self._place, _ = self._ask(None)
         return dict(self._read())
 
     def _look(self) -> list[Any] | None:
-        """What is new; None if nothing is."""
+        """Return new changes; None if there are none."""
         place, changed = self._ask(self._place)
         if changed is None:
             if self._known is not None:
@@ -115,7 +124,7 @@ class Watch(Iterator[KeyChange[K, V]]):
         return found or None
 
     def _differences(self, now: dict[K, V]) -> list[KeyChange[K, V]]:
-        """What is other than what was known, and known from now on."""
+        """Return the differences to the known items, and replace these."""
         known = self._known or {}
         gone: list[KeyChange[K, V]] = [KeyChange(key, None, True) for key in known if key not in now]
         others = [KeyChange(key, value) for key, value in now.items() if key not in known or known[key] != value]

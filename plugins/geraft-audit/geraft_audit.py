@@ -1,17 +1,16 @@
-"""An audit trail: every command that was committed, what admins did, who led, who was a member, what was copied.
+"""An audit trail: committed commands, operations of admins, leaders, members and snapshots.
 
-GERAFT_AUDIT_DB     an SQLite file that gets each command, in words, with full-text search; and what befell the node
-GERAFT_AUDIT_DAYS   for how many days commands are kept there, by default for ever
-GERAFT_AUDIT_ROWS   how many commands are kept at most, by default all
-GERAFT_AUDIT_FILE   a file that gets a line of JSON for whatever happened to the node
+GERAFT_AUDIT_DB      an SQLite file for all commands as text, with full-text search, and for events of the node
+GERAFT_AUDIT_DAYS    how many days commands are kept; by default for ever
+GERAFT_AUDIT_ROWS    how many commands are kept; by default all
+GERAFT_AUDIT_FILE    a file that gets each event as a line of JSON
 
-Without the first and the last nothing is written.
+Without the first and the last variable nothing is written.
 """
 
 from __future__ import annotations
 
 import json
-import logging
 import os
 import sqlite3
 import threading
@@ -25,13 +24,16 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from geraft import OpenedNode, RaftNode, signals
+from geraft.common.logs import Logger
+from geraft.config import from_environment, typed_path
 from geraft.feeds import AdminAct, Compacted, FeedItem
+from geraft.names import printable
 from geraft.words import in_words
 
-if TYPE_CHECKING:  # where nothing is written, each start of a node would wait a quarter of a second for it
+if TYPE_CHECKING:  # importing this takes a quarter of a second, which nodes without an audit trail need not spend
     from sqlite_utils import Database
 
-log = logging.getLogger(__name__)
+log = Logger(__name__)
 
 EVENTS = (
     "node_started",
@@ -44,25 +46,30 @@ EVENTS = (
     "snapshot_failed",
     "snapshot_installed",
 )
-"""What is noted."""
+"""Signals that are recorded."""
 BATCH = 1000
-"""Commands that are written in one transaction at most."""
+"""Largest number of commands in one transaction."""
 BUSY_SECONDS = 30.0
-"""For so long a write waits while somebody else writes to the file."""
+"""How long a write waits while another connection writes to the file."""
 BUSY_PAUSE_SECONDS = 0.02
 AGAIN_SECONDS = 5.0
-"""Until a file that could not be written is tried again."""
+"""Pause before the next attempt, after the file could not be written."""
 PRUNE_SECONDS = 60.0
-"""How often old commands are looked for."""
+"""Interval at which old commands are deleted."""
+
+
+def _for_owner(path: str, flags: int) -> int:
+    """Open a file. If this creates it, only its owner may read it, as it records who did what."""
+    return os.open(path, flags, 0o600)
 
 
 class Audit:
-    """Notes what happens to nodes, in the file at path, or in the database. Several processes may share both."""
+    """Records the events of nodes in the file at `path`, or in the database. Several processes may share both."""
 
     def __init__(self, path: str, trail: Trail | None = None) -> None:
         self.path = path
         self._trail = trail
-        # blinker holds receivers weakly: these are kept here.
+        # keeps a reference to each, as blinker holds receivers weakly
         self._receivers = {name: self._receiver(name) for name in EVENTS}
 
     def connect(self) -> None:
@@ -80,11 +87,11 @@ class Audit:
     def _receiver(self, event: str) -> Any:
         def note(node: Any, **details: Any) -> None:
             if isinstance(node, OpenedNode):
-                return  # the process that runs it writes the same
+                return  # the process that runs the node records the same events
             moment = moment_of(time.time())
             if self.path:
                 line = json.dumps({"at": moment, "node": node.id, "event": event, **details}, default=str)
-                with open(self.path, "a", encoding="utf-8") as file:
+                with open(self.path, "a", encoding="utf-8", opener=_for_owner) as file:
                     file.write(line + "\n")
             if self._trail is not None:
                 self._trail.note(moment, node.id, event, json.dumps(details, default=str))
@@ -93,10 +100,10 @@ class Audit:
 
 
 class Trail:
-    """The SQLite file with every command. days, rows_max: what is kept of them; 0 for all.
+    """The SQLite file with every command. days, rows_max: how many commands are kept; 0 for all.
 
-    It is fed by a feed of each node: without a gap, also over restarts of the node and of this process. Where the log
-    was cut before it could be read, the table gaps says so.
+    A feed of each node provides the commands without a gap, also after restarts of the node and of this process. If the
+    log was cut before it was read, the table `gaps` has the missing entries.
     """
 
     def __init__(self, path: str, days: float = 0.0, rows_max: int = 0) -> None:
@@ -106,7 +113,7 @@ class Trail:
         self._pruned_at = 0.0
 
     def open(self) -> Database:
-        """The database, made if need be. For one thread; the caller closes it."""
+        """Open the database, and create it if it does not exist. For one thread; the caller closes it."""
         from sqlite_utils import Database
 
         with suppress(FileExistsError):
@@ -155,7 +162,7 @@ class Trail:
             database.table("events").insert({"at": moment, "node": node, "event": event, "details": details})
 
     def follow(self, node: RaftNode, **_: Any) -> None:
-        """Write down whatever the node applies, until it stops. Returns at once."""
+        """Record every command that the node applies, until it stops. Returns at once."""
         threading.Thread(target=self._follow, args=(node,), name="geraft audit", daemon=True).start()
 
     def _follow(self, node: RaftNode) -> None:
@@ -169,7 +176,7 @@ class Trail:
                 time.sleep(AGAIN_SECONDS)
 
     def write(self, database: Database, cluster: str, batch: list[FeedItem | Compacted]) -> None:
-        """In one transaction. What is there already stays as it is."""
+        """Write the batch in one transaction. Rows that exist stay unchanged."""
         gaps = [item.index for item in batch if isinstance(item, Compacted)]
         rows: dict[str, list[dict[str, Any]]] = {"commands": [], "acts": []}
         for item in batch:
@@ -197,7 +204,7 @@ class Trail:
             self.prune(database)
 
     def prune(self, database: Database) -> None:
-        """Drop the commands that are older than they may be, and the oldest of those that are too many."""
+        """Delete the commands that are too old, and the oldest ones beyond the allowed number."""
         with _writing(database):
             if self._days:
                 oldest = moment_of((datetime.now(UTC) - timedelta(days=self._days)).timestamp())
@@ -209,14 +216,15 @@ class Trail:
 
 @contextmanager
 def _writing(database: Database) -> Iterator[None]:
-    """One transaction, which waits for its turn at its beginning: SQLite lets none wait that has read before."""
+    """Run the block in one transaction, which takes the write lock at its beginning: SQLite does not let a transaction
+    wait for the lock after a read."""
     database.conn.execute("BEGIN IMMEDIATE")
     with database.conn:
         yield
 
 
 def _enable_wal(database: Database) -> None:
-    """Wait until nobody else uses the file just then, for which SQLite itself does not wait."""
+    """Enable WAL mode. Retries while other connections use the file, as SQLite itself does not wait for this."""
     until = time.monotonic() + BUSY_SECONDS
     while True:
         try:
@@ -235,14 +243,16 @@ _audit: Audit | None = None
 
 
 def connect() -> None:
-    """The plugin."""
+    """Start the plugin."""
     global _audit
-    settings = os.environ
-    path, database = settings.get("GERAFT_AUDIT_FILE", ""), settings.get("GERAFT_AUDIT_DB", "")
+    path, database = (
+        from_environment(f"GERAFT_AUDIT_{name}", typed_path, "", "the whole path of a file") for name in ("FILE", "DB")
+    )
     trail = None
     if database:
-        days, rows_max = settings.get("GERAFT_AUDIT_DAYS", "0"), settings.get("GERAFT_AUDIT_ROWS", "0")
-        trail = Trail(os.path.abspath(database), float(days), int(rows_max))
+        days = from_environment("GERAFT_AUDIT_DAYS", float, 0.0, "a number of days, such as 30")
+        rows_max = from_environment("GERAFT_AUDIT_ROWS", int, 0, "a whole number, such as 100000")
+        trail = Trail(os.path.abspath(database), days, rows_max)
     if path or trail is not None:
         _audit = Audit(path, trail)
         _audit.connect()
@@ -281,4 +291,4 @@ def verb(words: tuple[str, ...], path: Path, limit: int) -> None:
         raise click.BadParameter(f"{path} can't be read as an audit trail: {error}", param_hint="--db") from None
     for row in reversed(rows):
         refused = f"  refused: {row['refused']}" if row["refused"] else ""
-        click.echo(f"{row['at']}  {row['entry']}  {row['command']}{refused}")
+        click.echo(printable(f"{row['at']}  {row['entry']}  {row['command']}{refused}"))

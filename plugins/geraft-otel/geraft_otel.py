@@ -1,7 +1,4 @@
-"""Follows calls through the cluster, as traces for OpenTelemetry.
-
-There is one span at the caller, and one for each step of a write on the leader and the followers.
-"""
+"""Traces of calls for OpenTelemetry: a span at the caller, and one for each step of a write on leader and followers."""
 
 from __future__ import annotations
 
@@ -17,11 +14,11 @@ from geraft import RaftNode, signals, tracing
 
 TRACE_BYTES, SPAN_BYTES = 16, 8
 LOOK_SECONDS = 0.01
-"""How often to look whether the program has a provider by now: to look takes as long as all else that a call does."""
+"""Interval of checks whether the program has set a provider. One check takes as long as the rest of a call."""
 
 
 class OtelTracer(tracing.Tracer):
-    """Makes the spans. provider: by default the one that the program has set, whenever it does so."""
+    """Creates the spans. provider: by default the one that the program sets, at any time."""
 
     def __init__(self, provider: trace.TracerProvider | None = None) -> None:
         self._tracer = trace.get_tracer("geraft", tracer_provider=provider)
@@ -30,7 +27,7 @@ class OtelTracer(tracing.Tracer):
 
     @property
     def on(self) -> bool:
-        """Once the program has a provider: until then each span would be made for nobody."""
+        """Whether the program has set a provider. Spans made before that would be dropped."""
         if not self._on and time.monotonic() - self._looked_at >= LOOK_SECONDS:
             self._on = not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
             self._looked_at = time.monotonic()
@@ -44,10 +41,10 @@ class OtelTracer(tracing.Tracer):
     def step_taken(
         self, node: RaftNode, *, step: str, index: int, context: bytes, began: float, ended: float, **_: Any
     ) -> None:
-        """A receiver of write_traced."""
+        """Record a step of a write, as a receiver of write_traced."""
         parent = unpacked(context)
         if parent is None:
-            return  # of another tracer
+            return  # traced by another tracer
         span = self._tracer.start_span(
             f"geraft.{step}",
             context=trace.set_span_in_context(NonRecordingSpan(parent)),
@@ -58,7 +55,7 @@ class OtelTracer(tracing.Tracer):
         span.end(int(ended * 1e9))
 
     def connect(self) -> None:
-        """Follow the calls of this process, and the writes that come to its nodes."""
+        """Trace the calls of this process, and writes at its nodes."""
         tracing.trace_with(self)
         signals.write_traced.connect(self.step_taken)
 
@@ -68,7 +65,7 @@ class OtelTracer(tracing.Tracer):
 
 
 def packed(context: SpanContext) -> bytes:
-    """What travels with a call; nothing if nobody records it."""
+    """Encode the context that a call carries; empty if the call is not sampled."""
     if not context.is_valid or not context.trace_flags.sampled:
         return b""
     return context.trace_id.to_bytes(TRACE_BYTES, "big") + context.span_id.to_bytes(SPAN_BYTES, "big")
@@ -85,7 +82,7 @@ _tracer: OtelTracer | None = None
 
 
 def connect() -> None:
-    """The plugin."""
+    """Start the plugin."""
     global _tracer
     if _tracer is None:
         _tracer = OtelTracer()

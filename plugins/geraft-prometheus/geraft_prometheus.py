@@ -1,18 +1,16 @@
-"""Metrics of the geraft nodes of this process, read from them when a scrape asks.
+"""Metrics of the geraft nodes of this process, read from the nodes at each scrape.
 
-GERAFT_PROMETHEUS_PORT: serve /metrics on that port too, on GERAFT_PROMETHEUS_ADDRESS (127.0.0.1). Of several processes
-that share a node the one that runs it does so.
+GERAFT_PROMETHEUS_PORT: also serve /metrics on this port, at GERAFT_PROMETHEUS_ADDRESS (127.0.0.1). If several processes
+share a node, the one that runs it serves them.
 """
 
 from __future__ import annotations
 
-import logging
 import math
-import os
 import threading
 import time
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from prometheus_client import REGISTRY, CollectorRegistry, generate_latest, start_http_server
@@ -20,9 +18,11 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from geraft import Measurements, NodeStatus, OpenedNode, RaftNode, signals
+from geraft.common.logs import Logger
+from geraft.config import from_environment, whole_number
 from geraft.errors import GeraftError
 
-log = logging.getLogger(__name__)
+log = Logger(__name__)
 
 ROLES = ("follower", "pre_candidate", "candidate", "leader")
 LABELS = ("cluster", "node")
@@ -36,7 +36,7 @@ GAUGES = {
     "geraft_log_entries": ("Entries in the log.", []),
     "geraft_snapshot_index": ("Last entry of the newest snapshot.", []),
     "geraft_snapshot_size_bytes": ("Size of the newest snapshot.", []),
-    "geraft_leader_known": ("Whether it knows a leader.", []),
+    "geraft_leader_known": ("Whether the node knows a leader.", []),
     "geraft_app_failing": ("Whether process_write keeps raising or hangs.", []),
     "geraft_snapshots_failing": ("Whether the last snapshot could not be made or read.", []),
     "geraft_calls_waiting": ("Callers at the node, by what they wait for.", ["kind"]),
@@ -47,7 +47,7 @@ GAUGES = {
         ["peer"],
     ),
     "geraft_peer_connected": ("Whether the leader's stream to the peer is up.", ["peer"]),
-    "geraft_peer_silent_seconds": ("Since the peer was last heard.", ["peer"]),
+    "geraft_peer_silent_seconds": ("Time since the last message of the peer.", ["peer"]),
     "geraft_feed_lag_entries": (
         "Applied entries that the consumer of a feed has not dealt with.",
         ["feed", "of"],
@@ -74,11 +74,11 @@ HISTOGRAMS = {
 FAILED_CALLS = "geraft_failed_calls"
 SNAPSHOT_EVENTS = ("created", "failed", "installed")
 AGAIN_SECONDS = 1.0
-"""Until a port that is taken is tried again."""
+"""Pause before the next attempt, if the port is in use."""
 
 
 class _Counts:
-    """What only signals tell of a node."""
+    """Counts of events of a node that only signals report."""
 
     def __init__(self) -> None:
         self.apply_failures = 0
@@ -87,7 +87,7 @@ class _Counts:
 
 
 class Exporter(Collector):
-    """Knows every node of the process, from connect() on; what it knows of a node goes with the node."""
+    """Exports the metrics of every node of the process from connect() on. The data of a node is freed with the node."""
 
     def __init__(self, registry: CollectorRegistry = REGISTRY) -> None:
         self._registry = registry
@@ -101,24 +101,37 @@ class Exporter(Collector):
         }
 
     def connect(self) -> None:
-        """Listen to the nodes, and be asked by the registry."""
+        """Connect to the signals of nodes, and register. A registry with several exporters reads only the first one."""
+        with _connecting:
+            exporters = _exporters.setdefault(self._registry, [])
+            if self not in exporters:
+                if not exporters:
+                    self._registry.register(self)
+                exporters.append(self)
         for name, receiver in self._receivers.items():
             getattr(signals, name).connect(receiver)
-        self._registry.register(self)
 
     def disconnect(self) -> None:
-        self._registry.unregister(self)
+        with _connecting:
+            exporters = _exporters.get(self._registry, [])
+            was_asked = exporters[:1] == [self]
+            if self in exporters:
+                exporters.remove(self)
+            if was_asked:
+                self._registry.unregister(self)
+                if exporters:
+                    self._registry.register(exporters[0])
         for name, receiver in self._receivers.items():
             getattr(signals, name).disconnect(receiver)
 
-    # Signals, none of which comes with a write
+    # Receivers of signals, none of which is sent for each write
 
     def _started(self, node: RaftNode, **_: Any) -> None:
         self._counts_of(node)
         try:
-            node.measurements()  # from now on it measures
+            node.measurements()  # the first call starts the measurements
         except GeraftError:
-            pass  # it is stopped already
+            pass  # the node has stopped already
 
     def _apply_failed(self, node: RaftNode, **_: Any) -> None:
         self._counts_of(node).apply_failures += 1
@@ -134,14 +147,16 @@ class Exporter(Collector):
 
     def _counts_of(self, node: RaftNode | OpenedNode) -> _Counts:
         if isinstance(node, OpenedNode):
-            return _Counts()  # another process runs it, and counts the same
+            return _Counts()  # the process that runs the node counts the same events
         with self._lock:
             return self._nodes.setdefault(node, _Counts())
 
-    # What the registry asks
+    # Interface of collectors
 
     def describe(self) -> list[Metric]:
-        return []  # the names depend on nothing, but status() must not be asked while no node runs
+        """Return all metrics that collect() may return, without values. The registry uses their names to find the
+        collector of a metric."""
+        return [*gauges_of([]), *measured_of([])]
 
     def collect(self) -> Iterator[Metric]:
         with self._lock:
@@ -151,17 +166,21 @@ class Exporter(Collector):
             try:
                 asked.append((node.status(), node.measurements(), counts))
             except GeraftError:
-                continue  # it is stopped
+                continue  # the node has stopped
         yield from gauges_of([status for status, _, _ in asked])
         yield from measured_of(asked)
 
 
+_connecting = threading.Lock()
+_exporters: weakref.WeakKeyDictionary[CollectorRegistry, list[Exporter]] = weakref.WeakKeyDictionary()
+"""Connected exporters of each registry. Only one may export, as their metrics are the same."""
+
 Asked = tuple[NodeStatus, Measurements, _Counts | None]
-"""What is known of a node; no counts where its signals are not heard."""
+"""Data of a node; the counts are None in processes that do not receive its signals."""
 
 
 def measured_of(asked: Iterable[Asked]) -> Iterator[Metric]:
-    """What the nodes have measured and counted, and what waits in them."""
+    """Return latencies, counts and queue lengths."""
     histograms, counters = _histograms(), _families(CounterMetricFamily, COUNTERS)
     queues = _families(GaugeMetricFamily, {"geraft_queue_length": GAUGES["geraft_queue_length"]})
     failed: Mapping[str, int] = {}
@@ -211,7 +230,7 @@ def _histograms() -> dict[str, HistogramMetricFamily]:
 
 
 def gauges_of(statuses: Iterable[NodeStatus]) -> Iterator[GaugeMetricFamily]:
-    """What the nodes say of themselves, as gauges."""
+    """Return the status of the nodes as gauges."""
     gauges = _families(GaugeMetricFamily, {name: GAUGES[name] for name in GAUGES if name != "geraft_queue_length"})
     for status in statuses:
         labels = [status.cluster_id, status.id]
@@ -241,8 +260,9 @@ def gauges_of(statuses: Iterable[NodeStatus]) -> Iterator[GaugeMetricFamily]:
         for peer in status.peers:
             of_peer = [*labels, peer.id]
             if status.role == "leader":
-                lag = max(status.last_log_index - peer.match_index, 0)
-                gauges["geraft_peer_lag_entries"].add_metric(of_peer, lag)
+                if peer.match_index:  # 0 until the peer has reported its log to this leader
+                    lag = max(status.last_log_index - peer.match_index, 0)
+                    gauges["geraft_peer_lag_entries"].add_metric(of_peer, lag)
                 unapplied = max(status.commit_index - peer.applied_index, 0)
                 gauges["geraft_peer_unapplied_entries"].add_metric(of_peer, unapplied)
                 gauges["geraft_peer_connected"].add_metric(of_peer, float(peer.connected))
@@ -251,10 +271,11 @@ def gauges_of(statuses: Iterable[NodeStatus]) -> Iterator[GaugeMetricFamily]:
     yield from gauges.values()
 
 
-def page_of(status: NodeStatus, measured: Measurements | None = None) -> bytes:
-    """The figures of one node as Prometheus reads them, for a process that can ask the node and need not run it.
+def page_of(status: NodeStatus, measured: Measurements | None = None, names: Collection[str] = ()) -> bytes:
+    """Return the metrics of one node in the format of Prometheus, also in a process that does not run the node.
 
-    Without measured only the gauges. What signals alone tell is not there: failures of the app, snapshots, transfers.
+    Without `measured` the result has only gauges. Counts that only signals report are missing: failures of the app,
+    snapshots, transfers. names: the only metrics to return, as in the request parameter name[].
     """
 
     class OneNode(Collector):
@@ -263,13 +284,13 @@ def page_of(status: NodeStatus, measured: Measurements | None = None) -> bytes:
             if measured is not None:
                 yield from measured_of([(status, measured, None)])
 
-    registry = CollectorRegistry(auto_describe=False)
+    registry = CollectorRegistry(auto_describe=True)
     registry.register(OneNode())
-    return generate_latest(registry)
+    return generate_latest(registry.restricted_registry(names) if names else registry)
 
 
 class Port:
-    """Serves /metrics in the process that runs a node, as long as it does: then another one takes both over."""
+    """Serves /metrics in the process that runs a node, until another process takes the node over."""
 
     def __init__(self, port: int, address: str) -> None:
         self._port = port
@@ -301,7 +322,7 @@ class Port:
                     return
                 try:
                     self._server, _ = start_http_server(self._port, addr=self._address)
-                except OSError as error:  # most often the process that ran the node before, which is about to end
+                except OSError as error:  # usually the process that ran the node before still holds the port
                     if not told:
                         log.warning("no metrics on port %d yet: %s; it is tried again", self._port, error)
                     told = True
@@ -322,12 +343,12 @@ _port: Port | None = None
 
 
 def connect() -> None:
-    """The plugin."""
+    """Start the plugin."""
     global _exporter, _port
     if _exporter is None:
         _exporter = Exporter()
         _exporter.connect()
-    port = os.environ.get("GERAFT_PROMETHEUS_PORT", "")
+    port = from_environment("GERAFT_PROMETHEUS_PORT", whole_number(1, 65535), 0, "a port, such as 9464")
     if port and _port is None:
-        _port = Port(int(port), os.environ.get("GERAFT_PROMETHEUS_ADDRESS", "127.0.0.1"))
+        _port = Port(port, from_environment("GERAFT_PROMETHEUS_ADDRESS", str, "127.0.0.1", "an address"))
         _port.connect()

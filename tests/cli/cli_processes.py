@@ -1,4 +1,4 @@
-"""Running `geraft`: in processes of its own, as users do, and in this one."""
+"""Helpers to run `geraft` in processes of its own, as users do, or in this process."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ Process = subprocess.Popen[str] | ForkedProcess
 
 
 def start(arguments: list[str], stderr: int, directory: Path | None = None) -> Process:
-    """`geraft` with these arguments, in a process that need not load it first where that is possible."""
+    """Start `geraft` with these arguments, in a fork of a process that has loaded it where the system allows that."""
     if fork_server.POSSIBLE:
         return fork_server.start_forked(arguments, environment(), stderr, directory=str(directory or ""))
     return subprocess.Popen(
@@ -54,14 +54,14 @@ class _ForkedNode(NodeProcess):
 
 
 class ForkedCluster(LocalCluster):
-    """For tests that are not about how its nodes are started."""
+    """A LocalCluster for tests that do not depend on how its nodes are started."""
 
     node_kind = _ForkedNode
 
 
 @contextmanager
 def serving(*arguments: str, directory: Path | None = None) -> Iterator[Process]:
-    """One `geraft serve`, killed at the end of the block."""
+    """Run a `geraft serve` process, and kill it at the end of the block."""
     process = start(["serve", *arguments], 2, directory)
     try:
         yield process
@@ -74,15 +74,15 @@ def serving(*arguments: str, directory: Path | None = None) -> Iterator[Process]
 
 
 def ready_line(process: Process) -> str:
-    """What it says once it takes part."""
+    """Return the line that the process prints when the node is ready."""
     assert process.stdout is not None
     line = process.stdout.readline()
-    assert line, "it ended; its stderr is that of the test"
+    assert line, "the process ended; see the stderr of the test"
     return line
 
 
 def run_here(*arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
-    """The command in this process, which spares a second of starting: for stories with many of them."""
+    """Run the command in this process, which saves a second of startup per command."""
     done = CliRunner().invoke(main, arguments, input=stdin, prog_name="geraft")
     return subprocess.CompletedProcess(arguments, done.exit_code, done.stdout, done.stderr)
 

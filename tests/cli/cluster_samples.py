@@ -1,18 +1,18 @@
-"""What members say of themselves, made up: for tests of what is made of it."""
+"""Samples of member status for tests of the monitor."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from geraft import Measurements
-from geraft.cli.monitoring.picture import Look
+from geraft.cli.monitoring.picture import ClusterSample
 from geraft.runtime.measurements import BOUNDS_SECONDS, Durations
 
 NONE = Durations(counts=(0,) * (len(BOUNDS_SECONDS) + 1), sum_seconds=0.0)
 
 
 def took(milliseconds: float, count: int = 10) -> Durations:
-    """So many that took about as long."""
+    """Histogram with this number of values of about the same duration."""
     place = next(place for place, bound in enumerate(BOUNDS_SECONDS) if 1000 * bound >= milliseconds)
     counts = [0] * (len(BOUNDS_SECONDS) + 1)
     counts[place] = count
@@ -64,4 +64,4 @@ def gone(id: str) -> dict[str, Any]:
     return {"id": id, "address": f"{id}:7001", "error": "Connection refused", "answer_seconds": 0.0}
 
 
-SOUND = Look(10.0, [node("n1", "leader"), node("n2"), node("n3")])
+SOUND = ClusterSample(10.0, [node("n1", "leader"), node("n2"), node("n3")])

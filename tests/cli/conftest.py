@@ -1,4 +1,4 @@
-"""The command line is tested as users meet it: in processes of its own."""
+"""Fixtures that run the command line in processes of its own, as users do."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from geraft.testing.fork_server import run_program
 
 @pytest.fixture(scope="session")
 def geraft() -> Command:
-    """Runs `geraft` with the arguments to its end, in a process that need not load it first where that is possible."""
+    """Runs `geraft` with the arguments until it exits, in a fork of a process that has loaded it where that is
+    possible.
+    """
 
     def run(*arguments: str, stdin: str = "", timeout: float = 60.0) -> subprocess.CompletedProcess[str]:
         return run_program(arguments, environment(), stdin=stdin, timeout_seconds=timeout)
@@ -25,6 +27,6 @@ def geraft() -> Command:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Three patient nodes in processes of their own; no test of the module may harm them."""
+    """Three nodes with long election timeouts in processes of their own. Tests must not stop or block them."""
     with ForkedCluster(3, tmp_path_factory.mktemp("cluster"), options=PATIENT) as cluster:
         yield cluster

@@ -1,4 +1,4 @@
-"""geraft cluster-info, status, monitor, log dump and replay, as somebody uses them who looks after a cluster."""
+"""geraft cluster-info, doctor, monitor, log dump and replay against real nodes and their stores."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ pytestmark = pytest.mark.slow  # real nodes are started and asked from the comma
 
 
 def are_even(client: Client, addresses: list[str]) -> bool:
-    """Whether all have applied the same, whole log."""
+    """Whether all nodes have the same log and have applied all of it."""
     ends = {(status.last_log_index, status.last_applied) for status in map(client.status, addresses)}
     return len(ends) == 1 and all(end == applied for end, applied in ends)
 
 
 def stopped_after(writes: list[bytes], directory: Path, size: int, storage: str = "sqlite") -> LocalCluster:
-    """Nodes that took these writes, each of them once, and were stopped when each node had applied all.
+    """Nodes that applied these writes, each of them once, and were then stopped.
 
-    A write whose outcome is unknown may be in the log or not: then other nodes begin anew.
+    A write with an unknown outcome may be in the log or not. In that case other nodes start again.
     """
     for attempt in range(5):
         place = directory / str(attempt)
@@ -54,14 +54,14 @@ def stopped_after(writes: list[bytes], directory: Path, size: int, storage: str 
 
 @pytest.fixture(scope="module")
 def stopped(tmp_path_factory: pytest.TempPathFactory) -> LocalCluster:
-    """Three nodes that took 40 writes; then they were stopped."""
+    """Three nodes that were stopped after 40 writes."""
     writes = [put(f"key-{number % 4}", b"value-%d" % number) for number in range(40)]
     return stopped_after(writes, tmp_path_factory.mktemp("stopped"), 3)
 
 
 @pytest.fixture
 def geraft() -> Command:
-    """The command, in this process: the verbs here need none of their own, and its start takes longer than they do."""
+    """The command in this process, whose start would take longer than these verbs do."""
 
     def run(*arguments: str) -> subprocess.CompletedProcess[str]:
         done = CliRunner().invoke(main, arguments, prog_name="geraft")
@@ -82,7 +82,7 @@ def put_surely(geraft: Command, address: str) -> None:
     wait_until("a write", lambda: geraft(*command).returncode == 0)
 
 
-def test_cluster_info_tells_the_leader_and_the_members(geraft: Command, cluster: LocalCluster) -> None:
+def test_cluster_info_shows_leader_and_members(geraft: Command, cluster: LocalCluster) -> None:
     put_surely(geraft, cluster.members["n1"])
 
     def told(node: str, *arguments: str) -> str:
@@ -90,7 +90,7 @@ def test_cluster_info_tells_the_leader_and_the_members(geraft: Command, cluster:
 
     def told_of_one_term() -> tuple[dict[str, Any], str] | None:
         as_json, table = told("n3", "--json"), told("n2")
-        info = json.loads(as_json) if as_json else {}  # nothing is told while that node stands still
+        info = json.loads(as_json) if as_json else {}  # empty while that node is suspended
         agreed = info.get("leader_id") and f"term {info['term']}\n" in table and "(leader)" in table
         return (info, table) if agreed else None
 
@@ -104,7 +104,7 @@ def test_cluster_info_tells_the_leader_and_the_members(geraft: Command, cluster:
 
 
 def members_in(frame: str) -> dict[str, list[str]]:
-    """The words of each member's row."""
+    """Words in the row of each member."""
     rows = [line.split() for line in frame.splitlines() if line[:1] == "n"]
     return {row[0]: row for row in rows if ":" in row[1]}
 
@@ -113,9 +113,7 @@ def rates_in(frame: str) -> list[int]:
     return [int(row[7].replace(",", "")) for row in members_in(frame).values()]
 
 
-def test_the_doctor_finds_nothing_wrong_with_a_sound_cluster_and_says_who_is_down(
-    cluster: LocalCluster, tmp_path: Path
-) -> None:
+def test_doctor_reports_only_unreachable_members(cluster: LocalCluster, tmp_path: Path) -> None:
     seeds = ",".join(cluster.addresses)
     done = run_here("doctor", "--json", "--data-dir", str(tmp_path / "n1"), "--seeds", seeds, "--timeout", "20")
     findings = json.loads(done.stdout)["findings"]
@@ -127,13 +125,13 @@ def test_the_doctor_finds_nothing_wrong_with_a_sound_cluster_and_says_who_is_dow
     assert_one_line(done.stderr)
 
 
-def test_a_frame_of_the_monitor_shows_members_indexes_lag_and_rates(geraft: Command, cluster: LocalCluster) -> None:
+def test_monitor_frame_shows_members_indexes_lag_and_rates(geraft: Command, cluster: LocalCluster) -> None:
     command = geraft_command("monitor", "--once", "--seeds", cluster.members["n1"], "--timeout", "10")
     with Client(cluster.addresses, timeout_seconds=20) as client:
         write_surely(client, "m", b"1")
 
         def undisturbed() -> tuple[ClusterInfo, str] | None:
-            """A frame, and who led all the while; None if another came to lead, or somebody stood still."""
+            """Return a frame and the leader; None if the leader changed or a node was suspended meanwhile."""
             before = client.cluster_info()
             with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as watching:
                 while watching.poll() is None:
@@ -155,7 +153,7 @@ def test_a_frame_of_the_monitor_shows_members_indexes_lag_and_rates(geraft: Comm
     assert any(row.startswith(f"{info.leader_id}: leads") for row in rows)
 
 
-def test_the_monitor_shows_who_does_not_answer_and_that_there_is_no_leader(geraft: Command, tmp_path: Path) -> None:
+def test_monitor_shows_unreachable_members_and_missing_leader(geraft: Command, tmp_path: Path) -> None:
     with ForkedCluster(2, tmp_path) as two:
         put_surely(geraft, two.members["n1"])
         two.nodes["n2"].kill()
@@ -173,7 +171,7 @@ def test_the_monitor_shows_who_does_not_answer_and_that_there_is_no_leader(geraf
         assert nobody.returncode == 1 and "no node answers" in nobody.stderr
 
 
-def test_a_log_is_dumped_readable_and_as_json(geraft: Command, stopped: LocalCluster) -> None:
+def test_log_dump_prints_text_and_json(geraft: Command, stopped: LocalCluster) -> None:
     store, entries = dumped(geraft, stopped.directory / "n1")
     assert (store["node_id"], store["first_index"]) == ("n1", 1)
     assert store["last_index"] == len(entries) and [entry["index"] for entry in entries] == list(
@@ -190,7 +188,7 @@ def test_a_log_is_dumped_readable_and_as_json(geraft: Command, stopped: LocalClu
 
 
 @pytest.mark.parametrize("storage", [name for name in LOG_NAMES if name != "sqlite"])
-def test_the_log_of_every_other_storage_is_dumped_and_replayed(geraft: Command, tmp_path: Path, storage: str) -> None:
+def test_logs_of_other_storages_are_dumped_and_replayed(geraft: Command, tmp_path: Path, storage: str) -> None:
     place = stopped_after([put("a", b"1"), put("a", b"2")], tmp_path, 1, storage).directory / "n1"
     store, entries = dumped(geraft, place)
     assert store["node_id"] == "n1"
@@ -201,9 +199,7 @@ def test_the_log_of_every_other_storage_is_dumped_and_replayed(geraft: Command, 
     assert done.returncode == 0 and done.stdout.rstrip().endswith("1"), done
 
 
-def test_what_is_no_store_or_is_in_use_is_said_in_one_line(
-    geraft: Command, cluster: LocalCluster, tmp_path: Path
-) -> None:
+def test_missing_or_locked_store_is_a_one_line_error(geraft: Command, cluster: LocalCluster, tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     for place, sentence in ((tmp_path / "empty", "holds no log store"), (cluster.directory / "n1", "process")):
         done = geraft("log", "dump", str(place))
@@ -212,7 +208,7 @@ def test_what_is_no_store_or_is_in_use_is_said_in_one_line(
     assert list((tmp_path / "empty").iterdir()) == [], "nothing was made there"
 
 
-def test_any_sql_tool_reads_entries_with_plain_columns_also_of_a_running_node(
+def test_sql_tools_read_log_entries_of_stopped_and_running_nodes(
     geraft: Command, cluster: LocalCluster, stopped: LocalCluster
 ) -> None:
     database = sqlite3.connect(f"file:{stopped.directory / 'n1' / 'log.db'}?mode=ro", uri=True)
@@ -227,7 +223,7 @@ def test_any_sql_tool_reads_entries_with_plain_columns_also_of_a_running_node(
     running.close()
 
 
-def test_a_fresh_app_is_taken_to_any_entry(geraft: Command, stopped: LocalCluster, tmp_path: Path) -> None:
+def test_replay_applies_log_up_to_any_entry(geraft: Command, stopped: LocalCluster, tmp_path: Path) -> None:
     _, entries = dumped(geraft, stopped.directory / "n1")
     writes = [int(str(entry["index"])) for entry in entries if entry["kind"] == "command"]
     ask = ("--read-base64", base64.b64encode(get("key-1")).decode())
@@ -247,10 +243,11 @@ def test_a_fresh_app_is_taken_to_any_entry(geraft: Command, stopped: LocalCluste
             "--snapshot-to", str(tmp_path / node),
         )  # fmt: skip
         assert state.returncode == 0 and f"up to {writes[20]}" in state.stderr
+        assert (tmp_path / node).stat().st_mode & 0o777 == 0o600
     assert (tmp_path / "n1").read_bytes() == (tmp_path / "n3").read_bytes() != b""
 
 
-def test_a_log_that_was_cut_off_is_replayed_from_a_snapshot(geraft: Command, tmp_path: Path) -> None:
+def test_truncated_log_is_replayed_from_a_snapshot(geraft: Command, tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     place = tmp_path / "n1"
     arguments = ["--id", "n1", "--bootstrap", f"n1={address}", "--data-dir", str(place), "--snapshot-every", "50"]
@@ -275,7 +272,7 @@ def test_a_log_that_was_cut_off_is_replayed_from_a_snapshot(geraft: Command, tmp
     assert done.stdout.rstrip().endswith("117")
 
 
-def test_a_replay_that_can_not_be_is_one_line(geraft: Command, stopped: LocalCluster) -> None:
+def test_invalid_replay_is_a_one_line_error(geraft: Command, stopped: LocalCluster) -> None:
     place = str(stopped.directory / "n1")
     for arguments, sentence in (
         (("geraft.kv:KeyValueApp", "--to", "9999"), "the log ends at entry"),

@@ -1,4 +1,4 @@
-"""A running cluster is backed up under load, and a new one is made of the backup."""
+"""geraft backup and restore: a running cluster is backed up, and new clusters are created from the backup."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.slow  # real nodes
 
 @pytest.fixture
 def geraft(monkeypatch: pytest.MonkeyPatch) -> Command:
-    """The command, in this process. It waits for a node that stands still, as one may on a busy machine."""
+    """The command in this process. It waits longer for nodes that are suspended on a busy machine."""
     monkeypatch.setattr(gateway, "PROBE_SECONDS", 20.0)
     return run_here
 
@@ -40,8 +40,8 @@ def pairs(client: Client) -> dict[str, bytes]:
     return dict(decode_pairs(client.read(list_pairs(""), timeout_seconds=30)))
 
 
-def test_what_was_answered_before_a_backup_is_there_after_a_restore(geraft: Command, tmp_path: Path) -> None:
-    """The new cluster's nodes have stores of different kinds."""
+def test_restore_has_all_writes_acknowledged_before_the_backup(geraft: Command, tmp_path: Path) -> None:
+    """The nodes of the new cluster use different log stores."""
     file = tmp_path / "backup"
     with ForkedCluster(3, tmp_path, options=PATIENT) as old, Client(old.addresses, timeout_seconds=20) as client:
         before = {f"before-{number}": b"%d" % number for number in range(50)}
@@ -53,7 +53,7 @@ def test_what_was_answered_before_a_backup_is_there_after_a_restore(geraft: Comm
         def write() -> None:
             while not stopping.is_set():
                 key = f"during-{len(written)}"
-                write_surely(client, key, b"x")  # until it is known to be there: the backup may hold it
+                write_surely(client, key, b"x")  # retries until it is acknowledged, as the backup may contain it
                 written.append(key)
 
         writer = threading.Thread(target=write)
@@ -66,7 +66,7 @@ def test_what_was_answered_before_a_backup_is_there_after_a_restore(geraft: Comm
         write_surely(client, "after", b"too late")
         assert len(written) > 0
 
-        # The old cluster still runs when the new one is made, under the same names.
+        # The old cluster still runs when a new one with the same node ids is created.
         members = dict(zip(old.members, free_addresses(3), strict=True))
         bootstrap = ("--bootstrap", ",".join(f"{id}={address}" for id, address in members.items()))
         nodes = []
@@ -76,7 +76,7 @@ def test_what_was_answered_before_a_backup_is_there_after_a_restore(geraft: Comm
             assert done.returncode == 0, done.stderr
             serve = ["--id", id, "--data-dir", str(place), "--storage", storage, "--log-level", "info"]
             if id == "n1":
-                serve += bootstrap  # as a service's unit file says at each start
+                serve += bootstrap  # as in a unit file, which passes it at each start
             nodes.append(NodeProcess(id, [*serve, *PATIENT], tmp_path / f"new-{id}.log"))
         try:
             for node in nodes:
@@ -104,7 +104,7 @@ def test_what_was_answered_before_a_backup_is_there_after_a_restore(geraft: Comm
                 node.kill()
 
 
-def test_a_damaged_file_and_a_directory_in_use_are_refused(geraft: Command, tmp_path: Path) -> None:
+def test_restore_rejects_damaged_files_and_existing_nodes(geraft: Command, tmp_path: Path) -> None:
     file = tmp_path / "backup"
     with ForkedCluster(1, tmp_path) as old, Client(old.addresses, timeout_seconds=20, exactly_once=True) as client:
         client.apply(put("a", b"1"))
@@ -120,16 +120,16 @@ def test_a_damaged_file_and_a_directory_in_use_are_refused(geraft: Command, tmp_
     }.items():
         (tmp_path / name).write_bytes(damaged)
         done = geraft("restore", str(tmp_path / name), *one)
-        assert done.returncode == 1 and ("damaged" in done.stderr or "no backup" in done.stderr), (name, done.stderr)
+        assert done.returncode == 1 and ("damaged" in done.stderr or "not a backup" in done.stderr), (name, done.stderr)
         assert_one_line(done.stderr)
         assert not (tmp_path / "new").exists()
     assert f"file://{tmp_path} for the newest" in geraft("restore", str(tmp_path), *one).stderr
     os.mkfifo(tmp_path / "pipe")
     writer = threading.Thread(target=(tmp_path / "pipe").write_bytes, args=(whole,), daemon=True)
     writer.start()
-    assert "write it into a file first" in geraft("restore", str(tmp_path / "pipe"), *one).stderr
+    assert "write it to a file first" in geraft("restore", str(tmp_path / "pipe"), *one).stderr
     done = geraft("restore", str(file), "--id", "n1", "--data-dir", str(tmp_path / "n1"), "--bootstrap", "n1=h:1")
-    assert done.returncode == 1 and "never written over another's" in done.stderr
+    assert done.returncode == 1 and "does not overwrite the state of a node" in done.stderr
     assert geraft("restore", str(file), *one[2:], "--id", "n9").returncode == 2
     assert geraft("restore", str(file), *one).returncode == 0
     with closing(SqliteStorage(tmp_path / "new" / "log.db")) as restored:
@@ -137,9 +137,13 @@ def test_a_damaged_file_and_a_directory_in_use_are_refused(geraft: Command, tmp_
     assert not len(SessionTable.decode(snapshot.sessions)), "a session of the old cluster is none of the new one"
 
 
-def backup_of(snapshot: pb.Snapshot, body: bytes = b"", cluster_id: str = "c", node_id: str = "n") -> bytes:
+def backup_of(
+    snapshot: pb.Snapshot, body: bytes = b"", cluster_id: str = "c", node_id: str = "n", level: int = 0
+) -> bytes:
     snapshot.size_bytes, snapshot.checksum = len(body), crc32(body)
-    head = pb.BackupHead(snapshot=snapshot, cluster_id=cluster_id, node_id=node_id).SerializeToString()
+    sessions = pb.SessionTable(feature_level=level).SerializeToString()
+    record = pb.BackupHead(snapshot=snapshot, cluster_id=cluster_id, node_id=node_id, sessions=sessions)
+    head = record.SerializeToString()
     return MAGIC + HEAD.pack(len(head), crc32(head)) + head + body
 
 
@@ -153,19 +157,31 @@ def snapshot_of(term: int = 1, index: int = 5) -> pb.Snapshot:
 @pytest.mark.parametrize(
     ("made", "sentence"),
     [
-        (backup_of(snapshot_of(index=2**64 - 1)), "no backup that geraft has made"),
-        (backup_of(snapshot_of(index=2**63 - 1)), "no backup that geraft has made"),
-        (backup_of(snapshot_of(term=2**64 - 1)), "no backup that geraft has made"),
-        (backup_of(snapshot_of(0, 0)), "no backup that geraft has made"),
+        (backup_of(snapshot_of(index=2**64 - 1)), "not a valid backup"),
+        (backup_of(snapshot_of(index=2**63 - 1)), "not a valid backup"),
+        (backup_of(snapshot_of(term=2**64 - 1)), "not a valid backup"),
+        (backup_of(snapshot_of(0, 0)), "not a valid backup"),
         (backup_of(pb.Snapshot(last_entry=pb.EntryId(term=1, index=5), configuration_index=1)), "without voters"),
-        (backup_of(snapshot_of(), b"\xffgarbage"), "the app can't take the state"),
-        (backup_of(snapshot_of(), cluster_id="\x1b[31m"), "no backup that geraft has made"),
-        (backup_of(snapshot_of(), node_id="../../x\n"), "no backup that geraft has made"),
+        (backup_of(snapshot_of(), b"\xffgarbage"), "the app can't load the state"),
+        (backup_of(snapshot_of(), cluster_id="\x1b[31m"), "not a valid backup"),
+        (backup_of(snapshot_of(), node_id="../../x\n"), "not a valid backup"),
         (MAGIC + HEAD.pack(2**32 - 1, 0) + b"x", "damaged"),
+        (backup_of(snapshot_of(), level=99), "a later one wrote this"),
     ],
-    ids=["index 2^64-1", "index 2^63-1", "term 2^64-1", "zero", "no members", "state", "cluster", "node", "length"],
+    ids=[
+        "index 2^64-1",
+        "index 2^63-1",
+        "term 2^64-1",
+        "zero",
+        "no members",
+        "state",
+        "cluster",
+        "node",
+        "length",
+        "feature level",
+    ],
 )
-def test_what_geraft_did_not_write_is_refused_before_anything_is_made(
+def test_restore_rejects_forged_backups_and_creates_nothing(
     geraft: Command, tmp_path: Path, made: bytes, sentence: str
 ) -> None:
     (tmp_path / "file").write_bytes(made)
@@ -177,10 +193,8 @@ def test_what_geraft_did_not_write_is_refused_before_anything_is_made(
     assert "\x1b" not in done.stderr and not place.exists()
 
 
-def test_the_root_of_a_volume_is_filled_and_one_that_was_cut_short_is_done_again(
-    geraft: Command, tmp_path: Path
-) -> None:
-    """The highest term that a cluster has reached is none of the new one's: it begins low."""
+def test_restore_into_a_volume_root_repeats_an_interrupted_one(geraft: Command, tmp_path: Path) -> None:
+    """The new cluster begins with a low term, even if the old one has reached the highest one."""
     (tmp_path / "file").write_bytes(backup_of(snapshot_of(term=2**63 - 1)))
     volume = tmp_path / "volume"
     for leftover in ("lost+found", ".restoring/snapshots", "snapshots"):
@@ -200,11 +214,11 @@ def test_the_root_of_a_volume_is_filled_and_one_that_was_cut_short_is_done_again
     founders = [(voters, ""), (voters, "another"), ({"n1": "127.0.0.1:2"}, "")]
     assert [is_founded_by(cluster_id, *one) for one in founders] == [True, False, False]
     again = geraft("restore", str(tmp_path / "file"), *one)
-    assert again.returncode == 1 and "never written over another's" in again.stderr
+    assert again.returncode == 1 and "does not overwrite the state of a node" in again.stderr
 
 
-def test_a_file_is_replaced_only_if_that_is_asked_for(geraft: Command, tmp_path: Path) -> None:
-    """And what lies beside it under a name that a backup might use is left alone."""
+def test_backup_replaces_a_file_only_with_force(geraft: Command, tmp_path: Path) -> None:
+    """A file with the name of the temporary one is not touched."""
     file, other = tmp_path / "backup", tmp_path / "other"
     other.write_text("keep me")
     (tmp_path / "backup.temporary").symlink_to(other)
@@ -215,12 +229,12 @@ def test_a_file_is_replaced_only_if_that_is_asked_for(geraft: Command, tmp_path:
         assert geraft("backup", str(file), "--seeds", old.members["n1"], "--force").returncode == 0
         refused = geraft("backup", f"{tmp_path}/kept/", "--seeds", old.members["n1"])
         assert refused.returncode == 2 and f"file://{tmp_path}/kept" in refused.stderr
-        assert not (tmp_path / "kept").exists(), "who names a directory wants no file of that name"
+        assert not (tmp_path / "kept").exists(), "no file is created in place of a directory"
     assert file.read_bytes().startswith(MAGIC) and file.stat().st_mode & 0o777 == 0o600
     assert other.read_text() == "keep me"
 
 
-def test_a_backup_that_can_not_be_had_leaves_no_file(geraft: Command, tmp_path: Path) -> None:
+def test_failed_backup_leaves_no_file(geraft: Command, tmp_path: Path) -> None:
     with ForkedCluster(1, tmp_path) as old:
         never = geraft("backup", str(tmp_path / "file"), "--node", "127.0.0.1:9", "--timeout", "2")
         assert never.returncode == 1
@@ -230,14 +244,14 @@ def test_a_backup_that_can_not_be_had_leaves_no_file(geraft: Command, tmp_path: 
 
 
 def value_in(place: Path, key: str) -> bytes | None:
-    """What a node that starts there says."""
+    """Start a node with this data and read the key."""
     with RaftNode(to_raft_app(KeyValueApp()), SqliteStorage(place / "log.db"), id="n1") as node:
         node.wait_for_leader(30)
         return decode_value(node.read(get(key), timeout_seconds=30))
 
 
-def test_backups_are_kept_below_a_url_and_brought_back_as_of_any_time(geraft: Command, tmp_path: Path) -> None:
-    """From a backup alone, and from one with the log that goes on from there. A session goes over its end."""
+def test_backups_below_a_url_are_restored_to_any_time(geraft: Command, tmp_path: Path) -> None:
+    """Restores from a backup alone, and from a backup and the log after it. A session is open during the backups."""
     url = f"file://{tmp_path}/backups"
 
     def restored(name: str, *options: str) -> bytes | None:
@@ -245,7 +259,7 @@ def test_backups_are_kept_below_a_url_and_brought_back_as_of_any_time(geraft: Co
         done = geraft("restore", url, *one, *options)
         assert done.returncode == 0, done.stderr
         again = geraft("restore", url, *one, "--if-empty")
-        assert again.returncode == 0 and "stays as it is" in again.stdout
+        assert again.returncode == 0 and "holds a node already" in again.stdout
         return value_in(tmp_path / name, "a")
 
     with ForkedCluster(1, tmp_path) as old, Client(old.addresses, timeout_seconds=30, exactly_once=True) as client:
@@ -258,7 +272,8 @@ def test_backups_are_kept_below_a_url_and_brought_back_as_of_any_time(geraft: Co
             time.sleep(0.01)  # the next write is later
             times.append(datetime.now(UTC).isoformat())
             time.sleep(0.01)
-        assert "deleted" in done.stdout and len(list((tmp_path / "backups").iterdir())) == 2
+        kept = list((tmp_path / "backups").iterdir())
+        assert "deleted" in done.stdout and [one.stat().st_mode & 0o777 for one in kept] == [0o600] * 2
     data = str(tmp_path / "n1")
     assert restored("newest") == b"3"
     assert restored("before", "--at", times[1]) == b"2"
@@ -267,16 +282,16 @@ def test_backups_are_kept_below_a_url_and_brought_back_as_of_any_time(geraft: Co
     one = ("--id", "n1", "--data-dir", str(tmp_path / "no"), "--bootstrap", "n1=127.0.0.1:1")
     for wrong, why in (
         (("--at", times[0]), "no backup of"),
-        (("--log", str(tmp_path / "newest")), "of another cluster"),
-        (("--at", "yesterday"), "is no time such as"),
+        (("--log", str(tmp_path / "newest")), "belongs to another cluster"),
+        (("--at", "yesterday"), "is not a time such as"),
     ):
         done = geraft("restore", url, *one, *wrong)
         assert done.returncode and why in done.stderr, done.stderr
         assert not (tmp_path / "no").exists()
 
 
-def test_a_schedule_bears_a_cluster_that_is_away(tmp_path: Path) -> None:
-    """It fails, says so, and makes a backup as soon as there is something to back up."""
+def test_scheduled_backup_continues_after_an_outage(tmp_path: Path) -> None:
+    """A failed backup is reported, and the next one is made once the cluster runs."""
     (address,) = free_addresses(1)
     url, said = f"file://{tmp_path}/backups", tmp_path / "said"
     with said.open("w") as out:
@@ -292,7 +307,7 @@ def test_a_schedule_bears_a_cluster_that_is_away(tmp_path: Path) -> None:
         schedule.wait(30)
 
 
-def test_an_encrypted_backup_is_worth_something_to_who_has_the_key(geraft: Command, tmp_path: Path) -> None:
+def test_encrypted_backup_needs_its_key(geraft: Command, tmp_path: Path) -> None:
     pytest.importorskip("cryptography")
     (address,) = free_addresses(1)
     old, new, file = tmp_path / "old.key", tmp_path / "new.key", tmp_path / "backup"
@@ -306,14 +321,14 @@ def test_an_encrypted_backup_is_worth_something_to_who_has_the_key(geraft: Comma
         assert geraft("backup", str(forged), "--seeds", address).returncode == 0
     assert b"secret" not in file.read_bytes() and b"color" not in file.read_bytes()
     restore = ("restore", str(file), "--id", "n1", "--data-dir", str(tmp_path / "n1"), "--bootstrap", f"n1={address}")
-    assert "is encrypted: name the file with its key by --key-file" in geraft(*restore).stderr
+    assert "is encrypted: name the file with its key with --key-file" in geraft(*restore).stderr
     wrong = tmp_path / "wrong.key"
     wrong.write_text("0c" * 32)
     assert "a key that is not among those given" in geraft(*restore, "--key-file", str(wrong)).stderr
     taken = geraft(restore[0], str(forged), *restore[2:], "--key-file", str(new))
-    assert "is not encrypted, so anybody may have made it" in taken.stderr
+    assert "is not encrypted, so it may be forged" in taken.stderr
     assert geraft(*restore, "--key-file", str(new)).returncode == 0
-    wrong.write_text("0c" * 31)  # told before anybody is asked
+    wrong.write_text("0c" * 31)  # reported before a node is contacted
     assert "each must have 32 bytes" in geraft("backup", "x", "--seeds", address, "--key-file", str(wrong)).stderr
     app = to_raft_app(KeyValueApp())
     with RaftNode(app, SqliteStorage(tmp_path / "n1" / "log.db"), id="n1") as node:

@@ -1,4 +1,4 @@
-"""geraft bench: a small run each way; its figures hang together."""
+"""geraft bench: small runs with consistent figures."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from geraft.cli import bench
 
 
 def run_without_an_election(run: Command, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Again, if the leader stood still on a busy machine, and lost leadership and the writes under way."""
+    """Run the command again if a busy machine suspended the leader, which lost leadership and pending writes."""
     for _ in range(3):
         done = run("bench", *arguments)
         if not (done.returncode == 1 and "lost leadership of term" in done.stderr):
@@ -32,8 +32,10 @@ def run_without_an_election(run: Command, *arguments: str) -> subprocess.Complet
     ],
     ids=" ".join,
 )
-def test_a_small_run(geraft: Command, monkeypatch: pytest.MonkeyPatch, arguments: list[str]) -> None:
-    """The one with a single node as users start it; the others here, with nodes that are forked."""
+def test_bench_reports_consistent_figures(
+    geraft: Command, monkeypatch: pytest.MonkeyPatch, arguments: list[str]
+) -> None:
+    """The run with a single node is started as by users; the others use forked nodes."""
     monkeypatch.setattr(bench, "LocalCluster", ForkedCluster)
     run = geraft if "--nodes" in arguments else run_here
     done = run_without_an_election(run, *arguments, "--operations", "300", "--callers", "8", "--json")

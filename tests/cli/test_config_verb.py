@@ -1,4 +1,4 @@
-"""geraft config: what all members go by, changed on all of them while they run."""
+"""geraft config: settings of all members, changed while they run."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from geraft.testing.cluster import wait_until
 pytestmark = pytest.mark.slow  # real nodes are started and asked from the command line
 
 
-def test_settings_are_set_on_all_members_without_an_election(cluster: LocalCluster) -> None:
+def test_config_set_changes_all_members_without_an_election(cluster: LocalCluster) -> None:
     seeds = ("--seeds", cluster.members["n2"], "--timeout", "20")
     assert run_here("kv", "put", "a", "b", *seeds).returncode == 0
     with Client(cluster.addresses, timeout_seconds=20) as client:
@@ -34,7 +34,7 @@ def test_settings_are_set_on_all_members_without_an_election(cluster: LocalClust
         assert (info.leader_id, info.term) == (leader, before.term)
 
 
-def test_what_a_node_refuses_changes_nothing_and_is_one_line(cluster: LocalCluster) -> None:
+def test_rejected_setting_changes_nothing(cluster: LocalCluster) -> None:
     seeds = ("--seeds", cluster.members["n1"], "--timeout", "20")
     for change, sentence in {
         "heartbeat_interval_seconds=5": "at least four times",
@@ -48,13 +48,13 @@ def test_what_a_node_refuses_changes_nothing_and_is_one_line(cluster: LocalClust
     assert run_here("config", "set", "phi_threshold", *seeds).returncode == 2
 
 
-def test_nodes_that_differ_are_shown(cluster: LocalCluster) -> None:
+def test_config_get_reports_unequal_settings(cluster: LocalCluster) -> None:
     seeds = ("--seeds", cluster.members["n1"], "--timeout", "20")
     one = ("--node", cluster.members["n3"])
     assert run_here("config", "set", "election_timeout_seconds=2", *seeds, *one).returncode == 0
     try:
         done = run_here("config", "get", "election_timeout_seconds", *seeds)
-        assert done.returncode == 1 and "nodes differ in what must be equal" in done.stderr
+        assert done.returncode == 1 and "nodes differ in settings that must be equal" in done.stderr
         assert "2 on n3" in done.stdout and "1 on n1" in done.stdout
     finally:
         assert run_here("config", "set", "election_timeout_seconds=1", *seeds, *one).returncode == 0

@@ -1,4 +1,4 @@
-"""geraft demo, in full: and that it would notice a loss."""
+"""geraft demo: a complete run, and detection of a lost write."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from geraft.cli.demo import Demo, longest_silence
 
 
 def running_below(directory: Path) -> list[str]:
-    """Command lines of live processes that name the directory."""
+    """Command lines of running processes that contain the directory."""
     lines = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
@@ -24,8 +24,9 @@ def running_below(directory: Path) -> list[str]:
     return lines
 
 
+@pytest.mark.essential
 @pytest.mark.slow
-def test_the_leader_dies_and_nothing_is_lost(geraft: Command, tmp_path: Path) -> None:
+def test_demo_loses_no_write_when_the_leader_is_killed(geraft: Command, tmp_path: Path) -> None:
     done = geraft("demo", "--writes", "1000", "--callers", "16", "--directory", str(tmp_path), timeout=110)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stderr == ""
@@ -43,11 +44,9 @@ def test_the_leader_dies_and_nothing_is_lost(geraft: Command, tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_a_value_that_is_not_what_was_acknowledged_is_a_loss(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_demo_detects_a_lost_write(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     class Forgetful(Demo):
-        """Expects another value of one write than the one that was written."""
+        """Expects a value that was not written."""
 
         def value(self, number: int) -> bytes:
             after = number == 7 and len(self.acknowledged) == self.writes
@@ -61,14 +60,14 @@ def test_a_value_that_is_not_what_was_acknowledged_is_a_loss(
     assert not any(node.running for node in demo.cluster.nodes.values())
 
 
-def test_a_directory_in_use_is_refused(geraft: Command, tmp_path: Path) -> None:
+def test_demo_rejects_a_directory_with_files(geraft: Command, tmp_path: Path) -> None:
     (tmp_path / "letter").write_text("dear")
     done = geraft("demo", "--directory", str(tmp_path))
     assert done.returncode == 2
     assert_one_line(done.stderr)
 
 
-def test_the_longest_silence_is_counted_over_its_whole_length() -> None:
+def test_longest_silence_includes_time_before_the_kill() -> None:
     assert longest_silence([1.0, 2.0, 2.5, 9.0, 9.1], since=2.2) == 6.5
     assert longest_silence([1.0, 8.0, 9.0], since=8.5) == 1.0
     assert longest_silence([], since=0.0) == 0.0

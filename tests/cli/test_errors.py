@@ -1,4 +1,4 @@
-"""Errors are one line on stderr, with exit code 2 for what was asked wrongly and 1 for what failed. No tracebacks."""
+"""Errors are one line on stderr without a traceback. The exit code is 2 for wrong arguments and 1 for other errors."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from geraft.cli.cluster import free_addresses
         (["no-such-verb"], "no-such-verb"),
         (["members"], "it is called 'cluster-info' here"),
         (["kv", "set", "key", "value"], "it is called 'put' here"),
-        (["serve", "--id", "n1", "--storage", "memory", "--listen", "127.0.0.1:0"], "found a cluster with --bootstrap"),
+        (
+            ["serve", "--id", "n1", "--storage", "memory", "--listen", "127.0.0.1:0"],
+            "create a cluster with --bootstrap",
+        ),
         (["serve"], "--id"),
         (["serve", "--id", "n1"], "--data-dir"),
         (["serve", "--id", "n1", "--storage", "tape"], "tape"),
@@ -38,7 +41,7 @@ from geraft.cli.cluster import free_addresses
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else None,
 )
-def test_what_was_asked_wrongly(arguments: list[str], said: str) -> None:
+def test_usage_errors_are_one_line_with_exit_code_2(arguments: list[str], said: str) -> None:
     done = run_here(*arguments)
     assert done.returncode == 2
     assert done.stdout == ""
@@ -49,15 +52,15 @@ def test_what_was_asked_wrongly(arguments: list[str], said: str) -> None:
 
 @pytest.mark.parametrize("verb", [["kv", "get", "key"], ["kv", "put", "key", "value"], ["status"]], ids=" ".join)
 @pytest.mark.slow
-def test_nobody_there(geraft: Command, verb: list[str]) -> None:
+def test_unreachable_seeds_are_a_one_line_error(geraft: Command, verb: list[str]) -> None:
     (nobody,) = free_addresses(1)
     done = geraft(*verb, "--seeds", nobody, "--timeout", "0.5")
     assert done.returncode == 1
     assert_one_line(done.stderr)
-    assert "Does a node run there? --seeds names others" in done.stderr or "Does one run there?" in done.stderr
+    assert "Does a node run there? --seeds names others" in done.stderr
 
 
-def test_a_node_that_cannot_start(geraft: Command) -> None:
+def test_serve_reports_an_unusable_data_directory(geraft: Command) -> None:
     (address,) = free_addresses(1)
     done = geraft("serve", "--id", "n1", "--bootstrap", f"n1={address}", "--data-dir", "/proc/no-such-place")
     assert done.returncode == 1
@@ -66,13 +69,13 @@ def test_a_node_that_cannot_start(geraft: Command) -> None:
     assert "/proc/no-such-place" in done.stderr
 
 
-def test_without_arguments_it_shows_the_help(geraft: Command) -> None:
+def test_no_arguments_print_the_help(geraft: Command) -> None:
     done = geraft()
     assert done.returncode == 2
     assert "demo" in done.stdout
 
 
-def test_a_framework_names_the_nodes_for_one_command(
+def test_run_for_sets_default_seeds_for_one_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.delenv("GERAFT_SEEDS", raising=False)

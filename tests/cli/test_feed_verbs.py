@@ -1,4 +1,4 @@
-"""geraft feed, against a node of this process."""
+"""geraft feed and kv watch, against a node in this process."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def feed(node: RaftNode, *arguments: str) -> Result:
 
 
 @pytest.mark.slow
-def test_what_is_written_is_followed_and_goes_on_under_its_name(node: RaftNode) -> None:
+def test_feed_follow_continues_at_its_stored_position(node: RaftNode) -> None:
     node.apply(commands.put("a", b"1"), timeout_seconds=30.0)
     node.apply(b"\xff", timeout_seconds=30.0)
     first = feed(node, "follow", "--name", "copy", "--after", "0", "--idle", "0.5")
@@ -41,13 +41,13 @@ def test_what_is_written_is_followed_and_goes_on_under_its_name(node: RaftNode) 
     assert passing.exit_code == 0 and passing.output == ""
 
     shown = feed(node, "list").output
-    assert shown.startswith("copy\tthe cluster\t"), "and the one without a name has left nothing"
+    assert shown.startswith("copy\tthe cluster\t"), "a feed without a name is not stored"
     assert len(shown.splitlines()) == 1
     (record,) = map(json.loads, feed(node, "list", "--json").output.splitlines())
     assert record["name"] == "copy" and record["lag_entries"] >= 0
 
 
-def test_every_feed_of_a_name_is_dropped(node: RaftNode) -> None:
+def test_feed_drop_deletes_all_feeds_of_a_name(node: RaftNode) -> None:
     with node.feed("old", timeout_seconds=0.1) as own, node.feed("old", shared=True, timeout_seconds=0.1) as shared:
         assert list(own) == list(shared) == []
     assert len(node.status().feeds) == 2
@@ -58,7 +58,7 @@ def test_every_feed_of_a_name_is_dropped(node: RaftNode) -> None:
 
 
 @pytest.mark.slow
-def test_keys_are_watched_and_the_watch_goes_on_after_an_entry(node: RaftNode) -> None:
+def test_kv_watch_continues_after_an_entry(node: RaftNode) -> None:
     node.apply(commands.put("user/a", b"1"), timeout_seconds=30.0)
 
     def watched(*options: str) -> Result:
@@ -77,6 +77,8 @@ def test_keys_are_watched_and_the_watch_goes_on_after_an_entry(node: RaftNode) -
         ("user/c", "4", False),
         ("user/a", None, True),
     ]
-    assert watched("--after", str(told[-1]["after"])).output == "user/c\t4\n", "what came last comes again"
+    assert watched("--after", str(told[-1]["after"])).output == "user/c\t4\n", (
+        "the last entry may contain several changes, so it is read again"
+    )
     behind = watched("--after", "1")
     assert behind.exit_code == 1 and "too much has changed" in behind.output

@@ -1,4 +1,4 @@
-"""--group: every verb that asks running nodes takes it, and asks that group."""
+"""--group: every verb that contacts running nodes has it, and contacts that group only."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from geraft.cli import main
 from geraft.kv import put
 
 OFFLINE = {"simulate"}
-"""Verbs whose --seeds are no servers."""
+"""Verbs whose --seeds are not addresses."""
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ ASKING = [
 ]
 
 
-def test_the_verbs_that_ask_running_nodes_are_found() -> None:
+def test_verbs_that_ask_running_nodes_are_found() -> None:
     assert len(ASKING) == 27
     assert {("kv", "put"), ("status",), ("config", "set"), ("backup",), ("timeout-now",), ("snapshot",)} < set(ASKING)
 
@@ -78,7 +78,7 @@ ARGUMENTS = {
 
 @pytest.mark.parametrize("verb", ASKING, ids=" ".join)
 @pytest.mark.slow
-def test_a_verb_asks_the_group_that_it_is_told(verb: tuple[str, ...], server: GroupServer, tmp_path: Path) -> None:
+def test_group_option_selects_the_group(verb: tuple[str, ...], server: GroupServer, tmp_path: Path) -> None:
     assert "--group NAME" in geraft(*verb, "--help").output
     arguments = [str(tmp_path / "file")] if verb == ("backup",) else ARGUMENTS.get(verb, [])
     where = [server.address] if verb in {("timeout-now",), ("snapshot",)} else ["--seeds", server.address]
@@ -90,7 +90,7 @@ def test_a_verb_asks_the_group_that_it_is_told(verb: tuple[str, ...], server: Gr
         assert ("Backup", "b") in server.rpcs
 
 
-def test_what_a_verb_writes_and_shows_is_of_its_group(server: GroupServer) -> None:
+def test_verbs_read_and_write_their_group_only(server: GroupServer) -> None:
     geraft("kv", "put", "key", "value", "--seeds", server.address, "--group", "a")
     assert [each.message for each in server.peers["a"].calls] == [put("key", b"value")]
     assert not server.peers["b"].calls
@@ -99,7 +99,7 @@ def test_what_a_verb_writes_and_shows_is_of_its_group(server: GroupServer) -> No
 
 
 @pytest.mark.slow
-def test_a_server_without_the_group_is_shown_with_those_that_it_has(server: GroupServer) -> None:
+def test_unknown_group_is_reported_with_existing_ones(server: GroupServer) -> None:
     with Peer("n1") as plain:
         seeds = ("--seeds", f"{server.address},{plain.address}", "--group", "c", "--timeout", "10")
         table = geraft("status", *seeds)
@@ -117,7 +117,7 @@ def test_a_server_without_the_group_is_shown_with_those_that_it_has(server: Grou
         assert "has several groups (a, b): name the one that is meant" in unnamed.stderr
 
 
-def test_a_name_that_no_group_can_have_is_refused_at_once() -> None:
+def test_invalid_group_name_is_a_usage_error() -> None:
     done = geraft("status", "--group", "a group")
     assert done.exit_code == 2
     assert_one_line(done.stderr)

@@ -1,13 +1,15 @@
-"""geraft kv against three nodes: what each verb prints, and how it exits."""
+"""geraft kv against three nodes: output and exit codes."""
 
 from __future__ import annotations
 
 import json
+import os
+import pty
 import subprocess
 from collections.abc import Callable
 
 import pytest
-from cli_processes import Command, assert_one_line, run_here
+from cli_processes import Command, assert_one_line, environment, geraft_command, run_here
 
 from geraft.cli.cluster import LocalCluster
 from geraft.client import Client
@@ -31,7 +33,8 @@ def kv(cluster: LocalCluster) -> Kv:
     return kv_by(run_here, cluster)
 
 
-def test_put_get_delete(kv: Kv) -> None:
+@pytest.mark.essential
+def test_kv_put_get_and_delete(kv: Kv) -> None:
     assert kv("put", "color", "green").stdout == "added\n"
     assert kv("put", "color", "red").stdout == "replaced\n"
     assert kv("get", "color").stdout == "red"
@@ -43,15 +46,33 @@ def test_put_get_delete(kv: Kv) -> None:
         assert_one_line(gone.stderr)
 
 
-def test_a_value_from_stdin_and_one_that_is_not_ascii(geraft: Command, cluster: LocalCluster) -> None:
-    kv = kv_by(geraft, cluster)  # whose streams are real ones
+def test_kv_put_reads_stdin_and_non_ascii_values(geraft: Command, cluster: LocalCluster) -> None:
+    kv = kv_by(geraft, cluster)  # a process of its own has real stdin and stdout
     kv("put", "letter", "-", stdin="two\nlines\n")
     assert kv("get", "letter").stdout == "two\nlines\n"
     kv("put", "größe", "1 µm")
     assert kv("get", "größe").stdout == "1 µm"
 
 
-def test_compare_and_set(kv: Kv) -> None:
+def test_kv_get_escapes_control_characters_on_a_terminal(geraft: Command, cluster: LocalCluster) -> None:
+    """Line breaks and tabs are printed as they are."""
+    kv = kv_by(geraft, cluster)
+    value = "one\ttwo\n\x1b[2Jthree\u202e\r"
+    kv("put", "letter", "-", stdin=value)
+    assert kv("get", "letter").stdout.encode() == value.replace("\r", "\n").encode()  # as text mode reads it
+    screen, terminal = pty.openpty()
+    try:
+        seeds = ",".join(cluster.addresses)
+        command = [*geraft_command("kv", "get", "letter", "--seeds", seeds, "--timeout", "20")]
+        assert subprocess.run(command, stdout=terminal, env=environment(), timeout=60).returncode == 0
+        shown = os.read(screen, 1000).decode()
+    finally:
+        os.close(screen)
+        os.close(terminal)
+    assert shown == "one\ttwo\r\n\\x1b[2Jthree\\u202e\\r\r\n"
+
+
+def test_kv_compare_and_set(kv: Kv) -> None:
     assert kv("cas", "lock", "me").stdout == "set\n"
     second = kv("cas", "lock", "you")
     assert second.returncode == 1
@@ -61,17 +82,16 @@ def test_compare_and_set(kv: Kv) -> None:
     assert kv("get", "lock").stdout == "you"
 
 
-def test_list(kv: Kv) -> None:
+def test_kv_list_prints_keys_in_order(kv: Kv) -> None:
     for name in ("b", "a", "c"):
         kv("put", f"list/{name}", name.upper())
     assert kv("list", "list/").stdout == "list/a\tA\nlist/b\tB\nlist/c\tC\n"
     assert kv("list", "list/", "--limit", "2").stdout == "list/a\tA\nlist/b\tB\n"
+    assert kv("list", "list/", "--after", "list/a", "--limit", "1").stdout == "list/b\tB\n"
     assert kv("list", "nothing/").stdout == ""
 
 
-def test_a_list_is_a_line_for_each_key_whatever_it_holds(
-    kv: Kv, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_kv_list_prints_one_line_per_key(kv: Kv, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     kv("put", "odd/a\x1b[31m\nred", "1\t2\n")
     with Client(cluster.addresses, 20) as client:
         client.apply(put("odd/b", b"\xff"))

@@ -1,4 +1,4 @@
-"""What the command line tells of writes that were numbered to be applied once."""
+"""geraft log dump and replay with writes of a session, which are numbered to be applied once."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ PROGRAMS = Path(__file__).parent.parent / "integration" / "programs"
 
 @pytest.fixture
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Of a node that took a write of a session twice, and another one, and closed the session."""
+    """Log of a node that got the first write of a session twice, then another write, and then the session's end."""
     monkeypatch.syspath_prepend(PROGRAMS)
     for module, name in ((retry, "ATTEMPT_SECONDS"), (session, "ATTEMPT_SECONDS"), (session, "CLOSE_SECONDS")):
-        monkeypatch.setattr(module, name, 30.0)  # nothing is sent once more because the machine has much to do
+        monkeypatch.setattr(module, name, 30.0)  # no retries on a busy machine
     path = tmp_path / "log.db"
     app = to_raft_app(importlib.import_module("tally").Tally())
     node = RaftNode(app, SqliteStorage(path), id="n1", listen="127.0.0.1:0", bootstrap={"n1": "127.0.0.1:0"})
@@ -39,7 +39,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def test_a_dump_names_the_session_and_the_number_of_each_write(store: Path) -> None:
+def test_log_dump_shows_session_and_number_of_writes(store: Path) -> None:
     done = CliRunner().invoke(main, ["log", "dump", str(store), "--json"])
     assert done.exit_code == 0, done.output
     _, *entries = [json.loads(line) for line in done.output.splitlines()]
@@ -59,7 +59,7 @@ def test_a_dump_names_the_session_and_the_number_of_each_write(store: Path) -> N
         assert database.execute("SELECT count(*) FROM entries WHERE kind = 'session'").fetchone() == (5,)
 
 
-def test_a_replay_applies_each_number_once(store: Path, tmp_path: Path) -> None:
+def test_replay_applies_repeated_session_writes_once(store: Path, tmp_path: Path) -> None:
     state = tmp_path / "state"
     done = CliRunner().invoke(main, ["replay", str(store), "tally:Tally", "--snapshot-to", str(state)])
     assert done.exit_code == 0, done.output

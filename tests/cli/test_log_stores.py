@@ -1,4 +1,4 @@
-"""geraft log finds out by itself which kind of store it is given."""
+"""geraft log detects the kind of a log store."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from geraft.cli.command import Failed
-from geraft.cli.log import opened
+from geraft.cli.log import open_log_store
 from geraft.core.entries import EntryId
 from geraft.storage import LOG_NAMES, FileStorage, RaftStorage, RocksdbStorage, SqliteStorage
 from geraft.testing.storage_suite import commands
@@ -22,7 +22,7 @@ KINDS: dict[str, Callable[[Path], RaftStorage]] = {
 
 
 @pytest.mark.parametrize("kind", LOG_NAMES)
-def test_a_store_of_any_kind_is_opened_by_its_directory_or_itself(tmp_path: Path, kind: str) -> None:
+def test_store_of_any_kind_is_found_by_its_files(tmp_path: Path, kind: str) -> None:
     if kind == "rocksdb" and find_spec("rocksdict") is None:
         pytest.skip("the extra rocksdb is not installed")
     path = tmp_path / LOG_NAMES[kind]
@@ -31,12 +31,12 @@ def test_a_store_of_any_kind_is_opened_by_its_directory_or_itself(tmp_path: Path
     storage.write(None, [commands(3, 1, 7)])
     storage.close()
     for place in (tmp_path, path):
-        with opened(place) as (found, state):
+        with open_log_store(place) as (found, state):
             assert type(found) is type(storage)
             assert state.last_entry == EntryId(3, 7)
 
 
-def test_what_is_no_store_is_not_made_one(tmp_path: Path) -> None:
-    with pytest.raises(Failed, match="holds no log store"), opened(tmp_path):
+def test_opening_an_empty_directory_creates_no_store(tmp_path: Path) -> None:
+    with pytest.raises(Failed, match="holds no log store"), open_log_store(tmp_path):
         pass
     assert list(tmp_path.iterdir()) == []

@@ -1,4 +1,4 @@
-"""geraft log dump --sqlite: the logs of several nodes in one file, for who looks into them with SQL."""
+"""geraft log dump --sqlite: the logs of several nodes as tables in one file."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def dump(directory: Path, *options: str) -> Result:
 
 
 def made(directory: Path, id: str, *keys: str) -> Path:
-    """A node of its own that took these keys, with a session and a feed."""
+    """Log of a node that applied writes of these keys, a session and a feed."""
     directory.mkdir()
     (address,) = free_addresses(1)
     storage = SqliteStorage(directory / "log.db")
@@ -36,12 +36,12 @@ def made(directory: Path, id: str, *keys: str) -> Path:
 
 
 @pytest.mark.slow
-def test_tables_hold_what_the_dump_tells(tmp_path: Path) -> None:
+def test_log_tables_match_the_json_dump(tmp_path: Path) -> None:
     from sqlite_utils import Database
 
     nodes = {id: made(tmp_path / id, id, *keys) for id, keys in (("n1", ("a", "b")), ("n2", ("a", "c")))}
     path = tmp_path / "logs.db"
-    for id in ("n1", "n2", "n1"):  # a node that is dumped again takes its own place
+    for id in ("n1", "n2", "n1"):  # the second dump of n1 replaces the first one
         done = dump(nodes[id], "--sqlite", str(path))
         assert done.exit_code == 0 and f"entries of node {id} of cluster" in done.output, done.output
     database = Database(path)
@@ -62,7 +62,7 @@ def test_tables_hold_what_the_dump_tells(tmp_path: Path) -> None:
     assert [text for (text,) in database.execute(differ)] == ["put b 'an apple'"]
 
 
-def test_no_other_database_is_written_to(tmp_path: Path) -> None:
+def test_log_dump_rejects_other_databases(tmp_path: Path) -> None:
     directory = made(tmp_path / "n1", "n1", "a")
     (tmp_path / "note").write_text("no database")
     for path in (directory / "log.db", tmp_path / "note"):

@@ -1,4 +1,4 @@
-"""The commands that change who is in a cluster, and who leads it, against nodes in this process."""
+"""Verbs that change members and leader, against nodes in this process."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from geraft.kv import KeyValueApp
 from geraft.testing.cluster import wait_until
 
 PATIENT = Config(election_timeout_seconds=5.0)
-"""Nobody is to campaign, to give up a transfer, or to take another for silent, because the machine has much to do."""
+"""Timeouts that a busy machine does not exceed, so that no election, aborted transfer or silence disturbs the test."""
 
 
 def node(id: str, address: str, **arguments: object) -> RaftNode:
@@ -26,7 +26,7 @@ def geraft(*arguments: str) -> str:
 
 
 @pytest.mark.slow
-def test_each_verb_does_what_it_says() -> None:
+def test_membership_verbs_change_the_cluster() -> None:
     one, two, three = free_addresses(3)
     seeds = ("--seeds", f"{one},{two}")
     with node("n1", one, bootstrap={"n1": one}) as n1, node("n2", two, join=[one], learner=True):
@@ -34,7 +34,9 @@ def test_each_verb_does_what_it_says() -> None:
         assert geraft("demote", "n2", *seeds) == f"n1  {one}  leader\nn2  {two}  learner\n"
         assert geraft("promote", "n2", *seeds) == f"n1  {one}  leader\nn2  {two}  voter\n"
         assert geraft("transfer", "n2", *seeds) == "n2 leads\n"
-        assert any(geraft("transfer", *seeds) == "n1 leads\n" for _ in range(3))  # an election may come between
+        assert any(
+            geraft("transfer", *seeds) == "n1 leads\n" for _ in range(3)
+        )  # another election may follow the transfer
         assert geraft("timeout-now", two) == "n2 leads\n"
         assert geraft("timeout-now", two) == "n2 leads\n"
         with node("n3", three, join=[one], learner=True):
@@ -58,7 +60,7 @@ def test_each_verb_does_what_it_says() -> None:
         (("add-server", "n7", "nowhere"), "host:port"),
     ],
 )
-def test_what_is_refused_is_one_line(arguments: tuple[str, ...], sentence: str) -> None:
+def test_rejected_membership_change_is_a_one_line_error(arguments: tuple[str, ...], sentence: str) -> None:
     (address,) = free_addresses(1)
     with node("n1", address, bootstrap={"n1": address}) as n1:
         n1.wait_for_leader()
@@ -68,7 +70,7 @@ def test_what_is_refused_is_one_line(arguments: tuple[str, ...], sentence: str) 
     assert len(output.strip().splitlines()) == 1
 
 
-def test_recover_wants_a_data_directory(tmp_path: object) -> None:
+def test_recover_reports_a_directory_without_a_store(tmp_path: object) -> None:
     output = geraft("recover", "--data-dir", str(tmp_path))
     assert output.startswith("exit 1")
     assert "holds no log store: give the data directory of a node" in output

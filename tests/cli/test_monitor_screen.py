@@ -1,4 +1,4 @@
-"""The full screen of geraft monitor: as a function of its state, and once in a terminal with real members."""
+"""The screen of geraft monitor, as a function of its state, and once in a terminal with real members."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ import pytest
 from cli_processes import ForkedCluster, environment, geraft_command
 from cluster_samples import SOUND, gone, measured, node, took
 
-from geraft.cli.monitoring.picture import Look, picture_of
-from geraft.cli.monitoring.screen import HandOver, Leave, Page, Screen
+from geraft.cli.monitoring.picture import ClusterSample, picture_of
+from geraft.cli.monitoring.screen import Quit, Screen, ScreenPage, TransferConfirmed
 from geraft.cli.monitoring.terminal import keys_in
 from geraft.cli.monitoring.view import ASCII_BLOCKS, draw, plot
-from geraft.cli.monitoring.watcher import Event
+from geraft.cli.monitoring.watcher import ClusterEvent
 from geraft.client import Client
 from geraft.testing.cluster import PATIENT, wait_until
 
-BUSY = Look(
+BUSY = ClusterSample(
     12.0,
     [
         node("n1", "leader", commit_index=150, last_log_index=1150, measured=measured(took(2))),
@@ -36,14 +36,14 @@ BUSY = Look(
         node("n3", measured=measured(took(90))),
     ],
 )
-LEADERLESS = Look(
+LEADERLESS = ClusterSample(
     12.0, [gone("n1"), node("n2", leader_id="", explanation="no leader: 1 of 3 voters answers"), gone("n3")]
 )
 
 
-def screen_of(look: Look = BUSY, *keys: str) -> Screen:
+def screen_of(look: ClusterSample = BUSY, *keys: str) -> Screen:
     screen = Screen(seeds=["n1:7001"])
-    screen.take(picture_of(look, SOUND))
+    screen.update(picture_of(look, SOUND))
     for key in keys:
         assert screen.press(key) is None
     return screen
@@ -57,21 +57,21 @@ def ids_in(screen: Screen) -> list[str]:
     return [line[2:4] for line in lines_of(screen) if re.match(r"[> ][! ]n\d ", line)]
 
 
-def test_seventy_columns_have_who_leads_the_members_what_is_wrong_and_the_keys() -> None:
+def test_screen_of_70_columns_shows_leader_members_problems_and_keys() -> None:
     screen = screen_of()
-    screen.events = [Event(1, 0.0, "good", "n1 leads term 4")]
+    screen.events = [ClusterEvent(1, 0.0, "good", "n1 leads term 4")]
     headline, _, heading, *rows = lines_of(screen)
     assert headline == "cluster c: n1 leads term 4, 3 of 3 answer"
     assert {"member", "role", "commits/s", "lag", "write ms"} <= set(re.split(r"\s{2,}", heading.strip()))
     assert rows[0].split()[:2] == [">", "n1"] and "leader" in rows[0]
-    assert rows[2].startswith(" !n3"), "slow: told by a sign as well"
+    assert rows[2].startswith(" !n3"), "a slow member is marked by a character, not by colour alone"
     assert any(line.startswith("n3: a write to its disk takes") for line in rows)
     assert any(line.endswith("  n1 leads term 4") for line in rows)
     assert rows[-1].endswith("t transfer  ? help  q quit") and "s sort" in rows[-1]
 
 
-@pytest.mark.parametrize("look", [BUSY, LEADERLESS, Look(12.0, [gone("n1")])])
-def test_nothing_reaches_beyond_a_terminal_of_any_size_on_any_page(look: Look) -> None:
+@pytest.mark.parametrize("look", [BUSY, LEADERLESS, ClusterSample(12.0, [gone("n1")])])
+def test_every_page_fits_a_terminal_of_any_size(look: ClusterSample) -> None:
     for keys in ("", "?", ["enter"], "t"):
         screen = screen_of(look, *keys)
         for width, height in [(1, 1), (7, 3), (30, 8), (70, 20), (200, 60)]:
@@ -80,32 +80,32 @@ def test_nothing_reaches_beyond_a_terminal_of_any_size_on_any_page(look: Look) -
     assert lines_of(Screen(seeds=["n1:7001"]))[0] == "asking n1:7001 ..."
 
 
-def test_seeds_that_have_never_answered_go_by_their_addresses() -> None:
-    screen = screen_of(Look(12.0, [gone("n1") | {"id": ""}, gone("n2") | {"id": ""}]), "down", "enter")
+def test_silent_seeds_are_shown_by_address() -> None:
+    screen = screen_of(ClusterSample(12.0, [gone("n1") | {"id": ""}, gone("n2") | {"id": ""}]), "down", "enter")
     assert lines_of(screen)[0] == "n2:7001 at n2:7001: unreachable"
     screen.press("escape")
     assert lines_of(screen)[0] == "cluster not known: no leader, 0 of 2 answer"
 
 
-def test_a_low_terminal_has_the_members_rather_than_gaps() -> None:
+def test_low_terminal_shows_members_without_empty_lines() -> None:
     lines = lines_of(screen_of(), 60, 7)
     assert [line[2:4] for line in lines[2:5]] == ["n1", "n2", "n3"] and lines[-1].endswith("q quit")
 
 
-def test_a_wide_terminal_has_every_column() -> None:
+def test_wide_terminal_shows_all_columns() -> None:
     heading = lines_of(screen_of(), 200)[2]
     assert "address" in heading and "snapshot" in heading and "log size" in heading
 
 
-def test_without_a_leader_the_screen_says_why_and_who_is_gone() -> None:
+def test_screen_without_a_leader_shows_the_reason() -> None:
     shown = "\n".join(lines_of(screen_of(LEADERLESS)))
     assert "no leader, 1 of 3 answer" in shown and "no leader: 1 of 3 voters answers" in shown
     assert " !n3" in shown and "unreachable" in shown and "n3: Connection refused" in shown
     screen = screen_of(LEADERLESS, "t")
-    assert screen.question is None and "there is no leader" in lines_of(screen)[-2]
+    assert screen.prompt is None and "there is no leader" in lines_of(screen)[-2]
 
 
-def test_keys_sort_and_the_cursor_stays_with_its_member() -> None:
+def test_sorting_keeps_the_selected_member() -> None:
     screen = screen_of(BUSY, "down")
     assert screen.chosen == "n2" and ids_in(screen) == ["n1", "n2", "n3"]
     while screen.sort != "write ms":
@@ -114,12 +114,12 @@ def test_keys_sort_and_the_cursor_stays_with_its_member() -> None:
     assert "sorted by write ms, from the largest to the smallest" in lines_of(screen)[-2]
     screen.press("r")
     assert ids_in(screen) == ["n1", "n2", "n3"]
-    screen.take(picture_of(Look(13.0, [*BUSY.nodes[:2], gone("n3")]), BUSY))
-    assert ids_in(screen)[-1] == "n3", "what is not known comes last"
+    screen.update(picture_of(ClusterSample(13.0, [*BUSY.nodes[:2], gone("n3")]), BUSY))
+    assert ids_in(screen)[-1] == "n3", "unknown values come last"
 
 
-def test_many_members_scroll_with_the_cursor() -> None:
-    many = Look(12.0, [node("n1", "leader"), *(node(f"m{number}") for number in range(10, 50))])
+def test_table_scrolls_with_the_cursor() -> None:
+    many = ClusterSample(12.0, [node("n1", "leader"), *(node(f"m{number}") for number in range(10, 50))])
     screen = screen_of(many)
     for _ in range(60):
         screen.press("down")
@@ -128,7 +128,7 @@ def test_many_members_scroll_with_the_cursor() -> None:
     assert any("of 41 are shown" in line for line in lines)
 
 
-def test_a_member_is_looked_into() -> None:
+def test_member_page_shows_figures_and_plots() -> None:
     screen = screen_of(BUSY, "down", "down", "enter")
     screen.points = {"n3": [[0.0, 2.0, None, 0.0], [10.0, 90.0, None, 50.0]]}
     shown = "\n".join(lines_of(screen))
@@ -136,38 +136,38 @@ def test_a_member_is_looked_into() -> None:
     assert re.search(r"^log write +median 7\d\.\d ms, 99 % in \d+\.\d ms +\S", shown, re.M)
     assert re.search(r"^lag +1050 entries", shown, re.M)
     screen.press("escape")
-    assert screen.page is Page.MEMBERS
+    assert screen.page is ScreenPage.MEMBERS
 
 
-def test_leadership_is_handed_over_only_after_a_yes_and_what_came_of_it_is_told() -> None:
+def test_transfer_needs_confirmation_and_shows_its_result() -> None:
     screen = screen_of(BUSY, "down", "t")
-    assert "Shall n1 hand over to n2, which lacks 1050 entries?" in lines_of(screen)[-2]
+    assert "Transfer leadership from n1 to n2, which lacks 1050 entries?" in lines_of(screen)[-2]
     assert "y yes" in lines_of(screen)[-1]
     for key in ("x", "enter", "?"):
-        assert screen.press(key) is None and screen.question is not None
-    assert screen.press("n") is None and screen.question is None
+        assert screen.press(key) is None and screen.prompt is not None
+    assert screen.press("n") is None and screen.prompt is None
     screen.press("t")
     screen.press("down")
-    assert screen.press("y") == HandOver("n3")
+    assert screen.press("y") == TransferConfirmed("n3")
     screen.press("t")
-    assert screen.question is None, "one at a time"
-    screen.tell("n3 leads")
+    assert screen.prompt is None, "one transfer at a time"
+    screen.show_transfer_result("n3 leads")
     assert lines_of(screen)[-2] == "n3 leads"
-    assert screen.press("q") == Leave()
+    assert screen.press("q") == Quit()
 
 
-def test_a_question_is_taken_back_when_another_one_leads() -> None:
+def test_transfer_prompt_closes_when_the_leader_changes() -> None:
     screen = screen_of(BUSY, "t")
-    screen.take(picture_of(Look(13.0, [node("n1"), node("n2", "leader", term=5), node("n3")]), BUSY))
-    assert screen.question is None and screen.press("y") is None
+    screen.update(picture_of(ClusterSample(13.0, [node("n1"), node("n2", "leader", term=5), node("n3")]), BUSY))
+    assert screen.prompt is None and screen.press("y") is None
 
 
-def test_bytes_of_a_terminal_are_keys() -> None:
+def test_terminal_codes_are_decoded_into_keys() -> None:
     assert keys_in(b"\x1b[Aq\x1bOB\r\x1b") == ["up", "q", "down", "enter", "escape"]
-    assert keys_in(b"\x1b[15~\x01?") == ["?"], "keys that mean nothing here do nothing"
+    assert keys_in(b"\x1b[15~\x01?") == ["?"], "unknown keys are ignored"
 
 
-def test_a_plot_has_its_top_at_the_largest_value() -> None:
+def test_plot_is_scaled_to_the_largest_value() -> None:
     assert plot([None, 0, 1, 50, 100], ASCII_BLOCKS) == "  _=#"
     assert plot([0, None]) == ""
 
@@ -176,20 +176,20 @@ PROGRAM = """
 import sys
 from rich.console import Console
 from rich.text import Text
-from geraft.cli.monitoring.terminal import Ended, Terminal
+from geraft.cli.monitoring.terminal import Terminal, TerminalClosed
 try:
     with Terminal(Console()) as terminal:
         terminal.show(Text("ready"))
         while "x" not in terminal.keys(0.1):
             pass
         raise ValueError
-except Ended as ended:
+except TerminalClosed as ended:
     sys.exit(ended.exit_code)
 """
 
 
 class Watched:
-    """A program in a terminal of its own, by default `geraft monitor`."""
+    """A program in a pseudo-terminal, by default `geraft monitor`."""
 
     def __init__(self, *arguments: str, program: str = "", term: str = "xterm") -> None:
         self.screen, self.terminal = pty.openpty()
@@ -212,13 +212,13 @@ class Watched:
         os.write(self.screen, keys.encode())
 
     def read(self) -> str:
-        """What was printed since the last `see`, without codes."""
+        """Return the output since the last call of see(), without control codes."""
         while select.select([self.screen], [], [], 0.05)[0]:
             self.printed += os.read(self.screen, 1 << 16)
         return re.sub(r"\x1b\[[0-?]*[ -/]*[@-~]", "", self.printed.decode(errors="replace"))
 
     def see(self, pattern: str, *, keys: str = "") -> str:
-        """Press the keys and block until this is printed, once more if it was before; gives what fits."""
+        """Press the keys, and block until new output matches the pattern. Return the match."""
         self.read()
         self.printed = b""
         self.press(keys)
@@ -226,13 +226,13 @@ class Watched:
         return str(found and found[0])
 
     def end(self) -> int:
-        """Block until it has ended; what it prints is read, or it could not end."""
+        """Block until the program has ended, and read its output meanwhile, as it could not end otherwise."""
         wait_until("the program to end", lambda: [self.read(), self.process.poll()][1] is not None, 30)
         return self.process.returncode
 
     @property
     def is_restored(self) -> bool:
-        """Echo and lines are as they were, the alternate screen was left last, and the cursor is there."""
+        """Whether the terminal has its old mode, left the alternate screen, and shows the cursor."""
         self.read()
         codes = re.findall(rb"\x1b\[\?(1049|25)([hl])", self.printed)
         return termios.tcgetattr(self.terminal) == self.mode and dict(codes) == {b"1049": b"l", b"25": b"h"}
@@ -260,7 +260,7 @@ def watching(*arguments: str, **options: str) -> Iterator[Watched]:
         pytest.param(lambda watched: watched.press("x"), 1, id="exception"),
     ],
 )
-def test_a_terminal_is_given_back_whatever_happens(disturb: Callable[[Watched], None], exit_code: int) -> None:
+def test_terminal_is_restored_after_signals_and_errors(disturb: Callable[[Watched], None], exit_code: int) -> None:
     with watching(program=PROGRAM) as watched:
         watched.see("ready")
         assert not watched.is_restored
@@ -269,7 +269,7 @@ def test_a_terminal_is_given_back_whatever_happens(disturb: Callable[[Watched], 
 
 
 @pytest.mark.slow
-def test_who_lost_the_terminal_ends() -> None:
+def test_process_ends_when_its_terminal_is_closed() -> None:
     with watching(program=PROGRAM) as watched:
         watched.see("ready")
         os.close(watched.terminal)
@@ -278,7 +278,7 @@ def test_who_lost_the_terminal_ends() -> None:
 
 
 @pytest.mark.slow
-def test_the_monitor_shows_members_and_hands_leadership_over(tmp_path: Path) -> None:
+def test_monitor_transfers_leadership_in_a_terminal(tmp_path: Path) -> None:
     with (
         ForkedCluster(2, tmp_path, options=PATIENT) as cluster,
         Client(cluster.addresses, timeout_seconds=20) as client,
@@ -286,8 +286,8 @@ def test_the_monitor_shows_members_and_hands_leadership_over(tmp_path: Path) -> 
     ):
         watched.see(" leads term ")
         term = client.cluster_info().term
-        outcome = r"handed over: n\d leads|was not handed over|not known whether|no leader that"
-        wait_until("leadership is handed over", lambda: watched.see(outcome, keys="ty").endswith("leads"), 90)
+        outcome = r"transferred: n\d leads|was not transferred|outcome of the transfer|no leader that"
+        wait_until("leadership is transferred", lambda: watched.see(outcome, keys="ty").endswith("leads"), 90)
         assert client.cluster_info().term > term
         watched.resize(60, 8)
         cluster.nodes["n2"].kill()
@@ -296,4 +296,4 @@ def test_the_monitor_shows_members_and_hands_leadership_over(tmp_path: Path) -> 
         assert watched.end() == 0 and watched.is_restored
         with watching("--seeds", cluster.members["n1"], term="dumb") as dumb:
             dumb.see("(?s)1 of 2 answer.*1 of 2 answer")
-            assert b"\x1b" not in dumb.printed, "frames, without codes"
+            assert b"\x1b" not in dumb.printed, "a dumb terminal gets plain frames"

@@ -1,4 +1,4 @@
-"""geraft replay with an app that has its state on a disk: in a place of its own, and nothing of the node is touched."""
+"""geraft replay with an app that stores its state on disk: in a place of its own, without changes to the node."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Watched(DatabaseApp):
 
 
 def of_the_node() -> DatabaseApp:
-    """An app that finds the state of the node in the working directory."""
+    """An app that opens the state of the node in the working directory."""
     app = Watched()
     app.keep_beside("n1/snapshots")
     return app
@@ -36,7 +36,7 @@ def replay(factory: str, *arguments: str) -> Result:
 
 @pytest.fixture
 def entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> int:
-    """How many entries n1 holds: a database with ten rows, and two snapshots, behind which the log was cut."""
+    """Number of entries of n1, which has a database with ten rows, two snapshots and a truncated log."""
     monkeypatch.chdir(tmp_path)
     closed.clear()
     (address,) = free_addresses(1)
@@ -56,17 +56,17 @@ def rows_of(path: str) -> list[tuple[int]]:
         return database.execute("select a from t").fetchall()
 
 
-def test_the_tables_of_any_entry_are_written_to_a_file(entries: int) -> None:
+def test_replay_saves_a_database_after_any_entry(entries: int) -> None:
     data = Path("n1/data.db").read_bytes()
     for last, count in ((entries, 10), (entries - 1, 9), (entries - 2, 8)):
         done = replay(f"{__name__}:Watched", "--to", str(last), "--snapshot-to", "then.db")
         assert done.exit_code == 0 and "on the snapshot of entry" in done.output, done.output
         assert rows_of("then.db") == [(number,) for number in range(1, count + 1)]
     assert Path("n1/data.db").read_bytes() == data
-    assert len(closed) == 3 and not any(map(Path.exists, map(Path, closed))), "nothing is left of the replay"
+    assert len(closed) == 3 and not any(map(Path.exists, map(Path, closed))), "the replay removes its files"
 
 
-def test_the_state_of_a_node_is_not_replayed_over(entries: int) -> None:
+def test_replay_rejects_an_app_with_the_state_of_a_node(entries: int) -> None:
     done = replay(f"{__name__}:of_the_node")
     assert done.exit_code and "found the state of a node" in str(done.output) + str(done.exception), done.output
     assert len(closed) == 1

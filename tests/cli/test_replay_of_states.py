@@ -1,4 +1,4 @@
-"""The log has what a majority made of its state: a replay tells where it comes to something else."""
+"""geraft replay compares its state with the state hashes in the log."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from geraft.testing.cluster import free_addresses, wait_until
 
 
 class Forgetful(KeyValueApp):
-    """Another version of the app, which does not do what the first one did with entry 30."""
+    """Another version of the app, which ignores entry 30."""
 
     def process_write(self, request: bytes, entry_index: int) -> bytes:
         return b"" if entry_index == 30 else super().process_write(request, entry_index)  # type: ignore[return-value]
@@ -38,7 +38,7 @@ def place(tmp_path: Path) -> Path:
 
         write_until("a state after entry 30 was compared", lambda: agreed_at() > 30)
         index = agreed_at()
-        write_until("an entry says what it was", lambda: raft.checked_at > index)
+        write_until("an entry says what it was", lambda: raft.last_check_index > index)
     return tmp_path
 
 
@@ -49,10 +49,8 @@ def run(*arguments: str) -> str:
 
 
 @pytest.mark.slow
-def test_a_replay_tells_whether_it_comes_to_the_same(place: Path) -> None:
-    assert "the states are compared; a majority had" in run("log", "dump", str(place))
-    assert "the state is what a majority of the cluster had, up to" in run(
-        "replay", str(place), "geraft.kv:KeyValueApp"
-    )
+def test_replay_reports_states_that_differ_from_the_cluster(place: Path) -> None:
+    assert "state hashes are compared; a majority had" in run("log", "dump", str(place))
+    assert "the state is that of a majority of the cluster, up to" in run("replay", str(place), "geraft.kv:KeyValueApp")
     told = run("replay", str(place), f"{__name__}:Forgetful")
-    assert "the state is not what a majority of the cluster had: it differs at entry" in told
+    assert "the state differs from that of a majority of the cluster at entry" in told

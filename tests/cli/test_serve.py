@@ -1,20 +1,23 @@
-"""geraft serve: one node in a process of its own, from its first line to its end."""
+"""geraft serve: one node in a process of its own, from its start to its end."""
 
 from __future__ import annotations
 
 import json
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from cli_processes import Command, assert_one_line, environment, geraft_command, ready_line, serving
 from click.testing import CliRunner
 
+from geraft import MemoryStorage, RaftNode, to_raft_app
 from geraft.cli import main
 from geraft.cli.cluster import free_addresses
-from geraft.cli.serve import Stopping
+from geraft.cli.serve import StopRequest, describe_readiness
 from geraft.client import Client
+from geraft.kv import KeyValueApp
 from geraft.opening import open as opened
 from geraft.storage import LOG_NAMES
 from geraft.structures import Structures
@@ -24,7 +27,7 @@ pytestmark = pytest.mark.slow  # real nodes are started and asked from the comma
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_it_says_one_line_and_stops_cleanly(tmp_path: Path, number: signal.Signals) -> None:
+def test_serve_prints_one_line_and_stops_on_a_signal(tmp_path: Path, number: signal.Signals) -> None:
     (address,) = free_addresses(1)
     command = geraft_command("serve", "--id", "n1", "--bootstrap", f"n1={address}", "--data-dir", str(tmp_path / "n1"))
     with subprocess.Popen(
@@ -37,15 +40,15 @@ def test_it_says_one_line_and_stops_cleanly(tmp_path: Path, number: signal.Signa
     assert (process.returncode, stdout, stderr) == (0, "", "")
 
 
-def test_a_signal_is_heard_whatever_it_interrupts() -> None:
-    stopping = Stopping()
-    with stopping._event._cond:  # type: ignore[attr-defined]  # as its own thread has it now and then
+def test_stop_request_does_not_deadlock_in_a_signal_handler() -> None:
+    stopping = StopRequest()
+    with stopping._event._cond:  # type: ignore[attr-defined]  # the interrupted thread may hold this lock
         stopping.ask()
-        stopping.ask()  # as when a terminal and a parent both send one
+        stopping.ask()  # a terminal and a parent process may both send a signal
     assert stopping.wait(20)
 
 
-def test_a_node_that_waits_for_its_cluster_ends_when_told_to(tmp_path: Path) -> None:
+def test_joining_node_stops_on_a_signal(tmp_path: Path) -> None:
     nobody, address = free_addresses(2)
     command = geraft_command(
         "serve", "--id", "n4", "--listen", address, "--join", nobody, "--data-dir", str(tmp_path / "n4")
@@ -55,14 +58,13 @@ def test_a_node_that_waits_for_its_cluster_ends_when_told_to(tmp_path: Path) -> 
     ) as process:
         wait_until("it has its store", lambda: any(tmp_path.glob("n4/log.*")))
         process.terminate()
-        stdout, stderr = process.communicate(timeout=15)  # it would wait for the cluster for half a minute
+        stdout, stderr = process.communicate(timeout=15)  # the node waits 30 s for the cluster
     assert (process.returncode, stdout, stderr) == (0, "", "")
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("storage", LOG_NAMES)
-def test_it_keeps_what_it_was_given_over_a_restart_without_the_list(
-    tmp_path: Path, geraft: Command, storage: str
-) -> None:
+def test_restart_without_bootstrap_keeps_the_data(tmp_path: Path, geraft: Command, storage: str) -> None:
     if storage == "rocksdb":
         pytest.importorskip("rocksdict")
     (address,) = free_addresses(1)
@@ -91,7 +93,7 @@ def test_it_keeps_what_it_was_given_over_a_restart_without_the_list(
         ("heartbeat_interval_seconds=0.5", 1, "must be at least four times heartbeat_interval_seconds"),
     ],
 )
-def test_a_setting_that_can_not_be_is_refused_before_anything_is_made(
+def test_invalid_setting_is_rejected_before_files_are_created(
     tmp_path: Path, geraft: Command, setting: str, code: int, said: str
 ) -> None:
     (address,) = free_addresses(1)
@@ -103,7 +105,7 @@ def test_a_setting_that_can_not_be_is_refused_before_anything_is_made(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_advertise_and_listen_name_this_node_in_the_list(tmp_path: Path, geraft: Command) -> None:
+def test_advertised_address_is_added_to_the_bootstrap_list(tmp_path: Path, geraft: Command) -> None:
     (address,) = free_addresses(1)
     port = address.rpartition(":")[2]
     others = free_addresses(1)[0]
@@ -116,7 +118,7 @@ def test_advertise_and_listen_name_this_node_in_the_list(tmp_path: Path, geraft:
         assert address in done.stdout and others in done.stdout
 
 
-def test_a_second_node_on_the_same_data_is_refused(tmp_path: Path, geraft: Command) -> None:
+def test_second_node_on_the_same_data_is_rejected(tmp_path: Path, geraft: Command) -> None:
     first, second = free_addresses(2)
     with serving("--id", "n1", "--bootstrap", f"n1={first}", "--data-dir", str(tmp_path)) as process:
         ready_line(process)
@@ -126,7 +128,7 @@ def test_a_second_node_on_the_same_data_is_refused(tmp_path: Path, geraft: Comma
     assert str(tmp_path) in done.stderr
 
 
-def test_a_taken_port_is_refused(tmp_path: Path, geraft: Command) -> None:
+def test_port_in_use_is_a_one_line_error(tmp_path: Path, geraft: Command) -> None:
     (address,) = free_addresses(1)
     with serving("--id", "n1", "--bootstrap", f"n1={address}", "--data-dir", str(tmp_path / "n1")) as process:
         ready_line(process)
@@ -137,8 +139,8 @@ def test_a_taken_port_is_refused(tmp_path: Path, geraft: Command) -> None:
 
 
 @pytest.mark.slow
-def test_the_state_of_another_app_is_refused(tmp_path: Path, geraft: Command) -> None:
-    """As of a script, whose directory somebody serves without --app."""
+def test_state_of_another_app_is_rejected(tmp_path: Path, geraft: Command) -> None:
+    """The directory of a program with structures is served without --app."""
     (address,) = free_addresses(1)
     place = str(tmp_path / "n1")
     with opened(place, Structures, id="n1", members={"n1": address}) as structures:
@@ -148,10 +150,10 @@ def test_the_state_of_another_app_is_refused(tmp_path: Path, geraft: Command) ->
         refused = geraft(*verb)
         assert refused.returncode == 1
         assert_one_line(refused.stderr)
-        assert f"can't take the state in {place}, so it is of another one" in refused.stderr
+        assert f"can't load the state in {place}. If it belongs to another app" in refused.stderr
 
 
-def test_it_stops_when_the_process_that_started_it_is_gone() -> None:
+def test_serve_stops_when_stdin_closes() -> None:
     (address,) = free_addresses(1)
     arguments = ["--id", "n1", "--bootstrap", f"n1={address}", "--storage", "memory"]
     with serving(*arguments, "--until-stdin-closes") as process:
@@ -161,7 +163,7 @@ def test_it_stops_when_the_process_that_started_it_is_gone() -> None:
         assert process.wait(timeout=30) == 0
 
 
-def test_another_storage_beside_the_log_that_is_there_is_refused(tmp_path: Path, geraft: Command) -> None:
+def test_second_log_of_another_storage_is_rejected(tmp_path: Path, geraft: Command) -> None:
     (tmp_path / "log.db").touch()
     refused = geraft("serve", "--id", "n1", "--data-dir", str(tmp_path), "--storage", "file")
     assert refused.returncode == 2
@@ -187,11 +189,11 @@ def nothing(): return "no app"
 """
 
 
-def test_it_runs_an_app_of_the_users_own(tmp_path: Path) -> None:
+def test_serve_runs_an_app_of_the_user(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(COUNTER)
     (address,) = free_addresses(1)
     arguments = ["--id", "n1", "--bootstrap", f"n1={address}", "--data-dir", "n1", "--app", "own:Counter"]
-    for total in (b"5", b"10"):  # the second time over what the first one left
+    for total in (b"5", b"10"):  # the second node continues with the data of the first one
         with serving(*arguments, directory=tmp_path) as process:
             ready_line(process)
             with Client(address, timeout_seconds=20) as client:
@@ -205,16 +207,16 @@ def test_it_runs_an_app_of_the_users_own(tmp_path: Path) -> None:
         ("own", 2, "not of the form module:name"),
         ("nowhere:App", 2, "No module named 'nowhere'"),
         ("own:App", 2, "has no attribute 'App'"),
-        ("own:COUNT", 2, "which makes no app"),
+        ("own:COUNT", 2, "not a class or function"),
         ("own:nothing", 1, "no ReplicatedObject, SimpleRaftApp or RaftApp"),
-        ("own.py:Counter", 2, "go to its directory, and say own:Counter"),
-        ("../site/own.py:Counter", 2, "go to its directory, and say own:Counter"),
+        ("own.py:Counter", 2, "change to its directory and use own:Counter"),
+        ("../site/own.py:Counter", 2, "change to its directory and use own:Counter"),
         ("broken:App", 2, "can't be imported: SyntaxError: "),
         ("failing:App", 2, "/failing.py, line 3)"),
         ("own:picky", 1, "the app can't be made: TypeError: "),
     ],
 )
-def test_an_app_that_is_none_is_refused(
+def test_invalid_app_is_a_one_line_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, geraft: Command, app: str, code: int, said: str
 ) -> None:
     (tmp_path / "own.py").write_text(COUNTER + "COUNT = 3\ndef picky(size): ...\n")
@@ -225,3 +227,16 @@ def test_an_app_that_is_none_is_refused(
     assert refused.returncode == code
     assert_one_line(refused.stderr)
     assert said in refused.stderr
+
+
+def test_rejected_node_is_not_reported_as_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys.modules[describe_readiness.__module__], "PEER_ANSWER_SECONDS", 30.0)
+    first, second = free_addresses(2)
+
+    def node(id: str, members: dict[str, str]) -> RaftNode:
+        return RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), id=id, bootstrap=members)
+
+    with node("n1", {"n1": first}) as founder, node("n2", {"n1": first, "n2": second}) as stranger:
+        assert describe_readiness([founder], first) == f"is ready on {first}"
+        told = describe_readiness([stranger], second)
+    assert told.startswith(f"runs on {second}, but the cluster rejects it (node n1 belongs to cluster ")

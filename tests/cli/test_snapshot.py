@@ -1,4 +1,4 @@
-"""geraft snapshot, against a node of this process."""
+"""geraft snapshot, against a node in this process."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def node() -> Iterator[RaftNode]:
         yield node
 
 
-def test_a_snapshot_is_made_and_its_index_told(node: RaftNode) -> None:
+def test_snapshot_prints_its_index(node: RaftNode) -> None:
     node.apply(commands.put("a", b"1"), timeout_seconds=30.0)
     result = CliRunner().invoke(main, ["snapshot", node.address])
     assert result.exit_code == 0, result.output
@@ -30,7 +30,7 @@ def test_a_snapshot_is_made_and_its_index_told(node: RaftNode) -> None:
     assert result.output == f"{node.address} holds a snapshot of entry {index}\n"
 
 
-def test_a_node_that_can_not_make_one_says_why(node: RaftNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_snapshot_prints_the_reason(node: RaftNode, monkeypatch: pytest.MonkeyPatch) -> None:
     def snapshot(*_: object) -> bytes:
         raise OSError("no space left")
 
@@ -41,7 +41,7 @@ def test_a_node_that_can_not_make_one_says_why(node: RaftNode, monkeypatch: pyte
     assert "no space left" in result.output
 
 
-def test_an_address_where_nobody_listens_is_an_error_in_one_line() -> None:
+def test_snapshot_of_an_unreachable_node_is_an_error() -> None:
     result = CliRunner().invoke(main, ["snapshot", free_addresses(1)[0], "--timeout", "1"])
     assert result.exit_code == 1
     assert "Traceback" not in result.output

@@ -1,4 +1,4 @@
-"""geraft status: every node is shown, also one that does not answer."""
+"""geraft status and monitor with nodes that do not answer."""
 
 from __future__ import annotations
 
@@ -17,17 +17,20 @@ from geraft.testing.cluster import PATIENT, wait_until, write_surely
 pytestmark = pytest.mark.slow  # real nodes are started and asked from the command line
 
 
-def test_a_table_and_json_of_three_nodes_one_of_them_dead(geraft: Command, tmp_path: Path) -> None:
+@pytest.mark.essential
+def test_status_shows_all_nodes_including_a_dead_one(geraft: Command, tmp_path: Path) -> None:
     with ForkedCluster(3, tmp_path, options=PATIENT) as cluster:
         with Client(cluster.addresses, timeout_seconds=20) as client:
             write_surely(client, "a", b"b")
-            wait_until("n1 has heard of it", lambda: client.status(cluster.members["n1"]).commit_index >= 1)
+            wait_until(
+                "n1 knows that the write is committed", lambda: client.status(cluster.members["n1"]).commit_index >= 1
+            )
         cluster.nodes["n2"].kill()
 
         done = geraft("status", "--json", "--seeds", cluster.members["n1"], "--timeout", "10")
         assert done.returncode == 0
         nodes = {node["id"]: node for node in json.loads(done.stdout)["nodes"]}
-        assert nodes.keys() == {"n1", "n2", "n3"}, "a seed that answers knows the others"
+        assert nodes.keys() == {"n1", "n2", "n3"}, "a seed that answers reports the others"
         assert {node["address"] for node in nodes.values()} == set(cluster.addresses)
         assert nodes["n2"]["error"]
         assert nodes["n1"]["commit_index"] >= 1
@@ -40,14 +43,14 @@ def test_a_table_and_json_of_three_nodes_one_of_them_dead(geraft: Command, tmp_p
         assert cluster.members["n2"] in dead and "unreachable" in dead
 
 
-def test_with_a_member_down_verbs_go_on_and_without_a_quorum_the_check_fails(geraft: Command, tmp_path: Path) -> None:
+def test_status_check_fails_only_without_a_quorum(geraft: Command, tmp_path: Path) -> None:
     with ForkedCluster(3, tmp_path, options=PATIENT) as cluster:
         seeds = ("--seeds", cluster.members["n1"], "--timeout", "5")
         wait_until("a leader has a quorum", lambda: run_here("status", "--check", *seeds).returncode == 0)
         cluster.nodes["n3"].kill()
         done = run_here("config", "set", "phi_threshold=9", *seeds)
         assert sorted(line.split()[0] for line in done.stdout.splitlines()) == ["n1", "n2"]
-        assert done.returncode == 1 and "not changed on those that did not answer: n3 at" in done.stderr
+        assert done.returncode == 1 and "not changed on nodes that did not answer: n3 at" in done.stderr
         done = run_here("config", "get", "phi_threshold", *seeds)
         assert done.stdout == "phi_threshold = 9\n" and done.returncode == 1 and "n3 at" in done.stderr
         wait_until("the two go on", lambda: run_here("status", "--check", *seeds).returncode == 0)
@@ -58,10 +61,10 @@ def test_with_a_member_down_verbs_go_on_and_without_a_quorum_the_check_fails(ger
             return done.returncode == 1 and "no leader has a quorum" in done.stderr
 
         wait_until("one of three is no quorum", refused)
-        assert run_here("status", *seeds).returncode == 0, "it answers"
+        assert run_here("status", *seeds).returncode == 0, "a node still answers"
 
 
-def test_the_monitor_prints_frames_into_a_pipe_until_it_is_closed(tmp_path: Path) -> None:
+def test_monitor_prints_frames_until_the_pipe_closes(tmp_path: Path) -> None:
     with ForkedCluster(1, tmp_path) as cluster:
         command = geraft_command("monitor", "--interval", "0.1", "--seeds", cluster.members["n1"])
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment()) as watching:
@@ -69,13 +72,13 @@ def test_the_monitor_prints_frames_into_a_pipe_until_it_is_closed(tmp_path: Path
             headlines = 0
             while headlines < 3:
                 line = watching.stdout.readline()
-                assert line, "it ended"
+                assert line, "the monitor ended"
                 headlines += line.startswith(b"cluster ")
             watching.stdout.close()
             assert watching.wait(30) == 1 and watching.stderr.read() == b""
 
 
-def test_a_narrow_monitor_does_without_rates_before_it_folds_names() -> None:
+def test_narrow_monitor_leaves_out_rates_first() -> None:
     node = {
         "id": "a-node-of-some-length",
         "address": "10.0.0.1:7001",

@@ -1,15 +1,15 @@
-"""Members are asked side by side, and none that is silent holds up the others."""
+"""StatusPoller asks members in parallel, and a silent member does not delay the others."""
 
 from __future__ import annotations
 
 import threading
 from typing import Any
 
-from geraft.cli.monitoring.watcher import Answers
+from geraft.cli.monitoring.watcher import StatusPoller
 from geraft.testing.cluster import wait_until
 
 
-def test_a_member_that_takes_its_time_is_shown_as_it_was_until_it_answers_or_fails() -> None:
+def test_poller_returns_the_last_answer_of_a_slow_member() -> None:
     may_answer = threading.Event()
     may_answer.set()
     asked: list[str] = []
@@ -19,15 +19,16 @@ def test_a_member_that_takes_its_time_is_shown_as_it_was_until_it_answers_or_fai
         assert may_answer.wait(60)
         return {"address": address, "role": "follower", "commit_index": len(asked)}
 
-    answers = Answers(ask, patience_seconds=0.05)
+    poller = StatusPoller(ask, patience_seconds=0.05)
     try:
-        wait_until("its first answer", lambda: answers.of("n1:7001").get("commit_index") == 1)
+        wait_until("its first answer", lambda: poller.poll("n1:7001").get("commit_index") == 1)
         may_answer.clear()
-        assert [answers.of("n1:7001")["commit_index"] for _ in range(3)] == [1, 1, 1], "what it said last"
-        assert answers.of("n2:7001") == {"address": "n2:7001", "error": "no answer yet"}
-        assert sorted(asked) == ["n1:7001", "n1:7001", "n2:7001"], "one question at a time"
+        assert [poller.poll("n1:7001")["commit_index"] for _ in range(3)] == [1, 1, 1], "its last answer"
+        assert poller.poll("n2:7001") == {"address": "n2:7001", "error": "no answer yet"}
+        wait_until("a thread asks n2", lambda: "n2:7001" in asked)
+        assert sorted(asked) == ["n1:7001", "n1:7001", "n2:7001"], "one request at a time"
         may_answer.set()
-        wait_until("both answers", lambda: all("role" in answers.of(each) for each in ("n1:7001", "n2:7001")))
+        wait_until("both answers", lambda: all("role" in poller.poll(each) for each in ("n1:7001", "n2:7001")))
     finally:
         may_answer.set()
-        answers.close()
+        poller.close()

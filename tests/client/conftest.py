@@ -1,4 +1,4 @@
-"""What the tests of the client share."""
+"""Fixtures of the client tests."""
 
 from __future__ import annotations
 
@@ -21,10 +21,9 @@ class PatientDialer(Dialer):
 
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A server that is late is waited for, 20 s: it is not passed over, and what it was sent is not sent once more.
+    """Let clients wait 20 s for a server that is late, instead of asking another one or sending the call again.
 
-    So what comes to which server does not depend on how busy the machine is, and to wait for one that never answers
-    takes longer than a busy machine may need. For clients with 30 s.
+    So the requests that each server gets do not depend on the load of the machine. For clients with a timeout of 30 s.
     """
     monkeypatch.setattr(gateway, "Dialer", PatientDialer)
     monkeypatch.setattr(gateway, "POLL_SECONDS", 60.0)

@@ -1,7 +1,7 @@
-"""Raises into a call at each point at which a signal handler can, one after the other.
+"""Raises an exception at each point of a call at which a signal handler can, one after the other.
 
 CPython runs signal handlers between two instructions: after a call has returned, where a function begins, and where a
-loop goes back. A real signal would have to hit moments of 100 ns; this visits each of them.
+loop goes back. A real signal would have to hit moments of 100 ns; this module tries all of them.
 """
 
 from __future__ import annotations
@@ -25,12 +25,13 @@ Trace = Callable[[FrameType, str, Any], Any]
 
 
 class Interrupted(Exception):
-    """As the soft time limit of a task queue, or KeyboardInterrupt."""
+    """An exception of a signal handler, such as the soft time limit of a task queue, or KeyboardInterrupt."""
 
 
 @cache
 def handlers_of(code: CodeType) -> Callable[[int], int | None]:
-    """For an instruction: where the interpreter goes on if it raises, None if out of the function."""
+    """Return a function from an instruction that raises to the instruction of its handler; None if the exception leaves
+    the code."""
     table = dis._parse_exception_table(code)  # type: ignore[attr-defined]  # there is no public one
 
     def handler(at: int) -> int | None:
@@ -41,11 +42,11 @@ def handlers_of(code: CodeType) -> Callable[[int], int | None]:
 
 @contextmanager
 def interrupted_at(point: int) -> Iterator[list[str]]:
-    """Raise Interrupted at that point, counted from 0, of what the caller runs of geraft.
+    """Raise Interrupted at that point of geraft's code that the caller runs, counted from 0.
 
-    In a patched process others run beside it in this thread; one of the node's that is hit ends the node.
+    In a patched process other greenlets run in the same thread. If one of the node is hit, the node ends.
 
-    Gives a list, which has the place once it was reached.
+    Yields a list, which contains the place once it was reached.
     """
     reached: list[str] = []
     left = point
@@ -58,7 +59,7 @@ def interrupted_at(point: int) -> Iterator[list[str]]:
             nonlocal last, left
             if event == "opcode" and not reached:
                 here = frame.f_lasti
-                # Here the exception comes from the instruction after; it must meet who would catch it before.
+                # Here the exception is raised by the next instruction, which must have the same handler.
                 if instructions[last] in AFTER and handlers(last) == handlers(here):
                     if left == 0:
                         reached.append(f"{frame.f_code.co_qualname}, line {frame.f_lineno}")

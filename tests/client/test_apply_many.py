@@ -1,4 +1,4 @@
-"""Many commands with one call: each has its answer, in order, whoever is asked, and whoever leads."""
+"""apply_many: each command has its answer, in order, on any node or client, and during leader changes."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ VERY_PATIENT = Config(acceptable_pause_seconds=10.0)
 
 
 @pytest.mark.slow
-def test_each_has_its_answer_wherever_they_are_handed_in(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(many, "PORTION_COMMANDS", 30)
+def test_apply_many_returns_one_answer_per_command_on_nodes_and_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(many, "BATCH_COMMANDS_MAX", 30)
     with cluster(3, VERY_PATIENT) as nodes, ExitStack() as stack:
         addresses = [node.address for node in nodes]
         clients = [stack.enter_context(Client(addresses, exactly_once=once)) for once in (False, True)]
@@ -39,7 +39,7 @@ def test_each_has_its_answer_wherever_they_are_handed_in(monkeypatch: pytest.Mon
 
 
 @pytest.mark.slow
-def test_each_is_done_once_though_leadership_goes_round() -> None:
+def test_apply_many_applies_each_command_once_during_leader_changes() -> None:
     with cluster(3) as nodes, Client([node.address for node in nodes], exactly_once=True) as client:
         ended = threading.Event()
 
@@ -62,7 +62,7 @@ def test_each_is_done_once_though_leadership_goes_round() -> None:
         assert sorted(nodes[0].read(b"", timeout_seconds=60.0).split()) == sorted(sent)
 
 
-def test_what_can_not_be_written_is_refused_before_anything_is() -> None:
+def test_apply_many_rejects_invalid_commands_before_any_write() -> None:
     node = single()
     with pytest.raises(NodeStopped):
         node.apply_many([b"a"])

@@ -1,4 +1,4 @@
-"""Stubs of the user's own, over a channel that follows the leader. Runs in a patched process, too."""
+"""Stubs of a user's service over a channel that follows the leader. The tests also run in a patched process."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PATIENT = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5, 
 
 
 class Host:
-    """A node, and beside it example.Host, whose methods tell on which server they run."""
+    """A node, and a service example.Host beside it, whose methods return the server on which they run."""
 
     def __init__(self, id: str, voters: dict[str, str]) -> None:
         self.id = id.encode()
@@ -92,12 +92,15 @@ class Cluster:
         return next(iter(self.hosts.values())).node.wait_for_leader(30)
 
     def move(self) -> str:
-        """Let another one lead; gives its id."""
+        """Transfer leadership to another node, and return its id."""
         old = self.leader
-        self.hosts[old].node.transfer_leadership(timeout_seconds=30)
-        wait_until(
-            "all know the new leader", lambda: all(host.node.wait_for_leader(30) != old for host in self.hosts.values())
-        )
+
+        def moved() -> bool:
+            if self.hosts[old].node.status().role == "leader":
+                self.hosts[old].node.transfer_leadership(timeout_seconds=30)  # may fail on a busy machine
+            return all(host.node.wait_for_leader(30) != old for host in self.hosts.values())
+
+        wait_until("all know the new leader", moved, 60)
         return self.leader
 
 
@@ -124,7 +127,7 @@ def code_of(call: Any) -> grpc.StatusCode:
 
 
 @pytest.mark.slow
-def test_each_kind_of_call_goes_where_the_leader_is_and_moves_with_it(
+def test_all_kinds_of_channel_calls_follow_the_leader(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("geraft.client.gateway.POLL_SECONDS", 0.05)
@@ -141,7 +144,7 @@ def test_each_kind_of_call_goes_where_the_leader_is_and_moves_with_it(
         assert list(talk) == [leader + b" a", leader + b" b"]
 
 
-def test_a_client_that_has_rested_asks_who_leads_now(
+def test_idle_client_looks_for_the_leader_before_a_channel_call(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("geraft.client.gateway.POLL_SECONDS", 0.01)
@@ -153,7 +156,7 @@ def test_a_client_that_has_rested_asks_who_leads_now(
         cluster.move()
 
 
-def test_who_answers_unavailable_is_asked_no_more_without_a_look_at_who_leads(
+def test_unavailable_server_is_not_called_again_before_a_leader_check(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("geraft.client.gateway.POLL_SECONDS", 60.0)
@@ -170,7 +173,7 @@ def test_who_answers_unavailable_is_asked_no_more_without_a_look_at_who_leads(
 
 
 @pytest.mark.slow
-def test_a_leader_that_has_died_is_not_waited_for() -> None:
+def test_channel_call_does_not_wait_for_a_dead_leader() -> None:
     with ExitStack() as stack:
         cluster = Cluster(stack)
         client = stack.enter_context(Client(cluster.voters.values()))
@@ -186,7 +189,7 @@ class Signed(grpc.UnaryUnaryClientInterceptor):  # type: ignore[type-arg]
         return continuation(client_call_details, "signed " + request)
 
 
-def test_interceptors_and_what_stubs_pass_are_taken(cluster: Cluster, client: Client) -> None:
+def test_channel_supports_interceptors_and_stub_options(cluster: Cluster, client: Client) -> None:
     channel = grpc.intercept_channel(client.channel(), Signed())
     ask = channel.unary_unary(
         "/example.Host/Ask", request_serializer=str.encode, response_deserializer=bytes.decode, _registered_method=True
@@ -199,7 +202,7 @@ def test_interceptors_and_what_stubs_pass_are_taken(cluster: Cluster, client: Cl
         cluster.hosts[cluster.leader].refuses = False
 
 
-def test_requests_are_made_in_the_callers_hub_and_an_interrupted_wait_misses_nothing(
+def test_stream_requests_run_in_the_callers_hub_and_interrupted_reads_lose_nothing(
     cluster: Cluster, client: Client
 ) -> None:
     if not monkey.is_module_patched("threading"):
@@ -222,7 +225,7 @@ def test_requests_are_made_in_the_callers_hub_and_an_interrupted_wait_misses_not
     assert talk.code() is grpc.StatusCode.OK
 
 
-def test_a_stream_that_is_let_go_of_ends(cluster: Cluster, client: Client) -> None:
+def test_garbage_collected_stream_is_cancelled(cluster: Cluster, client: Client) -> None:
     ended = cluster.hosts[cluster.leader].ended
     ended.clear()
     for _ in client.channel().unary_stream("/example.Host/Watch")(b""):
@@ -231,7 +234,7 @@ def test_a_stream_that_is_let_go_of_ends(cluster: Cluster, client: Client) -> No
     wait_until("the server knows that nobody listens", lambda: ended)
 
 
-def test_a_call_blocks_only_its_greenlet_patched_or_not(cluster: Cluster, client: Client) -> None:
+def test_channel_call_blocks_only_its_greenlet(cluster: Cluster, client: Client) -> None:
     slow = client.channel().unary_unary("/example.Host/Slow")
     call = gevent.spawn(slow, b"x", timeout=20)
     for _ in range(30):
@@ -242,7 +245,7 @@ def test_a_call_blocks_only_its_greenlet_patched_or_not(cluster: Cluster, client
     assert call.get(timeout=20) == b"x"
 
 
-def test_a_stream_ends_with_its_channel_and_the_client_goes_on(cluster: Cluster, client: Client) -> None:
+def test_closing_a_channel_ends_its_streams_but_not_the_client(cluster: Cluster, client: Client) -> None:
     with client.channel() as channel:
         updates = channel.unary_stream("/example.Host/Watch")(b"")
         assert next(updates) == next(updates) == cluster.leader.encode()
@@ -255,7 +258,7 @@ def test_a_stream_ends_with_its_channel_and_the_client_goes_on(cluster: Cluster,
 
 
 @pytest.mark.slow
-def test_without_a_leader_a_call_fails_soon_and_one_that_waits_for_it_waits() -> None:
+def test_channel_call_without_leader_fails_soon_unless_wait_for_ready() -> None:
     with Client(free_addresses(1)) as client:
         ask = client.channel().unary_unary("/example.Host/Ask")
         assert code_of(lambda: ask(b"")) is grpc.StatusCode.UNAVAILABLE

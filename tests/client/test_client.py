@@ -1,4 +1,4 @@
-"""The client against servers that say who leads, over real gRPC."""
+"""The client against servers that announce a leader, over real connections."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ sys.path.insert(0, str(Path(__file__).parent.parent / "transport"))
 from transport_harness import Peer, wait_until
 
 from geraft import kv
-from geraft.calls.requests import CallKind, Consistency, in_ms
+from geraft.calls.requests import CallKind, Consistency, timeout_in_ms
 from geraft.client import Client
 from geraft.client.gateway import parse_seeds
-from geraft.client.retry import doubled
+from geraft.client.retry import exponential_pause
 from geraft.errors import (
     ConfigError,
     GeraftError,
@@ -42,7 +42,7 @@ from geraft.threads.waiters import TIMEOUT_SECONDS_MAX, finish
 
 
 class Cluster:
-    """Three servers, one of which answers; the others name it."""
+    """Three servers, one of which leads; the others answer with its address."""
 
     def __init__(self) -> None:
         self.peers = {id: Peer(id) for id in ("n1", "n2", "n3")}
@@ -82,9 +82,10 @@ def assert_fails(
     *parts: str,
     late: tuple[type[GeraftError], ...] = (NoLeader, Unreachable),
 ) -> None:
-    """The call raises this, and says all of that, when its time is up.
+    """Check that the call raises an error of this kind with these texts when its time is up.
 
-    If a server was too slow for the last question before, it raises one of `late`, or says less: it is made again.
+    If a server was late with its last answer, the error may be one of `late`, or have fewer texts: then the call is
+    repeated.
     """
     for _ in range(10):
         with pytest.raises((kind, *late)) as caught:
@@ -97,7 +98,7 @@ def assert_fails(
 # Calls and their answers
 
 
-def test_a_client_that_nobody_holds_closes_its_connections(cluster: Cluster) -> None:
+def test_garbage_collected_client_closes_its_connections(cluster: Cluster) -> None:
     client = Client(cluster.seeds, 30.0)
     client.read(b"r")
     gateway = client._gateway
@@ -110,8 +111,8 @@ def test_a_client_that_nobody_holds_closes_its_connections(cluster: Cluster) -> 
     wait_until(lambda: gateway.closed and not gateway._connections)
 
 
-def test_pauses_double_up_to_a_limit_for_as_long_as_anybody_waits() -> None:
-    assert [doubled(0.02, times, 0.25) for times in (0, 1, 3, 4, 5000)] == [0.02, 0.04, 0.16, 0.25, 0.25]
+def test_retry_pauses_double_up_to_a_limit() -> None:
+    assert [exponential_pause(0.02, times, 0.25) for times in (0, 1, 3, 4, 5000)] == [0.02, 0.04, 0.16, 0.25, 0.25]
 
 
 @pytest.mark.usefixtures("patient")
@@ -126,11 +127,11 @@ def test_writes_and_reads_reach_the_leader_from_any_seed(cluster: Cluster) -> No
     assert not cluster.peers["n2"].calls and not cluster.peers["n3"].calls
     assert [call.kind for call in leader.calls[:2]] == [CallKind.APPLY, CallKind.COMMIT]
     assert [call.consistency for call in leader.calls[2:4]] == [Consistency.LINEARIZABLE, Consistency.LEASE]
-    assert all(call.forwarded for call in leader.calls)  # the leader itself was meant
+    assert all(call.forwarded for call in leader.calls)  # they were addressed to the leader itself
 
 
-def test_a_query_is_never_written(cluster: Cluster) -> None:
-    """kv.get("a") has the bytes of a command that empties a, and kv.list_pairs("a") of one that deletes it."""
+def test_client_refuses_to_apply_a_query(cluster: Cluster) -> None:
+    """kv.get("a") has the bytes of a command that clears a, and kv.list_pairs("a") of one that deletes it."""
     with Client(cluster.seeds, 30.0) as client:
         for write in (client.apply, client.commit, lambda query: client.apply_many([b"x", query])):
             for query in (kv.get("a"), kv.list_pairs("a")):
@@ -157,7 +158,7 @@ def test_many_threads_share_one_stream(cluster: Cluster) -> None:
         assert len(answers) == 1000
 
 
-def test_greenlets_wait_side_by_side_patched_or_not(cluster: Cluster) -> None:
+def test_client_calls_block_only_their_greenlets(cluster: Cluster) -> None:
     leader = cluster.peers["n1"]
     with Client(cluster.seeds, 30.0) as client:
         client.apply(b"first")
@@ -175,7 +176,7 @@ def test_greenlets_wait_side_by_side_patched_or_not(cluster: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("patient")
-def test_a_stale_read_asks_the_server_it_names_or_any(cluster: Cluster) -> None:
+def test_stale_read_goes_to_the_given_server_or_any(cluster: Cluster) -> None:
     third = cluster.peers["n3"]
     third.call_error = None
     with Client(cluster.seeds, 30.0) as client:
@@ -202,7 +203,7 @@ def test_status_and_cluster_info(cluster: Cluster) -> None:
 # Following the leader
 
 
-def test_the_client_follows_a_hint_and_an_election(cluster: Cluster) -> None:
+def test_client_follows_leader_hints_and_elections(cluster: Cluster) -> None:
     with Client(cluster.seeds[0]) as client:
         client.apply(b"1")
         cluster.lead("n2")
@@ -213,19 +214,19 @@ def test_the_client_follows_a_hint_and_an_election(cluster: Cluster) -> None:
         assert [call.message for call in cluster.peers["n3"].calls if call.error is None] == [b"3"]
 
 
-def test_the_client_outlives_its_only_seed(cluster: Cluster) -> None:
+def test_client_works_after_its_only_seed_has_stopped(cluster: Cluster) -> None:
     with Client(cluster.seeds[0]) as client:
         client.apply(b"1")
         cluster.peers["n1"].transport.stop()
         cluster.lead("n2")
         try:
             answer = client.apply(b"2")
-        except OutcomeUnknown:  # it was sent in the moment in which the stream died
+        except OutcomeUnknown:  # the write was sent at the moment in which the stream broke
             answer = client.apply(b"2")
         assert answer == b"echo 2"
 
 
-def test_seeds_are_never_dropped_and_members_never_replaced_by_none(cluster: Cluster) -> None:
+def test_client_keeps_seeds_and_ignores_empty_member_lists(cluster: Cluster) -> None:
     with Client([cluster.seeds[0], free_address()]) as client:
         client.apply(b"1")
         gateway = client._gateway
@@ -241,21 +242,21 @@ def test_seeds_are_never_dropped_and_members_never_replaced_by_none(cluster: Clu
 
 
 @pytest.mark.slow
-def test_a_leader_that_cannot_be_reached_from_here_is_asked_through_a_member(cluster: Cluster) -> None:
+def test_unreachable_leader_is_called_through_another_member(cluster: Cluster) -> None:
     for peer in cluster.peers.values():
         peer.leader = ("n9", "127.0.0.1:1")
         peer.call_error = None
     with Client(cluster.seeds[1], timeout_seconds=15.0) as client:
         assert client.apply(b"around") == b"echo around"
     taken = [call for peer in cluster.peers.values() for call in peer.calls if call.error is None]
-    assert len(taken) == 1 and not taken[0].forwarded  # so whoever got it passes it on
+    assert len(taken) == 1 and not taken[0].forwarded  # so that a follower forwards it
 
 
-# What fails, and how
+# Errors
 
 
 @pytest.mark.slow
-def test_without_a_leader_a_call_ends_in_time_and_says_how_things_stand(cluster: Cluster) -> None:
+def test_call_without_leader_ends_in_time_with_a_description(cluster: Cluster) -> None:
     cluster.lead("")
     cluster.peers["n3"].transport.stop()
     with Client(cluster.seeds, 30.0) as client:
@@ -271,7 +272,7 @@ def test_without_a_leader_a_call_ends_in_time_and_says_how_things_stand(cluster:
         assert not any(peer.calls for peer in cluster.peers.values())
 
 
-def test_nobody_there_is_unreachable_within_the_timeout() -> None:
+def test_call_without_any_server_raises_unreachable_in_time() -> None:
     with Client([free_address(), free_address()], 30.0) as client:
         start = time.monotonic()
         with pytest.raises(Unreachable, match="0 of 2 servers answer"):
@@ -282,7 +283,7 @@ def test_nobody_there_is_unreachable_within_the_timeout() -> None:
 
 
 @pytest.mark.slow
-def test_what_certainly_did_not_happen_is_tried_again(cluster: Cluster) -> None:
+def test_write_that_was_not_sent_is_retried(cluster: Cluster) -> None:
     leader = cluster.peers["n1"]
     leader.call_error = ProposalDropped("leadership is being handed over")
     with Client(cluster.seeds, 30.0) as client:
@@ -302,7 +303,7 @@ def test_what_certainly_did_not_happen_is_tried_again(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("patient")
-def test_a_write_that_may_have_happened_is_not_tried_again(cluster: Cluster) -> None:
+def test_write_of_unknown_outcome_is_not_retried(cluster: Cluster) -> None:
     leader = cluster.peers["n1"]
     leader.call_error = OutcomeUnknown("leadership was lost")
     with Client(cluster.seeds, 30.0) as client:
@@ -331,7 +332,7 @@ def test_a_write_that_may_have_happened_is_not_tried_again(cluster: Cluster) -> 
 
 
 @pytest.mark.usefixtures("patient")
-def test_a_closed_client_says_so(cluster: Cluster) -> None:
+def test_closed_client_raises_node_stopped(cluster: Cluster) -> None:
     client = Client(cluster.seeds, 30.0)
     cluster.peers["n1"].answer_calls = False
     ended: list[BaseException] = []
@@ -358,7 +359,7 @@ def test_a_closed_client_says_so(cluster: Cluster) -> None:
         client.status()
 
 
-def test_a_client_works_by_itself_in_a_forked_child(cluster: Cluster) -> None:
+def test_client_works_in_a_forked_child(cluster: Cluster) -> None:
     with Client(cluster.seeds) as client, Client(cluster.seeds, exactly_once=True) as numbering:
         client.apply(b"1")
         numbering.apply(b"1")
@@ -366,7 +367,7 @@ def test_a_client_works_by_itself_in_a_forked_child(cluster: Cluster) -> None:
         session = numbering._session.id
         locks = (numbering._session._lock, numbering._gateway._lock, client._gateway._lock)
         for lock in locks:
-            lock.acquire()  # as another thread might have, when the process forks
+            lock.acquire()  # held by another thread when the process forks
         child = os.fork()
         if child != 0:
             for lock in locks:
@@ -375,7 +376,7 @@ def test_a_client_works_by_itself_in_a_forked_child(cluster: Cluster) -> None:
             answers = []
             try:
                 answers = [each.apply(b"2") for each in (client, numbering)]
-                answers.append(b"%d" % (numbering._session.id == session))  # or both would number the same writes
+                answers.append(b"%d" % (numbering._session.id == session))  # sessions differ
                 client.close()
                 numbering.close()
                 client.apply(b"3")
@@ -403,7 +404,7 @@ def test_seeds_are_given_as_a_list_or_with_commas() -> None:
 
 
 @pytest.mark.parametrize("seconds", ["1", -1, math.nan, math.inf, 1e12])
-def test_a_timeout_that_is_none_is_refused_before_anything_is_sent(seconds: Any) -> None:
+def test_invalid_timeout_is_refused_before_anything_is_sent(seconds: Any) -> None:
     with Client("127.0.0.1:1") as client, Client("127.0.0.1:1", exactly_once=True) as once:
         for call in (
             partial(Client, "127.0.0.1:1"),
@@ -419,11 +420,11 @@ def test_a_timeout_that_is_none_is_refused_before_anything_is_sent(seconds: Any)
         ):
             with pytest.raises(ConfigError, match="timeout_seconds must be a number from 0"):
                 call(timeout_seconds=seconds)
-    assert (in_ms(0), in_ms(1.5), in_ms(TIMEOUT_SECONDS_MAX)) == (1, 1500, 2**31 - 1)
+    assert (timeout_in_ms(0), timeout_in_ms(1.5), timeout_in_ms(TIMEOUT_SECONDS_MAX)) == (1, 1500, 2**31 - 1)
 
 
 @pytest.mark.slow
-def test_a_child_that_closes_what_it_inherited_needs_no_grpc_for_it() -> None:
+def test_closing_an_inherited_client_in_a_forked_child_needs_no_grpc() -> None:
     script = """
 import os, sys
 from geraft import Client

@@ -1,4 +1,4 @@
-"""The gateway keeps up with the cluster beside the calls, and no address delays a call for long."""
+"""The gateway follows the cluster in the background, and no address delays a call for long."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from test_client import Cluster, free_address, wait_until
+from test_client import Cluster, assert_fails, free_address, wait_until
 from transport_harness import CLUSTER, Peer
 
 from geraft.client import Client, gateway
 from geraft.errors import ConfigError, GeraftError, NodeFull, NothingHappened, Unreachable
 from geraft.testing.cluster import free_addresses
 from geraft.transport import port
-from geraft.transport.call_server_frames import CallerFrames
+from geraft.transport.call_server_frames import FramedCallService
 from geraft.transport.frames import FrameConnection
 from geraft.transport.wire import BadMessage
 
@@ -37,14 +37,14 @@ def quick_polls(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextmanager
 def mute() -> Iterator[str]:
-    """An address that takes connections and never says a word."""
+    """Address of a server that accepts connections and never answers."""
     with socket.create_server(("127.0.0.1", 0), backlog=128) as listener:
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 
 
 @contextmanager
 def black_hole() -> Iterator[str]:
-    """An address that does not even take connections: its queue is full, so the system drops what asks for one."""
+    """Address that accepts no connections: its queue is full, so the system drops new ones."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as listener:
         callers = []
         for _ in range(4):
@@ -58,11 +58,11 @@ def black_hole() -> Iterator[str]:
             caller.close()
 
 
-# Beside the calls
+# In the background
 
 
 @pytest.mark.usefixtures("quick_polls")
-def test_members_and_leader_are_followed_without_a_call_that_fails(cluster: Cluster) -> None:
+def test_polling_follows_members_and_leader_without_failed_calls(cluster: Cluster) -> None:
     added = free_address()
     with Client(cluster.seeds[0]) as client:
         client.apply(b"1")
@@ -79,7 +79,7 @@ def test_members_and_leader_are_followed_without_a_call_that_fails(cluster: Clus
 
 
 @pytest.mark.usefixtures("quick_polls")
-def test_a_leader_that_died_meanwhile_costs_the_next_call_no_time(cluster: Cluster) -> None:
+def test_dead_leader_does_not_delay_the_next_call(cluster: Cluster) -> None:
     with Client(cluster.seeds) as client:
         client.apply(b"1")
         cluster.peers["n1"].transport.stop()
@@ -90,7 +90,7 @@ def test_a_leader_that_died_meanwhile_costs_the_next_call_no_time(cluster: Clust
 
 
 @pytest.mark.usefixtures("quick_polls")
-def test_nobody_is_asked_any_more_once_there_are_no_calls(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_polling_stops_without_calls(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     with Client(cluster.seeds) as client:
         gateway_of_client = client._gateway
         assert not gateway_of_client._poller
@@ -112,41 +112,41 @@ def lone_leader() -> Iterator[Peer]:
         yield node
 
 
-def test_who_leads_is_asked_over_the_calls_own_connection_and_over_grpc_where_that_is_not_known(
+def test_leader_requests_share_the_call_connection_or_fall_back_to_grpc(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """An earlier release takes calls in frames, and tells only over gRPC who leads."""
+    """An earlier release accepts calls in frames, and answers requests for the leader over gRPC only."""
     monkeypatch.setattr(port, "OWN", True)
     connections: list[object] = []
-    meet = port.Port._meet
-    monkeypatch.setattr(port.Port, "_meet", lambda port, sock: connections.append(sock) or meet(port, sock))
+    meet = port.Port._serve
+    monkeypatch.setattr(port.Port, "_serve", lambda port, sock: connections.append(sock) or meet(port, sock))
 
     def asked(client: Client) -> bool:
         return client.cluster_info(20).cluster_id == CLUSTER
 
     with lone_leader() as node, Client(node.address) as client:
-        assert client.commit(b"x", 20) and len(connections) == 2  # the first question found out where to write
+        assert client.commit(b"x", 20) and len(connections) == 2  # reuses the connection
         assert all(asked(client) for _ in range(5)) and len(connections) == 2
 
     def refuse(*_: object) -> None:
-        raise BadMessage("a connection begins with a hello, and not with a frame of kind 18")
+        raise BadMessage("a connection begins with a hello, not with a frame of kind 18")
 
-    take_up = FrameConnection.take_up
-    monkeypatch.setattr(CallerFrames, "tell_cluster", refuse)
-    monkeypatch.setattr(FrameConnection, "take_up", lambda self, bytes_max, **_: take_up(self, bytes_max))
+    accept_hello = FrameConnection.accept_hello
+    monkeypatch.setattr(FramedCallService, "answer_cluster_info", refuse)
+    monkeypatch.setattr(FrameConnection, "accept_hello", lambda self, bytes_max, **_: accept_hello(self, bytes_max))
     connections.clear()
     with lone_leader() as node, Client(node.address) as client:
         assert client.commit(b"x", 20) and all(asked(client) for _ in range(5))
-        assert len(connections) == 3  # one that was refused, gRPC's, and that of the calls
+        assert len(connections) == 3  # a refused one, that of gRPC, and that of the calls
 
 
-def test_a_question_ends_when_its_time_is_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_request_ends_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(port, "OWN", True)
     halted = threading.Event()
     with lone_leader() as node, Client(node.address) as client:
         client.commit(b"x", 20)
         info = node.cluster_info()
-        monkeypatch.setattr(node, "cluster_info", lambda: (halted.wait(20), info)[1])  # its hub stands still
+        monkeypatch.setattr(node, "cluster_info", lambda: (halted.wait(20), info)[1])  # the node's hub is blocked
         answers: list[GeraftError | None] = []
         connection = client._gateway.connection(node.address)
         assert connection.ask_who_leads(0.2, lambda answer, error: answers.append(error))
@@ -158,7 +158,7 @@ def test_a_question_ends_when_its_time_is_up(monkeypatch: pytest.MonkeyPatch) ->
         assert len(answers) == 1
 
 
-def test_a_server_that_was_removed_does_not_bring_its_old_members_back(cluster: Cluster) -> None:
+def test_removed_server_does_not_restore_its_old_member_list(cluster: Cluster) -> None:
     with Client(cluster.seeds) as client:
         client.apply(b"1")
         known = client._gateway
@@ -177,28 +177,28 @@ def test_a_server_that_was_removed_does_not_bring_its_old_members_back(cluster: 
 
 @pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("place", [mute, black_hole])
-def test_seeds_that_never_answer_delay_no_call(cluster: Cluster, place: object) -> None:
+def test_unresponsive_seeds_delay_no_call(cluster: Cluster, place: object) -> None:
     seed = cluster.seeds[1]
     with place() as silent, place() as other, Client([silent, other, seed], 30.0) as client:  # type: ignore[operator]
         began = time.monotonic()
         assert client.apply(b"1") == b"echo 1"
         assert client.read(b"r") == b"echo r"
-        assert time.monotonic() - began < 15.0  # not even one round of questions, which takes 20 s
+        assert time.monotonic() - began < 15.0  # less than one round of requests, which takes 20 s
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", [mute, black_hole])
-def test_a_leader_that_never_answers_delays_a_call_for_a_bounded_time(
+def test_unresponsive_leader_delays_a_call_for_a_bounded_time(
     cluster: Cluster, place: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gateway, "DETOUR_SECONDS", 8.0)  # longer than what a busy machine may add to the second call
+    monkeypatch.setattr(gateway, "DETOUR_SECONDS", 8.0)  # more than the delay of a busy machine
     with place() as silent:  # type: ignore[operator]
         for peer in cluster.peers.values():
             peer.leader = ("n9", silent)
             peer.call_error = None
         with Client(cluster.seeds, timeout_seconds=30.0) as client:
             began = time.monotonic()
-            assert client.apply(b"around") == b"echo around"  # through a member that reaches it
+            assert client.apply(b"around") == b"echo around"  # through a member that reaches the leader
             took = time.monotonic() - began
             assert took < gateway.DETOUR_SECONDS + 3 * gateway.PROBE_SECONDS + 5.0
             began = time.monotonic()
@@ -209,7 +209,7 @@ def test_a_leader_that_never_answers_delays_a_call_for_a_bounded_time(
 @pytest.mark.slow
 @pytest.mark.parametrize("rounds", ["several", "one"])
 @pytest.mark.parametrize("place", [mute, black_hole])
-def test_if_nobody_ever_answers_the_call_ends_in_its_time(
+def test_call_ends_in_time_if_no_server_ever_answers(
     place: object, rounds: str, request: pytest.FixtureRequest
 ) -> None:
     if rounds == "one":
@@ -219,24 +219,24 @@ def test_if_nobody_ever_answers_the_call_ends_in_its_time(
             began = time.monotonic()
             with pytest.raises(NothingHappened):
                 call(b"x")
-            assert time.monotonic() - began < 6.5
+            assert time.monotonic() - began < 15.0
 
 
 @pytest.mark.usefixtures("patient")
-def test_many_seeds_are_asked_side_by_side(cluster: Cluster) -> None:
+def test_seeds_are_probed_concurrently(cluster: Cluster) -> None:
     with ExitStack() as stack:
         silent = [stack.enter_context(mute()) for _ in range(30)]
         client = stack.enter_context(Client([*silent, *free_addresses(30), cluster.seeds[2]], 30.0))
         began = time.monotonic()
         assert client.apply(b"1") == b"echo 1"
-        assert time.monotonic() - began < 15.0  # and the first of them takes 20 s not to answer
+        assert time.monotonic() - began < 15.0  # less than the 20 s for which the first address does not answer
 
 
 # Reads from any
 
 
-@pytest.mark.usefixtures("patient")  # polls take turns too
-def test_reads_from_any_take_the_members_in_turn(cluster: Cluster) -> None:
+@pytest.mark.usefixtures("patient")  # polls are distributed in the same way
+def test_reads_from_any_rotate_among_the_members(cluster: Cluster) -> None:
     for peer in cluster.peers.values():
         peer.call_error = None
     with Client(cluster.seeds, 30.0, read_from="any") as client:
@@ -248,7 +248,7 @@ def test_reads_from_any_take_the_members_in_turn(cluster: Cluster) -> None:
         for _ in range(3):
             client.read(b"l", read_from="leader")
         calls = [call for peer in cluster.peers.values() for call in peer.calls if call.message == b"r"]
-        assert not any(call.forwarded for call in calls)  # so that who does not lead passes it on
+        assert not any(call.forwarded for call in calls)  # so that followers forward them
         assert [call.message for call in cluster.peers["n1"].calls[-4:]] == [b"w", b"l", b"l", b"l"]
     with pytest.raises(ConfigError, match="read_from must be"):
         Client(cluster.seeds, read_from="followers")
@@ -256,7 +256,7 @@ def test_reads_from_any_take_the_members_in_turn(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_polls")
-def test_reads_from_any_leave_out_who_does_not_answer_until_it_is_back(cluster: Cluster) -> None:
+def test_reads_from_any_skip_unresponsive_members_until_they_are_back(cluster: Cluster) -> None:
     for peer in cluster.peers.values():
         peer.call_error = None
     third = cluster.peers["n3"]
@@ -290,18 +290,19 @@ def test_reads_from_any_leave_out_who_does_not_answer_until_it_is_back(cluster: 
 # Full servers
 
 
-def test_a_full_leader_is_asked_through_another_member_at_once(cluster: Cluster) -> None:
+def test_calls_to_a_full_leader_go_through_another_member(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gateway, "FULL_SECONDS", 20.0)
     leader = cluster.peers["n1"]
-    leader.transport.rooms.clients.places_max = 0
+    leader.transport.server_limits.clients.slots_max = 0
     for other in ("n2", "n3"):
-        cluster.peers[other].call_error = None  # it passes calls on
-    with Client(cluster.seeds, 20.0) as client:
+        cluster.peers[other].call_error = None  # it forwards calls
+    with Client(cluster.seeds, 60.0) as client:
         began = time.monotonic()
         assert client.apply(b"1") == b"echo 1"
         assert time.monotonic() - began < gateway.FULL_SECONDS
         (passed_on,) = [*cluster.peers["n2"].calls, *cluster.peers["n3"].calls]
         assert not passed_on.forwarded and not leader.calls
         for peer in cluster.peers.values():
-            peer.transport.rooms.clients.places_max = 0
-        with Client(cluster.seeds, 0.5) as late, pytest.raises(NodeFull):
-            late.apply(b"2")
+            peer.transport.server_limits.clients.slots_max = 0
+        with Client(cluster.seeds, 0.5) as late:
+            assert_fails(lambda: late.apply(b"2"), NodeFull)

@@ -1,4 +1,4 @@
-"""A client of one group among several: every RPC names it, and servers without it are passed over."""
+"""A client of one group among several: every RPC names the group, and servers without it are skipped."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ ASKED: dict[str, Callable[[Client, str], object]] = {
 def test_every_rpc_of_a_client_names_its_group(server: GroupServer) -> None:
     with Client(server.address, 10.0, group="a") as client:
         for method, ask in ASKED.items():
-            with suppress(GeraftError):  # the nodes behind this server can't do all of it; what is asked counts
+            with suppress(GeraftError):  # the server's nodes support only a part
                 ask(client, server.address)
             assert (method, "a") in server.rpcs
         asked = len(server.rpcs)
@@ -75,7 +75,7 @@ def test_every_rpc_of_a_client_names_its_group(server: GroupServer) -> None:
 
 
 @pytest.mark.usefixtures("patient")
-def test_a_session_is_one_of_the_group(server: GroupServer) -> None:
+def test_session_belongs_to_its_group(server: GroupServer) -> None:
     with Client(server.address, 30.0, exactly_once=True, group="b") as client:
         client.apply(b"once")
     kinds = [each.kind for each in server.peers["b"].calls]
@@ -83,20 +83,20 @@ def test_a_session_is_one_of_the_group(server: GroupServer) -> None:
     assert not server.peers["a"].calls
 
 
-# Servers that do not have it
+# Servers without the group
 
 
 @contextmanager
 def three(*groups: str) -> Iterator[tuple[str, GroupServer, GroupServer]]:
-    """A node of no group, a server with other groups, and one with these."""
+    """A node without groups, a server with other groups, and one with these."""
     with ExitStack() as stack:
         plain = stack.enter_context(Peer("n1"))
-        plain.leader = ("n1", plain.address)  # it leads, but another cluster
+        plain.leader = ("n1", plain.address)  # it leads another cluster
         yield plain.address, stack.enter_context(GroupServer("x", "y")), stack.enter_context(GroupServer(*groups))
 
 
 @pytest.mark.usefixtures("patient")
-def test_servers_without_the_group_are_passed_over() -> None:
+def test_client_skips_servers_without_the_group() -> None:
     with three("a") as (plain, other, good):
         with Client([plain, other.address, good.address], 30.0, group="a") as client:
             began = time.monotonic()
@@ -104,13 +104,13 @@ def test_servers_without_the_group_are_passed_over() -> None:
             assert client.read(b"r", read_from="any") == b"echo r"
             client.transfer_leadership("n2", timeout_seconds=30.0)
             assert client.cluster_info().cluster_id == "c-a"
-            assert time.monotonic() - began < 10.0  # no round of questions waits for them
+            assert time.monotonic() - began < 10.0  # no round of requests waits for the other servers
         assert len(good.peers["a"].calls) == 2 and len(good.peers["a"].admin_requests) == 1
         assert not any(peer.calls or peer.admin_requests for peer in other.peers.values())
 
 
 @pytest.mark.slow
-def test_if_no_server_has_the_group_the_error_names_each_and_what_it_has() -> None:
+def test_unknown_group_error_lists_the_groups_of_each_server() -> None:
     with three("b") as (plain, other, third), Client([plain, other.address, third.address], 0.5, group="a") as client:
         calls: list[Callable[[], object]] = [
             lambda: client.apply(b"w"),
@@ -131,7 +131,7 @@ def test_if_no_server_has_the_group_the_error_names_each_and_what_it_has() -> No
         assert_fails(lambda: client.status(other.address), UnknownGroup, "which has x, y")
 
 
-def test_a_server_without_the_group_is_named_beside_one_that_is_down() -> None:
+def test_error_lists_servers_without_the_group_and_unreachable_ones() -> None:
     dead = free_address()
     with GroupServer("b") as server, Client([dead, server.address], 0.5, group="a") as client:
         assert_fails(
@@ -142,13 +142,13 @@ def test_a_server_without_the_group_is_named_beside_one_that_is_down() -> None:
         )
 
 
-def test_a_group_that_is_named_nowhere_is_asked_for_where_there_are_several(server: GroupServer) -> None:
+def test_client_without_group_gets_an_error_from_a_host_with_several(server: GroupServer) -> None:
     with Client(server.address, 0.5) as client:
         assert_fails(lambda: client.apply(b"w"), UnknownGroup, "name the one that is meant")
 
 
-@pytest.mark.usefixtures("patient")  # without polls: what calls find out is enough
-def test_a_group_that_moves_to_another_server_is_followed(server: GroupServer) -> None:
+@pytest.mark.usefixtures("patient")  # without polls: calls alone find the server
+def test_client_follows_a_group_to_another_server(server: GroupServer) -> None:
     with GroupServer("a") as other, Client([server.address, other.address], 30.0, group="a") as client:
         for each in (server, other):
             each.lead(server, [server, other])
@@ -158,7 +158,7 @@ def test_a_group_that_moves_to_another_server_is_followed(server: GroupServer) -
         other.lead(other, [other])
         assert client.read(b"after") == b"echo after"
         assert len(other.peers["a"].calls) == 1
-        # And back: a server that has the group again counts as one that is back.
+        # A server that has the group again is used again.
         server.add("a")
         for each in (server, other):
             each.lead(server, [server, other])

@@ -1,4 +1,4 @@
-"""An exception that a signal handler raises into one caller is that caller's alone: every other call goes on."""
+"""An exception that a signal handler raises into one caller does not affect other callers."""
 
 from __future__ import annotations
 
@@ -11,10 +11,13 @@ from itertools import count
 import pytest
 from interruptions import Interrupted, interrupted_at
 
+from geraft.app import LogTime
 from geraft.calls.requests import CallKind, SessionWrite
 from geraft.client import Client
 from geraft.client.session import WriteSession
 from geraft.errors import GeraftError, NothingHappened
+from geraft.feeds.feed import Feed
+from geraft.feeds.items import FeedItem, FeedPage, FeedRequest, FeedSource
 from geraft.node.raft_node import RaftNode
 from geraft.pb import geraft_pb2 as pb
 from geraft.simple import MemoryRepository, SimpleRaftApp, to_raft_app
@@ -25,11 +28,12 @@ from geraft.threads.native import monotonic
 WRITES_MAX = 20
 TIMEOUT_SECONDS = 30.0
 LATE_SECONDS = 10.0
-"""Less than the timeout, which is how long a wedged call takes, and more than a busy machine needs."""
+"""More than a busy machine needs, and less than the timeout, after which a blocked call would end."""
 
 
 def interrupt_everywhere(call: Callable[[], object], then: Callable[[], object], *, every: int = 1) -> int:
-    """Make the call once for each point at which it can be interrupted; `then` is to work each time. Gives how many."""
+    """Make the call once for each point at which it can be interrupted, and return their number. `then` must succeed
+    each time."""
     point = 0
     while True:
         began = time.monotonic()
@@ -49,7 +53,7 @@ def interrupt_everywhere(call: Callable[[], object], then: Callable[[], object],
 
 
 class Cluster:
-    """Takes writes as a session of the replicated state does, with a small window."""
+    """Applies writes like the sessions of the replicated state, with a small window."""
 
     def __init__(self) -> None:
         self.names = count(1)
@@ -66,7 +70,7 @@ class Cluster:
         self.session.write(CallKind.APPLY, b"c", monotonic() + 1.5)
 
 
-def test_a_session_goes_on_wherever_a_write_is_interrupted() -> None:
+def test_interrupted_write_does_not_block_its_session() -> None:
     cluster = Cluster()
     cluster.write()
     assert interrupt_everywhere(cluster.write, cluster.write) > 5
@@ -74,7 +78,7 @@ def test_a_session_goes_on_wherever_a_write_is_interrupted() -> None:
         cluster.write()
 
 
-def test_a_session_is_opened_by_the_next_caller_wherever_the_first_is_interrupted() -> None:
+def test_next_caller_opens_the_session_after_an_interruption() -> None:
     clusters = [Cluster()]
 
     def then() -> None:
@@ -82,6 +86,35 @@ def test_a_session_is_opened_by_the_next_caller_wherever_the_first_is_interrupte
         clusters.append(Cluster())
 
     assert interrupt_everywhere(lambda: clusters[-1].write(), then) > 20
+
+
+@pytest.mark.parametrize("in_batches", [False, True])
+def test_interrupted_feed_consumer_loses_no_item(in_batches: bool) -> None:
+    items = [FeedItem(index, 1, LogTime(0.0, 0.0, 1), b"c", b"") for index in range(1, 8)]
+
+    def ask(ask: FeedRequest) -> FeedPage:
+        found = items[ask.after : ask.after + 3]
+        return FeedPage(found, found[-1].index if found else ask.after)
+
+    point = 0
+    while True:
+        feed = Feed(FeedSource(ask, lambda: feed.position == len(items)), "", after=0)  # noqa: B023
+        batches = feed.batches(2)
+        got: list[int] = []
+        with interrupted_at(point) as reached:
+            while True:
+                try:
+                    for given in batches if in_batches else feed:
+                        got += [one.index for one in given] if in_batches else [given.index]
+                except Interrupted:
+                    batches = feed.batches(2)  # a generator ends with the exception
+                    continue
+                break
+        assert got == [item.index for item in items], reached
+        if not reached:
+            assert point > 20
+            return
+        point += 1
 
 
 class Nothing(SimpleRaftApp):
@@ -108,7 +141,7 @@ def node() -> Iterator[RaftNode]:
 
 
 @pytest.mark.slow
-def test_a_node_serves_others_wherever_a_caller_is_interrupted(node: RaftNode) -> None:
+def test_interrupted_caller_does_not_affect_other_callers_of_a_node(node: RaftNode) -> None:
     session = node.session()
     calls: list[Callable[[], object]] = [
         lambda: node.apply(b"x", TIMEOUT_SECONDS),
@@ -123,7 +156,7 @@ def test_a_node_serves_others_wherever_a_caller_is_interrupted(node: RaftNode) -
         assert interrupt_everywhere(call, call) > 10
 
 
-def test_a_client_serves_others_wherever_a_caller_is_interrupted(node: RaftNode) -> None:
+def test_interrupted_caller_does_not_affect_other_callers_of_a_client(node: RaftNode) -> None:
     with Client(node.address, TIMEOUT_SECONDS) as client:
         client.apply(b"x")
         for call in (lambda: client.apply(b"x"), lambda: client.read(b"x")):
@@ -131,8 +164,8 @@ def test_a_client_serves_others_wherever_a_caller_is_interrupted(node: RaftNode)
 
 
 @pytest.mark.parametrize("every", [23, pytest.param(1, marks=pytest.mark.slow)])
-def test_the_first_call_of_a_client_may_be_interrupted_anywhere(node: RaftNode, every: int) -> None:
-    """It finds the leader, connects, and opens a session, for all who come meanwhile."""
+def test_interrupted_first_call_leaves_the_client_usable(node: RaftNode, every: int) -> None:
+    """The first call finds the leader, connects, and opens a session, also for callers that arrive meanwhile."""
     clients = [Client(node.address, TIMEOUT_SECONDS, exactly_once=True)]
 
     def then() -> None:
@@ -145,8 +178,8 @@ def test_the_first_call_of_a_client_may_be_interrupted_anywhere(node: RaftNode, 
 
 
 @pytest.mark.slow
-def test_so_it_is_in_a_patched_process() -> None:
-    """Where a handler may also raise in the hub that wakes all callers of the thread."""
+def test_interruptions_are_harmless_in_a_patched_process() -> None:
+    """There a handler may also raise in the hub that wakes all callers of the thread."""
     patched = [sys.executable, "-m", "gevent.monkey", "--module", "pytest", "-q", "-p", "no:cacheprovider", __file__]
     done = subprocess.run([*patched, "-m", "not slow"], capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stdout[-5000:]

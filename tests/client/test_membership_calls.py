@@ -1,4 +1,4 @@
-"""A client that changes the members: what it repeats, and what it says of a change whose answer it lost."""
+"""Membership changes by a client: which requests are repeated, and the errors after a lost answer."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PENDING = MembershipPending("n4 catches up")
 
 
 class Leader(Peer):
-    """Answers admin requests as `answers` says, in turn, the last one again and again: None grants it."""
+    """Answers admin requests with the items of `answers` in turn, then with the last one; None means success."""
 
     answers: tuple[GeraftError | None, ...] = (None,)
 
@@ -47,13 +47,13 @@ def add(leader: Leader, timeout_seconds: float = 20.0) -> None:
         client.add_server("n4", "127.0.0.1:4", timeout_seconds=timeout_seconds)
 
 
-def test_a_change_whose_answer_was_lost_is_waited_for(leader: Leader) -> None:
+def test_membership_change_with_a_lost_answer_is_awaited(leader: Leader) -> None:
     leader.answers = (LOST, PENDING, PENDING, None)
     add(leader)
     assert len(leader.admin_requests) == 4
 
 
-def test_a_change_of_somebody_else_is_not(leader: Leader) -> None:
+def test_pending_change_of_another_client_is_refused(leader: Leader) -> None:
     leader.answers = (PENDING, None)
     with pytest.raises(MembershipPending, match="n4 catches up"):
         add(leader)
@@ -61,7 +61,7 @@ def test_a_change_of_somebody_else_is_not(leader: Leader) -> None:
 
 
 @pytest.mark.slow
-def test_one_that_may_still_be_done_at_the_end_is_unknown(leader: Leader) -> None:
+def test_membership_change_pending_at_the_deadline_has_unknown_outcome(leader: Leader) -> None:
     leader.answers = (LOST, PENDING)
     with pytest.raises(OutcomeUnknown, match=r"may still be done.*at last: n4 catches up"):
         add(leader, 2.0)
@@ -69,7 +69,7 @@ def test_one_that_may_still_be_done_at_the_end_is_unknown(leader: Leader) -> Non
 
 
 @pytest.mark.slow
-def test_without_an_answer_it_is_unknown_and_if_nobody_was_reached_it_did_not_happen() -> None:
+def test_unanswered_change_is_unknown_and_an_unsent_one_did_not_happen() -> None:
     with Peer("n1") as silent:
         silent.leader = ("n1", silent.address)
         silent.answer_calls = False
@@ -80,7 +80,7 @@ def test_without_an_answer_it_is_unknown_and_if_nobody_was_reached_it_did_not_ha
         client.remove_server("n2", timeout_seconds=2.0)
 
 
-def test_a_server_that_is_out_already_was_removed_by_the_attempt_whose_answer_was_lost(leader: Leader) -> None:
+def test_repeated_removal_of_an_absent_server_succeeds(leader: Leader) -> None:
     leader.members = {"n1": leader.address}
     leader.answers = (LOST, MembershipRefused("n4 is no member"))
     with Client(leader.address) as client:
@@ -89,7 +89,7 @@ def test_a_server_that_is_out_already_was_removed_by_the_attempt_whose_answer_wa
             client.remove_server("n4")
 
 
-def test_who_may_have_handed_over_is_not_asked_again_unless_it_is_said_to_whom(leader: Leader) -> None:
+def test_leadership_transfer_is_repeated_only_with_a_target(leader: Leader) -> None:
     leader.answers = (LOST, None)
     with Client(leader.address) as client:
         with pytest.raises(OutcomeUnknown, match="leadership was lost"):

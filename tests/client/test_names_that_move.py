@@ -1,4 +1,4 @@
-"""Containers come back under another address behind the same name."""
+"""Containers that restart with another address behind the same host name."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ print(time.monotonic() - began)
 
 
 @pytest.mark.slow
-def test_a_name_is_resolved_again_within_seconds(tmp_path: Path) -> None:
+def test_changed_host_name_is_resolved_within_seconds(tmp_path: Path) -> None:
     if subprocess.run(["unshare", "-m", "true"], capture_output=True, check=False).returncode:
         pytest.skip("only root can give a process an /etc/hosts of its own")
     hosts = tmp_path / "hosts"

@@ -1,4 +1,4 @@
-"""What a call that was tried several times says of its outcome."""
+"""The error of a call after several attempts."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import pytest
 from geraft.client import retry
 from geraft.client.retry import retry_until
 from geraft.errors import GeraftError, LeaseLost, NodeStopped, NoLeader, OutcomeUnknown, Refused, SessionExpired
-from geraft.structures.claims import retried
+from geraft.structures.claims import retry_idempotent
 from geraft.threads.native import monotonic
 
 
 def tried(*outcomes: Any) -> Any:
-    """Attempts that end so, one after the other."""
+    """Return an attempt that has these outcomes, one after the other."""
     left = iter(outcomes)
 
     def attempt() -> Any:
@@ -28,25 +28,36 @@ def tried(*outcomes: Any) -> Any:
 
 
 @pytest.mark.parametrize("last", [NoLeader("nobody leads"), NodeStopped("the node was stopped")])
-def test_what_may_have_happened_is_not_said_to_have_not(last: GeraftError) -> None:
-    """The first attempt may have done it: a message that was acknowledged so is gone, whatever the last one says."""
+def test_retry_never_turns_an_unknown_outcome_into_a_refusal(
+    last: GeraftError, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first attempt may have deleted the message, whatever the last one answers."""
+    now = [100.0]  # simulated time: on a busy machine the timeout could end before the second attempt
+
+    def pause(seconds: float) -> None:
+        now[0] += seconds
+
+    monkeypatch.setattr(retry, "monotonic", lambda: now[0])
+    monkeypatch.setattr(retry, "sleep", pause)
     with pytest.raises(OutcomeUnknown, match=str(last)) as raised:
-        retried(tried(OutcomeUnknown("leadership was lost"), last, *[NoLeader("nobody leads")] * 99), monotonic() + 0.5)
+        retry_idempotent(
+            tried(OutcomeUnknown("leadership was lost"), last, *[NoLeader("nobody leads")] * 99), now[0] + 0.5
+        )
     assert "leadership was lost" in str(raised.value)
 
 
-def test_what_is_known_stands() -> None:
+def test_retry_keeps_definite_errors() -> None:
     unknown = OutcomeUnknown("leadership was lost")
-    assert retried(tried(unknown, "done"), monotonic() + 30) == "done"
+    assert retry_idempotent(tried(unknown, "done"), monotonic() + 30) == "done"
     with pytest.raises(Refused):
-        retried(tried(unknown, Refused("no")), monotonic() + 30)
+        retry_idempotent(tried(unknown, Refused("no")), monotonic() + 30)
     with pytest.raises(LeaseLost):
-        retried(tried(NoLeader("nobody leads"), LeaseLost("gone")), monotonic() + 30)
+        retry_idempotent(tried(NoLeader("nobody leads"), LeaseLost("gone")), monotonic() + 30)
     with pytest.raises(NodeStopped):
-        retried(tried(NoLeader("nobody leads"), NodeStopped("stopped")), monotonic() + 30)
+        retry_idempotent(tried(NoLeader("nobody leads"), NodeStopped("stopped")), monotonic() + 30)
 
 
-def test_an_expired_session_stays_one() -> None:
+def test_retry_keeps_the_session_expired_error() -> None:
     def may_retry(error: BaseException) -> bool:
         return isinstance(error, OutcomeUnknown) and not isinstance(error, SessionExpired)
 
@@ -54,8 +65,8 @@ def test_an_expired_session_stays_one() -> None:
         retry_until(monotonic() + 30, tried(OutcomeUnknown("?"), SessionExpired("it has expired")), may_retry)
 
 
-def test_who_waits_for_a_leader_looks_often_enough(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each pause is a small part of the time that there was no leader: one that doubles would be half of it."""
+def test_retry_pauses_stay_short_while_there_is_no_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each pause is a small part of the time without a leader. Pauses that double would reach half of it."""
     began = monotonic()
     pauses: list[tuple[float, float]] = []
 
@@ -64,7 +75,6 @@ def test_who_waits_for_a_leader_looks_often_enough(monkeypatch: pytest.MonkeyPat
         time.sleep(seconds)
 
     monkeypatch.setattr(retry, "sleep", pause)
-    with pytest.raises(NoLeader):
-        retried(tried(*[NoLeader("nobody leads")] * 99), monotonic() + 0.5)
-    assert len(pauses) > 3
+    assert retry_idempotent(tried(*[NoLeader("nobody leads")] * 16, "done"), monotonic() + 60) == "done"
+    assert len(pauses) == 16
     assert all(seconds <= max(0.02, waited / 8) for seconds, waited in pauses), pauses

@@ -1,4 +1,4 @@
-"""The caller's side of exactly-once writes: what it sends again, under which number, and what it says in the end."""
+"""Exactly-once writes, client side: what is repeated, under which number, and the final errors."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from geraft.threads.native import monotonic
 
 
 class Cluster:
-    """Answers what a test puts into `outcomes`, by default the number of the write. sent: all that came."""
+    """Answers with the items of `outcomes`, by default with the number of the write. sent: all received calls."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[CallKind, SessionWrite]] = []
@@ -66,21 +66,21 @@ def cluster() -> Cluster:
     return Cluster()
 
 
-def test_the_session_is_opened_by_the_first_write_and_each_write_acknowledges_those_before(cluster: Cluster) -> None:
+def test_first_write_opens_the_session_and_each_acknowledges_earlier_ones(cluster: Cluster) -> None:
     assert not cluster.sent
     assert [cluster.write() for _ in range(3)] == [b"1", b"2", b"3"]
     assert cluster.sent[0] == (CallKind.OPEN_SESSION, SessionWrite(0, 0, 0))
     assert cluster.writes == [SessionWrite(10, 1, 1), SessionWrite(10, 2, 2), SessionWrite(10, 3, 3)]
 
 
-def test_what_may_have_happened_is_sent_again_under_its_number(cluster: Cluster) -> None:
+def test_write_of_unknown_outcome_is_repeated_with_the_same_number(cluster: Cluster) -> None:
     cluster.outcomes = [OutcomeUnknown("leadership was lost"), NoLeader("none"), OutcomeUnknown("it broke"), b"done"]
     assert cluster.write() == b"done"
     assert cluster.writes == [SessionWrite(10, 1, 1)] * 4
     assert cluster.write() == b"2"
 
 
-def test_what_the_cluster_refuses_is_not_sent_again(cluster: Cluster) -> None:
+def test_refused_write_is_not_repeated(cluster: Cluster) -> None:
     cluster.outcomes = [Rejected("no such thing")]
     with pytest.raises(Rejected):
         cluster.write()
@@ -88,8 +88,8 @@ def test_what_the_cluster_refuses_is_not_sent_again(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("kind", [AccessDenied, CommandTooLarge])
-def test_what_is_refused_at_the_door_may_have_happened_before(cluster: Cluster, kind: type[GeraftError]) -> None:
-    """As a certificate has ended meanwhile, or there is a new rule."""
+def test_refused_repetition_does_not_prove_that_nothing_happened(cluster: Cluster, kind: type[GeraftError]) -> None:
+    """The reason may be an expired certificate, or a new rule for keys."""
     cluster.outcomes = [OutcomeUnknown("leadership was lost"), kind("no more")]
     with pytest.raises(OutcomeUnknown, match="leadership was lost; at last: no more"):
         cluster.write()
@@ -100,7 +100,7 @@ def test_what_is_refused_at_the_door_may_have_happened_before(cluster: Cluster, 
 
 
 @pytest.mark.slow
-def test_when_the_time_is_up_the_error_tells_whether_an_attempt_may_have_been_applied(cluster: Cluster) -> None:
+def test_timeout_error_says_whether_the_write_may_have_been_applied(cluster: Cluster) -> None:
     cluster.outcomes = [NoLeader("none")] * 1000
     with pytest.raises(NoLeader):
         cluster.write(0.2)
@@ -110,10 +110,10 @@ def test_when_the_time_is_up_the_error_tells_whether_an_attempt_may_have_been_ap
     assert unknown.value.may_still_happen
     cluster.outcomes = []
     assert cluster.write() == b"3"
-    assert cluster.writes[-1] == SessionWrite(10, 3, 3)  # given up is as good as answered: it can't block the others
+    assert cluster.writes[-1] == SessionWrite(10, 3, 3)  # does not block others
 
 
-def test_a_first_attempt_in_an_expired_session_did_not_happen_and_is_sent_in_a_new_one(cluster: Cluster) -> None:
+def test_first_attempt_in_an_expired_session_is_repeated_in_a_new_one(cluster: Cluster) -> None:
     cluster.write()
     cluster.outcomes = [SessionExpired("session 10 has expired"), b"done"]
     assert cluster.write() == b"done"
@@ -121,18 +121,18 @@ def test_a_first_attempt_in_an_expired_session_did_not_happen_and_is_sent_in_a_n
     assert cluster.opened() == 2
 
 
-def test_a_repeated_attempt_in_an_expired_session_may_have_happened_and_is_not_sent_again(cluster: Cluster) -> None:
+def test_repeated_attempt_in_an_expired_session_has_unknown_outcome(cluster: Cluster) -> None:
     cluster.write()
     cluster.outcomes = [OutcomeUnknown("leadership was lost"), SessionExpired("session 10 has expired")]
     with pytest.raises(SessionExpired, match=r"an earlier attempt may have been.*leadership was lost") as expired:
         cluster.write()
     assert isinstance(expired.value, OutcomeUnknown) and not expired.value.may_still_happen
     assert len(cluster.writes) == 3
-    assert cluster.write() == b"1"  # the next one has a new session
+    assert cluster.write() == b"1"  # the next write uses a new session
     assert cluster.opened() == 2
 
 
-def test_a_session_that_cannot_be_opened_means_that_nothing_happened(cluster: Cluster) -> None:
+def test_failed_opening_of_a_session_means_that_nothing_was_written(cluster: Cluster) -> None:
     def fail(kind: CallKind, name: SessionWrite) -> None:
         raise OutcomeUnknown("leadership was lost")
 
@@ -144,7 +144,7 @@ def test_a_session_that_cannot_be_opened_means_that_nothing_happened(cluster: Cl
     assert cluster.write() == b"1"
 
 
-def test_many_at_once_open_one_session_and_none_is_acknowledged_before_its_answer(cluster: Cluster) -> None:
+def test_concurrent_writes_open_one_session_and_acknowledge_only_answered_ones(cluster: Cluster) -> None:
     under_way: set[int] = set()
     lock = threading.Lock()
     wrong: list[str] = []
@@ -182,7 +182,7 @@ def test_greenlets_wait_for_one_opening_without_blocking_their_hub(cluster: Clus
     assert cluster.opened() == 1
 
 
-def test_those_who_wait_for_an_opening_that_is_interrupted_open_it_themselves(cluster: Cluster) -> None:
+def test_waiting_callers_open_the_session_after_an_interruption(cluster: Cluster) -> None:
     first = [True]
 
     def on_send(kind: CallKind, name: SessionWrite) -> None:
@@ -200,7 +200,7 @@ def test_those_who_wait_for_an_opening_that_is_interrupted_open_it_themselves(cl
     assert cluster.opened() == 2
 
 
-def test_many_writes_are_sent_at_once_and_only_those_again_that_failed(cluster: Cluster) -> None:
+def test_only_failed_writes_of_a_batch_are_repeated(cluster: Cluster) -> None:
     sent: list[list[int]] = []
 
     def attempt_all(calls: list[Call]) -> list[Any]:
@@ -219,9 +219,9 @@ def test_many_writes_are_sent_at_once_and_only_those_again_that_failed(cluster: 
     assert cluster.write() == b"7" and cluster.writes[-1].answered_below == 7, "none of them is waited for"
 
 
-def test_closing_gives_up_the_place_and_takes_no_more_writes(cluster: Cluster) -> None:
+def test_closed_session_refuses_writes(cluster: Cluster) -> None:
     cluster.session.close()
-    assert not cluster.sent  # nothing was opened
+    assert not cluster.sent  # no session was opened
     with pytest.raises(NodeStopped):
         cluster.write(0.2)
     other = Cluster()
@@ -236,4 +236,4 @@ def test_closing_gives_up_the_place_and_takes_no_more_writes(cluster: Cluster) -
         raise NoLeader("none")
 
     failing.on_send = fail
-    failing.session.close()  # best effort
+    failing.session.close()  # closing is best effort

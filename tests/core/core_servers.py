@@ -1,6 +1,7 @@
-"""Short ways to make servers, entries and messages for the tests of the core.
+"""Helpers that create servers, entries and messages for the tests of the core.
 
-The server under test is "1" of the voters "1", "2", "3". Messages come from another one, whose store is "s" + its id.
+The server under test is "1" of the voters "1", "2" and "3". Messages come from "2" by default. The store of a server is
+"s" + its id.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ def log_of(terms: Sequence[int] = (), first: Configuration | None = None) -> Log
 
 
 def written(term: int, voted_for: str = "", **settings: Any) -> Ballot:
-    """The ballot as a server with these settings writes it: with the silence that it may promise."""
+    """The ballot as a server with these settings writes it, with the longest lease that it may grant."""
     return Ballot(term, voted_for, Settings(**settings).election_timeout_seconds if term else 0.0)
 
 
@@ -70,7 +71,7 @@ def make_raft(
     snapshot: Snapshot | None = None,
     **settings: Any,
 ) -> Raft:
-    """A follower that has been up long enough to be free of promises, and knows no leader."""
+    """A follower that knows no leader, and has been up for so long that it has no lease to respect."""
     raft = Raft(
         id="1",
         store_id="s1",
@@ -86,20 +87,20 @@ def make_raft(
     return raft
 
 
-def tell(raft: Raft, event: Event) -> list[Effect]:
-    """Step, and check what must hold after every step."""
+def step(raft: Raft, event: Event) -> list[Effect]:
+    """Step, and check the invariants of a server."""
     effects = raft.step(event)
     check_server(raft)
     return effects
 
 
 def write(raft: Raft, effects: Sequence[Effect]) -> list[Effect]:
-    """The disk finishes every Persist among the effects; what that leads to."""
+    """Let the disk finish every Persist among the effects. Return the effects of that."""
     after: list[Effect] = []
     for effect in effects:
         if isinstance(effect, Persist):
             last_entry = effect.batches[-1].last_entry if effect.batches else None
-            after += tell(raft, Persisted(sequence=effect.sequence, last_entry=last_entry, ballot=effect.ballot))
+            after += step(raft, Persisted(sequence=effect.sequence, last_entry=last_entry, ballot=effect.ballot))
     return after
 
 
@@ -116,7 +117,7 @@ def only(effects: Sequence[Effect], kind: type[E]) -> list[E]:
 
 
 def sent(effects: Sequence[Effect], kind: type[E], to: str = "") -> list[E]:
-    """The messages of that kind that leave at once."""
+    """Return the messages of that kind that are sent at once."""
     return [
         effect.message
         for effect in effects
@@ -128,7 +129,7 @@ def make_candidate(terms: Sequence[int] = (), **settings: Any) -> Raft:
     """A candidate of term 3 whose own vote is durable."""
     raft = make_raft(terms, **settings)
     start_pre_vote(raft)
-    effects = tell(raft, from_peer(RequestVoteReply, term=3, granted=True, pre_vote=True))
+    effects = step(raft, from_peer(RequestVoteReply, term=3, granted=True, pre_vote=True))
     write(raft, effects)
     assert (raft.role, raft.term) == (Role.CANDIDATE, 3)
     return raft
@@ -137,7 +138,7 @@ def make_candidate(terms: Sequence[int] = (), **settings: Any) -> Raft:
 def make_leader(terms: Sequence[int] = (), *, matched: str = "23", **settings: Any) -> Raft:
     """The leader of term 3. Its no-op is durable on itself and on those of `matched`, so it is committed."""
     raft = make_candidate(terms, **settings)
-    write(raft, tell(raft, from_peer(RequestVoteReply, term=3, granted=True)))
+    write(raft, step(raft, from_peer(RequestVoteReply, term=3, granted=True)))
     assert raft.role is Role.LEADER
     before = raft.leadership.noop_index - 1
     for peer in matched:
@@ -147,20 +148,20 @@ def make_leader(terms: Sequence[int] = (), *, matched: str = "23", **settings: A
 
 
 def acknowledge(raft: Raft, match_index: int, peer: str = "2") -> list[Effect]:
-    return tell(raft, from_peer(AppendEntriesReply, peer, term=raft.term, match_index=match_index))
+    return step(raft, from_peer(AppendEntriesReply, peer, term=raft.term, match_index=match_index))
 
 
 def reject(raft: Raft, rejected: EntryId, hint: EntryId, peer: str = "2") -> list[Effect]:
-    """The peer lacks `rejected`, of what we sent it last."""
+    """Reject `rejected`, in reply to the latest append."""
     attempt = raft.leadership.progress[peer].attempt
     reply = from_peer(
         AppendEntriesReply, peer, term=raft.term, match_index=0, rejected=rejected, hint=hint, attempt=attempt
     )
-    return tell(raft, reply)
+    return step(raft, reply)
 
 
 def pass_time(raft: Raft, seconds: float, step_seconds: float = 0.05) -> list[Effect]:
     effects: list[Effect] = []
     for _ in range(round(seconds / step_seconds)):
-        effects += tell(raft, Tick(now_seconds=raft.now + step_seconds))
+        effects += step(raft, Tick(now_seconds=raft.now + step_seconds))
     return effects

@@ -1,4 +1,4 @@
-"""When a silence becomes suspicious. Each test is a run in which a plainer detector does badly."""
+"""When a silence becomes suspicious. Each test is a run in which a simpler detector fails."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def hear(detector: FailureDetector, *intervals: float) -> float:
     return now
 
 
-def test_ten_thousand_regular_heartbeats_do_not_make_it_nervous() -> None:
+def test_ten_thousand_regular_heartbeats_cause_no_suspicion() -> None:
     detector = watch()
     now = hear(detector, *[0.1] * 10_000)
     assert not detector.suspects(now + 0.6), "a pause of half a second is allowed"
@@ -34,7 +34,7 @@ def test_ten_thousand_regular_heartbeats_do_not_make_it_nervous() -> None:
 
 
 def test_no_suspicion_before_the_floor() -> None:
-    """Leases rest on it: however sure the detector is, it says nothing earlier."""
+    """Leases rest on it, however sure the detector is."""
     detector = watch(floor_seconds=3.0, pause_seconds=0.01)
     now = hear(detector, *[0.1] * 100)
     assert detector.phi(now + 2.9) > 100
@@ -46,34 +46,34 @@ def test_the_allowed_pause_is_added() -> None:
     assert watch(pause_seconds=2.5).suspect_after_seconds() == pytest.approx(watch().suspect_after_seconds() + 2.0)
 
 
-def test_one_long_outage_does_not_make_it_slow() -> None:
+def test_one_long_outage_does_not_delay_later_suspicion() -> None:
     detector = watch()
     now = hear(detector, *[0.1] * 100, 60.0, *[0.1] * 10)
     assert detector.suspects(now + 2.0), "the outage counts as one sample of a second, not of a minute"
 
 
-def test_one_late_heartbeat_of_a_new_leader_does_not_make_it_slow() -> None:
+def test_one_late_heartbeat_of_a_new_leader_does_not_delay_later_suspicion() -> None:
     detector = watch()
     now = hear(detector, 1.0)
     assert detector.suspects(now + 2.5)
 
 
-def test_irregular_heartbeats_make_it_patient_within_the_cap() -> None:
+def test_irregular_heartbeats_delay_suspicion_up_to_the_cap() -> None:
     regular, irregular = watch(), watch()
     hear(regular, *[0.1] * 100)
     hear(irregular, *[0.1, 0.9] * 50)
     assert regular.suspect_after_seconds() < irregular.suspect_after_seconds() <= CAP_FACTOR * 1.0
 
 
-def test_each_leader_is_judged_by_its_own_heartbeats() -> None:
+def test_samples_start_anew_with_each_leader() -> None:
     detector = watch()
     now = hear(detector, *[0.1, 0.9] * 50)
     detector.restart(now)
     assert detector.suspect_after_seconds() == watch().suspect_after_seconds()
 
 
-def test_signs_of_life_that_come_together_are_one() -> None:
-    """A burst of appends says nothing of how regular the heartbeats are."""
+def test_heartbeats_that_arrive_together_count_as_one() -> None:
+    """The intervals within a burst of appends say nothing about the heartbeat interval."""
     detector = watch()
     now = hear(detector, *[0.1] * 5)
     before = detector.suspect_after_seconds()
@@ -85,15 +85,15 @@ def test_signs_of_life_that_come_together_are_one() -> None:
     assert detector.heard_at_seconds == now
 
 
-def test_our_own_pause_is_not_the_leaders() -> None:
+def test_own_pause_is_excluded_from_the_leaders_silence() -> None:
     detector = watch()
     now = hear(detector, *[0.1] * 20) + 10.0
     assert detector.suspects(now)
-    detector.forgive(10.0)
+    detector.exclude_pause(10.0)
     assert not detector.suspects(now + 0.9)
 
 
-def test_a_clock_that_stands_still_or_goes_back_is_no_sample() -> None:
+def test_clock_that_stands_still_or_goes_back_adds_no_sample() -> None:
     detector = watch()
     now = hear(detector, 0.1)
     detector.heard(now)

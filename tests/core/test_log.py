@@ -1,21 +1,21 @@
-"""The log as the core sees it: terms, the cached tail, truncation, and where two logs part."""
+"""The log in the core: terms, cached entries, truncation, and the last common entry of two logs."""
 
 from __future__ import annotations
 
 import pytest
 from core_servers import batch, configuration, configuration_batch, log_of
 
-from geraft.core.entries import ZERO, EntryId
+from geraft.core.entries import NO_ENTRY, EntryId
 from geraft.core.log import BATCH_OVERHEAD_BYTES, Log
 from geraft.core.membership import NO_MEMBERS
 
 
 def test_an_empty_log() -> None:
     log = Log()
-    assert (log.last_entry, log.configuration, log.cached_from) == (ZERO, NO_MEMBERS, 1)
+    assert (log.last_entry, log.configuration, log.cached_from) == (NO_ENTRY, NO_MEMBERS, 1)
     assert [log.term_at(index) for index in (0, 1)] == [0, None]
     assert log.cached(1, 9, 100) is None
-    assert log.last_possible_match(EntryId(5, 5)) == ZERO
+    assert log.last_possible_match(EntryId(5, 5)) == NO_ENTRY
 
 
 def test_the_term_of_every_index() -> None:
@@ -23,7 +23,7 @@ def test_the_term_of_every_index() -> None:
     assert [log.term_at(index) for index in range(-1, 6)] == [None, 0, 1, 2, 2, 5, None]
 
 
-def test_a_log_read_from_a_store_knows_its_terms_though_nothing_is_cached() -> None:
+def test_log_read_from_a_store_has_its_terms_without_a_cache() -> None:
     log = Log(last_entry=EntryId(5, 9), terms=[(1, 1), (2, 3), (7, 5)], configurations=[(1, configuration())])
     assert [log.term_at(index) for index in range(10)] == [0, 1, 3, 3, 3, 3, 3, 5, 5, 5]
     assert log.cached_from == 10
@@ -82,15 +82,15 @@ def test_reading_the_cache(first: int, last: int, bytes_max: int, expected: tupl
     assert log.cached(first, last, bytes_max) == expected
 
 
-def test_a_batch_that_is_wanted_whole_is_not_copied() -> None:
-    """So that its encoding is shared by the disk and every peer."""
+def test_batch_that_is_requested_whole_is_not_copied() -> None:
+    """So the disk and all peers share its encoding."""
     log = log_of()
     part = batch(2, 2, b"a", b"b")
     log.append(part)
     assert (log.cached(2, 3, 1000) or ())[0] is part
 
 
-def test_eviction_forgets_the_oldest_and_never_what_is_not_durable() -> None:
+def test_eviction_drops_the_oldest_batches_but_only_durable_ones() -> None:
     log = log_of([2] * 9)
     each = batch(2, 2).size_bytes + BATCH_OVERHEAD_BYTES
     log.evict(last_index=10, bytes_max=100 * each)
@@ -103,11 +103,26 @@ def test_eviction_forgets_the_oldest_and_never_what_is_not_durable() -> None:
     assert log.cached(5, 10, 1000) is None
 
 
+def test_large_batch_is_cached_until_the_app_has_received_it() -> None:
+    log = log_of([])
+    large, small = batch(2, 2, bytes(10_000)), batch(2, 3)
+    log.append(large)
+    log.append(small)
+    log.evict(last_index=3, bytes_max=1000, handed_to_app=1)
+    assert log.cached(2, 3, 100_000) == (large, small)
+    log.evict(last_index=3, bytes_max=1000, handed_to_app=2)
+    assert log.cached_from == 3
+    log.append(batch(2, 4, bytes(10_000)))
+    log.append(batch(2, 5, bytes(10_000)))
+    log.evict(last_index=5, bytes_max=1000, handed_to_app=3)
+    assert log.cached_from == 5, "one large batch at most"
+
+
 @pytest.mark.parametrize(
     ("term", "first_index", "count", "expected"),
     [
-        (3, 7, 2, 7),  # directly after the log: all of it is new
-        (2, 3, 2, 5),  # we have all of it
+        (3, 7, 2, 7),  # directly after the log: everything is new
+        (2, 3, 2, 5),  # the log holds all of it
         (3, 5, 5, 7),  # we have the first two
         (4, 5, 2, 5),  # another term from its start
         (2, 3, 4, 5),  # the same up to 4
@@ -127,9 +142,9 @@ def test_the_first_conflict(term: int, first_index: int, count: int, expected: i
         (EntryId(9, 6), EntryId(4, 6)),  # same index, whatever term
         (EntryId(3, 8), EntryId(2, 5)),  # all of term 4 is skipped at once
         (EntryId(1, 9), EntryId(1, 1)),
-        (EntryId(0, 9), ZERO),
+        (EntryId(0, 9), NO_ENTRY),
         (EntryId(2, 3), EntryId(2, 3)),
-        (ZERO, ZERO),
+        (NO_ENTRY, NO_ENTRY),
     ],
 )
 def test_the_last_entry_that_another_log_may_hold_too(other: EntryId, expected: EntryId) -> None:
@@ -137,7 +152,7 @@ def test_the_last_entry_that_another_log_may_hold_too(other: EntryId, expected: 
     assert log.last_possible_match(other) == expected
 
 
-def test_a_gap_or_a_falling_term_is_a_bug_of_ours() -> None:
+def test_gap_or_falling_term_fails_an_assertion() -> None:
     log = log_of([3])
     with pytest.raises(AssertionError, match="without a gap"):
         log.append(batch(3, 4))

@@ -1,4 +1,4 @@
-"""Each way to break the core in mutations.py is noticed by the tests that it names, and every rule has one."""
+"""Each mutation of the core fails the tests that it names, and each test of a rule has a mutation."""
 
 from __future__ import annotations
 
@@ -33,10 +33,11 @@ def test_every_test_of_a_rule_is_proved_by_a_mutation() -> None:
 
 @pytest.fixture(scope="module")
 def failed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str] | str]:
-    """By mutation: the tests that failed, or what went wrong else."""
+    """By mutation: the tests that failed, or another error."""
     return noticed_by(MUTATIONS, "core/", RULES, tmp_path_factory.mktemp("core"))
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @pytest.mark.timeout(500)
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name.replace(" ", "-"))

@@ -1,4 +1,4 @@
-"""What must hold for any input: compared with the plain definition, or sent at a server in any role."""
+"""Properties for any input: results compared with a plain definition, and events sent to a server in any role."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 
 from geraft.core.effects import Role
 from geraft.core.election import start_pre_vote
-from geraft.core.entries import INDEX_MAX, ZERO, EntryBatch, EntryId, EntryKind
+from geraft.core.entries import INDEX_MAX, NO_ENTRY, EntryBatch, EntryId, EntryKind
 from geraft.core.events import (
     Applied,
     ChangeMembership,
@@ -44,11 +44,11 @@ from geraft.core.membership import (
     DemoteServer,
     Member,
     MembershipChange,
+    PeerRefusal,
     PromoteServer,
-    Refusal,
     RemoveServer,
     ReplaceMembers,
-    changed,
+    configuration_after,
     next_step,
     refusal_of,
 )
@@ -103,7 +103,7 @@ terms = st.lists(st.integers(1, 5), max_size=12).map(sorted)
 
 
 def log_with(terms: list[int], batch_sizes: random.Random) -> Log:
-    """A log whose entry at index i is of terms[i - 1], in batches of any size."""
+    """Return a log with an entry of terms[i - 1] at each index i, in batches of any size."""
     log = Log()
     for term, run in groupby(terms):
         left = len(list(run))
@@ -139,16 +139,14 @@ def test_the_first_conflict_is_the_first_index_not_held_with_that_term(
 def test_the_last_possible_match_is_the_last_entry_not_after_the_other(
     terms: list[int], rng: random.Random, term: int, index: int
 ) -> None:
-    candidates = [ZERO] + [EntryId(known, position) for position, known in enumerate(terms, 1)]
+    candidates = [NO_ENTRY] + [EntryId(known, position) for position, known in enumerate(terms, 1)]
     expected = max(entry for entry in candidates if entry.term <= term and entry.index <= index)
     assert log_with(terms, rng).last_possible_match(EntryId(term, index)) == expected
 
 
 @given(terms, terms)
-def test_hints_find_where_two_logs_part_in_as_many_questions_as_they_have_terms(
-    ours: list[int], theirs: list[int]
-) -> None:
-    """The leader asks from its end, the follower answers with a hint, as in replication.py; no entry is skipped."""
+def test_hints_find_the_last_common_entry_in_one_round_trip_per_term(ours: list[int], theirs: list[int]) -> None:
+    """The leader begins at its end, and the follower answers with hints, as in replication.py. No entry is skipped."""
     leader, follower = log_with(ours, random.Random(1)), log_with(theirs, random.Random(2))
     pairs = zip(ours, theirs, strict=False)
     common = next((index for index, (one, other) in enumerate(pairs) if one != other), min(len(ours), len(theirs)))
@@ -164,14 +162,14 @@ def test_hints_find_where_two_logs_part_in_as_many_questions_as_they_have_terms(
 
 
 def leader_and_follower_may_coexist(ours: list[int], theirs: list[int]) -> bool:
-    """Log matching: where they hold an equal entry, they are equal up to it."""
+    """Whether the logs match: if they have an equal entry, all earlier entries are equal."""
     agreed = [one == other for one, other in zip(ours, theirs, strict=False)]
     return agreed == sorted(agreed, reverse=True)
 
 
 @given(terms, st.randoms(use_true_random=False), st.data())
 @pytest.mark.slow
-def test_truncation_leaves_the_log_that_would_have_been(
+def test_truncation_leaves_the_same_log_as_appending_less(
     terms: list[int], rng: random.Random, data: st.DataObject
 ) -> None:
     log = log_with(terms, rng)
@@ -225,7 +223,7 @@ batches = st.one_of(
 
 @given(batches)
 @pytest.mark.slow
-def test_a_batch_survives_its_encoding(value: EntryBatch) -> None:
+def test_batch_survives_encoding(value: EntryBatch) -> None:
     encoded = records.encode_batch(value)
     decoded = records.decode_batch(encoded)
     assert decoded == value
@@ -235,7 +233,7 @@ def test_a_batch_survives_its_encoding(value: EntryBatch) -> None:
 
 @given(command_batches, st.data())
 @pytest.mark.slow
-def test_a_part_of_a_batch_survives_too(value: EntryBatch, data: st.DataObject) -> None:
+def test_part_of_a_batch_survives_encoding(value: EntryBatch, data: st.DataObject) -> None:
     records.encode_batch(value)
     first = data.draw(st.integers(value.first_index, value.last_index))
     last = data.draw(st.integers(first, value.last_index))
@@ -247,7 +245,7 @@ def test_a_part_of_a_batch_survives_too(value: EntryBatch, data: st.DataObject) 
 
 @pytest.mark.slow
 @given(st.binary(max_size=60))
-def test_bytes_that_are_no_record_are_refused_by_a_typed_error(encoded: bytes) -> None:
+def test_invalid_bytes_raise_a_typed_error(encoded: bytes) -> None:
     try:
         decoded = records.decode_batch(encoded)
     except records.BadRecord:
@@ -269,18 +267,18 @@ def test_bytes_that_are_no_record_are_refused_by_a_typed_error(encoded: bytes) -
         pb.EntryBatch(term=1, first_index=1, kind=2, commands=[b"x"], configuration=pb.Configuration()),
     ],
 )
-def test_a_record_that_we_would_not_write_is_refused(record: pb.EntryBatch) -> None:
+def test_record_that_the_encoder_never_writes_is_refused(record: pb.EntryBatch) -> None:
     with pytest.raises(records.BadRecord):
         records.decode_batch(record.SerializeToString())
 
 
 @given(configurations, st.dictionaries(names, st.just("s1"), max_size=3), names, st.sampled_from(["s1", "s2"]))
 @pytest.mark.slow
-def test_who_is_listened_to(value: Configuration, heard: dict[str, str], sender: str, store: str) -> None:
+def test_which_senders_are_refused(value: Configuration, heard: dict[str, str], sender: str, store: str) -> None:
     refusal = refusal_of(value, heard, sender, store)
     member = value.members.get(sender)
     known_store = (member.store_id if member is not None else "") or heard.get(sender, store)
-    assert refusal is (None if store == known_store else Refusal.STORE_REPLACED)
+    assert refusal is (None if store == known_store else PeerRefusal.STORE_REPLACED)
 
 
 ids = st.sampled_from("12345")
@@ -303,10 +301,10 @@ settled = st.builds(
 
 @given(settled, changes_wanted)
 @pytest.mark.slow
-def test_each_step_of_a_change_is_safe_and_leads_to_its_end(now: Configuration, wanted: MembershipChange) -> None:
-    """Majorities before and after any step meet, and nobody votes who was not a learner before (4.1, 4.2.1, 4.3)."""
+def test_each_step_of_a_change_is_safe_and_the_change_ends(now: Configuration, wanted: MembershipChange) -> None:
+    """Majorities before and after each step overlap, and every new voter was a learner before (4.1, 4.2.1, 4.3)."""
     try:
-        target = changed(now, wanted)
+        target = configuration_after(now, wanted)
     except ChangeRefused:
         return
     assert target.voters
@@ -316,7 +314,7 @@ def test_each_step_of_a_change_is_safe_and_leads_to_its_end(now: Configuration, 
         assert step is not None
         steps += 1
         assert steps <= 3
-        assert step.voter_ids <= now.members.keys(), "who votes was a member before"
+        assert step.voter_ids <= now.members.keys(), "new voters were members before"
         before, after = now.quorum_groups, step.quorum_groups
         assert set(before) & set(after) or len(before[0] ^ after[0]) == 1, "so that every two majorities meet"
         now = step
@@ -338,11 +336,11 @@ def an_index(rng: random.Random) -> int:
 
 
 def an_entry(rng: random.Random, term_max: int = INDEX_MAX) -> EntryId:
-    return ZERO if rng.random() < 0.2 else EntryId(min(a_term(rng), term_max), max(an_index(rng), 1))
+    return NO_ENTRY if rng.random() < 0.2 else EntryId(min(a_term(rng), term_max), max(an_index(rng), 1))
 
 
 def an_append(rng: random.Random) -> AppendEntries:
-    """Batches follow prev and each other without a gap, and terms rise to the sender's: wire.py checks that."""
+    """Batches follow prev and each other without a gap, and terms rise up to the sender's, as wire.py checks."""
     sender, term = rng.choice("2349"), a_term(rng)
     prev = an_entry(rng, term)
     if prev.index > 100:
@@ -395,7 +393,7 @@ def a_message(rng: random.Random) -> PeerMessage:
 
 
 def a_local_event(rng: random.Random, raft: Raft) -> Event:
-    """What the runtime may tell: it reports on effects that it was given."""
+    """Return an event of the runtime, which only reports on effects that the core has returned."""
     peer, last = rng.choice("239"), raft.log.last_entry
     match rng.randrange(11):
         case 0:
@@ -452,11 +450,12 @@ def server_in(role: Role, start: list[int]) -> Raft:
     return raft
 
 
+@pytest.mark.essential
 @settings(max_examples=1000, deadline=None)
 @given(st.sampled_from(Role), st.integers(0, 2**32))
 @pytest.mark.slow
 def test_rule_11_no_event_in_any_role_ever_raises_or_breaks_an_invariant(role: Role, seed: int) -> None:
-    """Nor does a term or a commit index ever fall."""
+    """Terms and commit indexes never fall either."""
     rng = random.Random(seed)
     raft = server_in(role, sorted(rng.randint(1, 2) for _ in range(rng.randrange(6))))
     for _ in range(15):
@@ -467,6 +466,6 @@ def test_rule_11_no_event_in_any_role_ever_raises_or_breaks_an_invariant(role: R
         assert commit_index <= raft.commit_index
 
 
-def test_the_helpers_reach_every_role() -> None:
+def test_helpers_reach_every_role() -> None:
     assert [server_in(role, [2]).role for role in Role] == list(Role)
     assert log_of([2]).last_entry == EntryId(2, 2)

@@ -1,4 +1,4 @@
-"""Majorities by tables; tests/core/test_properties.py compares them with their definition."""
+"""Tables of majorities. tests/core/test_properties.py compares them with their definition."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def groups(*texts: str) -> tuple[frozenset[str], ...]:
 @pytest.mark.parametrize(
     ("agreeing", "voters", "expected"),
     [
-        ("", ("",), False),  # nobody is a quorum of nobody
+        ("", ("",), False),  # without voters there is no quorum
         ("1", ("",), False),
         ("1", ("1",), True),
         ("1", ("12",), False),

@@ -1,9 +1,9 @@
-"""Clusters under random faults: safety after every step, and life once the faults are over.
+"""Clusters under random faults: safety after every step, and progress once the faults are over.
 
-Every choice is drawn from one seed, which is the test's parameter; GERAFT_SEED=1234 tries others than the usual ones.
-Messages are delayed, reordered, doubled and lost, links are cut in one direction or both, servers crash and lose what
-their disk has not written, or stand still while the world goes on; disks are slow, clocks differ in speed. Snapshots
-are made as it falls, logs are cut behind them, and who needs what is gone fetches one, from a leader that may go too.
+Every choice is drawn from one seed, which is the test's parameter; GERAFT_SEED=1234 tries other seeds. Messages are
+delayed, reordered, duplicated and lost, links are cut in one direction or both, servers pause, or crash and lose
+unwritten data; disks are slow, and clocks differ in speed. Snapshots are made at random, logs are cut behind them, and
+a follower that needs removed entries fetches a snapshot, from a leader that may fail too.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ from geraft.core.events import (
     Propose,
     ReadRequested,
     SettingsChanged,
+    SnapshotCreated,
     SnapshotFetched,
     SnapshotFetchFailed,
-    SnapshotMade,
     Tick,
     TransferRequested,
 )
@@ -68,13 +68,13 @@ TICK_SECONDS = 0.02
 STORMY_SECONDS = 20.0
 CALM_SECONDS = 8.0
 CLOCK_DRIFT = 0.04
-"""Clocks run up to so much faster or slower; two of them then differ by less than Settings.clock_drift_max."""
+"""Largest deviation of a clock's speed. Two clocks then differ by less than Settings.clock_drift_max."""
 
 FIRST_SEED = int(os.environ.get("GERAFT_SEED", "1"))
 
 
 class Cluster:
-    """Real Raft servers and stores; time, network and disks are a heap of what happens next."""
+    """Real Raft servers and stores. Time, network and disks are a heap of future events."""
 
     def __init__(self, seed: int, size: int, *, changing: bool = False) -> None:
         self.rng = random.Random(seed)
@@ -92,7 +92,7 @@ class Cluster:
         self.changes_done = 0
         self.speed = {id: 1 + self.rng.uniform(-CLOCK_DRIFT, CLOCK_DRIFT) for id in names}
         self.settings = Settings(
-            acceptable_pause_seconds=0.05,  # hasty elections, close to what a lease may count on
+            acceptable_pause_seconds=0.05,  # elections soon after the end of a lease
             phi_deviation_min_seconds=0.02,
             cache_bytes_max=3000,
             append_bytes_max=400,
@@ -100,15 +100,15 @@ class Cluster:
             trailing_entries=self.rng.choice([0, 10, 40]),
             compact_bytes_max=self.rng.choice([1, 1000]),
         )
-        self.snapshots = self.rng.choice([0.0, 0.02, 0.2])  # how likely the app makes one after it applied something
+        self.snapshots = self.rng.choice([0.0, 0.02, 0.2])  # probability of a snapshot after each applied batch
         self.fetches: dict[str, int] = {}
         self.installed = 0
         self.cut: set[tuple[str, str]] = set()
         self.paused_until: dict[str, float] = {}
         self.loss = 0.0
         self.stormy = True
-        self.committed = 0  # the highest index that any server ever committed
-        self.needed: dict[int, int] = {}  # what was committed when the read of this token was asked for
+        self.committed = 0  # the highest index committed on any server
+        self.needed: dict[int, int] = {}  # by read token: the commit index when the read was requested
         self.reads_confirmed = 0
         for server in self.servers.values():
             self.start(server)
@@ -130,7 +130,7 @@ class Cluster:
         self.history.restarted(server.id, server.ballot)
 
     def tell(self, server: VirtualServer, life: int, event: Event) -> None:
-        """Step, if the server is still in that life; later, if it stands still."""
+        """Deliver the event if the server has not restarted since; later, if its process is paused."""
         if server.raft is None or server.starts != life:
             return
         pause = self.paused_until.get(server.id, 0.0) - self.now
@@ -193,7 +193,7 @@ class Cluster:
         return self.rng.expovariate(1 / 0.004) + stall
 
     def write(self, server: VirtualServer, life: int) -> None:
-        """The disk works on while the process stands still, but not when the power is off."""
+        """Write to the disk, also while the process is paused, but not without power."""
         if server.raft is None or server.starts != life:
             return
         sends, events = server.write_next()
@@ -211,7 +211,7 @@ class Cluster:
             self.at(self.disk_seconds(), lambda: self.write(server, life))
 
     def apply(self, server: VirtualServer, life: int, effect: Apply) -> None:
-        """The app is as slow as it likes: what it was handed is never cut off before it comes to it."""
+        """Apply the entries after any delay. They must still be in the log then."""
         if server.raft is None or server.starts != life:
             return
         if not effect.batches or effect.batches[0].first_index > effect.first_index:
@@ -219,11 +219,11 @@ class Cluster:
         self.tell(server, life, Applied(index=effect.last_index))
         if server.raft is not None and self.rng.random() < self.snapshots:
             index = server.raft.last_applied - self.rng.choice([0, 0, 3])
-            made = SnapshotMade(index=max(index, 1), size_bytes=index, checksum=index)
+            made = SnapshotCreated(index=max(index, 1), size_bytes=index, checksum=index)
             self.at(self.rng.expovariate(1 / 0.05), lambda: self.tell(server, life, made))
 
     def fetch(self, server: VirtualServer, life: int, effect: FetchSnapshot, number: int) -> None:
-        """The bytes are there, or the leader is gone or has dropped them."""
+        """End a transfer: the bytes have arrived, or the leader failed or has deleted them."""
         if self.fetches.get(server.id) != number or server.raft is None or server.starts != life:
             return
         leader = self.servers[effect.leader]
@@ -249,7 +249,7 @@ class Cluster:
             self.at(delay, lambda: self.arrive(send))
 
     def check_promise(self, server: VirtualServer, send: Send) -> None:
-        """What a message says of its sender's term, vote and log is on the disk when it leaves (3.8)."""
+        """Check that term, vote and log in a message are on the sender's disk when it is sent (3.8)."""
         message = send.message
         match message:
             case RequestVote(pre_vote=True) | RequestVoteReply(pre_vote=True, granted=True):
@@ -269,14 +269,15 @@ class Cluster:
         server = self.servers[send.to]
         self.tell(server, server.starts, send.message)
 
-    # What befalls them ------------------------------------------------------------------------------------------------
+    # Faults and load
+    # -----------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
         for server in self.servers.values():
             self.tell(server, server.starts, Tick(now_seconds=self.now * self.speed[server.id]))
 
     def load_it(self, tokens: count[int]) -> None:
-        """Callers, at every server that believes it leads; one that stands still is asked as soon as it goes on."""
+        """Send calls to every server that believes to be the leader; to a paused one when it continues."""
         for server in self.servers.values():
             if server.raft is None or server.raft.role is not Role.LEADER or self.rng.random() < 0.5:
                 continue
@@ -344,7 +345,7 @@ class Cluster:
                 self.tell(server, server.starts, SettingsChanged(settings=self.settings))
 
     def tune(self, server: VirtualServer, election_timeout_seconds: float) -> None:
-        """One server alone, so that the others go by another election timeout than it."""
+        """Change the election timeout of one server only."""
         settings = dataclasses.replace(self.settings, election_timeout_seconds=election_timeout_seconds)
         self.tell(server, server.starts, SettingsChanged(settings=settings))
 
@@ -378,17 +379,18 @@ def check_it_lives(cluster: Cluster) -> None:
 
 CHOSEN = (0, 2, 4, 5)
 CHOSEN_AS_MEMBERS_CHANGE = (0, 1, 2, 3, 5)
-"""Seeds from the first on. The five between run but three more of the 2,640 lines and branches of the core."""
+"""The first seeds. The five left out between them run only three more of the 2,640 lines and branches of the core."""
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("seed", [FIRST_SEED + more for more in CHOSEN])
 @pytest.mark.slow
-def test_safety_under_faults_and_life_after_them(seed: int) -> None:
+def test_cluster_is_safe_under_faults_and_live_after_them(seed: int) -> None:
     check_it_lives(play(seed))
 
 
 @pytest.mark.slow
-def test_members_come_and_go_under_faults() -> None:
+def test_members_change_under_faults() -> None:
     changes_done = 0
     for seed in [FIRST_SEED + more for more in CHOSEN_AS_MEMBERS_CHANGE]:
         print(f"GERAFT_SEED={seed}", flush=True)

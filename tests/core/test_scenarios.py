@@ -1,4 +1,4 @@
-"""The stories of tests/scenarios/*.txt: each must print what stands beside it. `pytest --rewrite` refreshes them."""
+"""Each scenario in tests/scenarios/*.txt must print its recorded output. `pytest --rewrite` records it again."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ FOLDER = Path(__file__).parent.parent / "scenarios"
 
 @pytest.mark.parametrize("path", sorted(FOLDER.glob("*.txt")), ids=lambda path: path.stem)
 def test_scenario(path: Path, request: pytest.FixtureRequest) -> None:
-    told = path.read_text()
-    happened = replay(told)
+    text = path.read_text()
+    happened = replay(text)
     if request.config.getoption("--rewrite"):
         path.write_text(happened)
     else:
-        assert happened.splitlines() == told.splitlines()
+        assert happened.splitlines() == text.splitlines()
 
 
-def test_a_story_that_happens_otherwise_is_noticed() -> None:
-    told = "cluster 1\nrun 0.3s\n----\n1 leads, of course\n"
-    assert "1 candidate -> leader term=2" in replay(told)
-    assert replay(told) != told
-    assert replay(replay(told)) == replay(told)
+def test_scenario_with_another_outcome_fails() -> None:
+    text = "cluster 1\nrun 0.3s\n----\n1 leads, of course\n"
+    assert "1 candidate -> leader term=2" in replay(text)
+    assert replay(text) != text
+    assert replay(replay(text)) == replay(text)
 
 
 def test_an_unknown_command_is_an_error() -> None:
@@ -33,7 +33,7 @@ def test_an_unknown_command_is_an_error() -> None:
         replay("dance 1\n")
 
 
-def test_every_command_stands_in_the_readme() -> None:
+def test_every_command_is_in_the_readme() -> None:
     readme = (FOLDER / "README.md").read_text()
     for name in vars(Story):
         if name.startswith("do_"):

@@ -1,4 +1,4 @@
-"""Nodes in this process for tests of feeds, and consumers that note what they get."""
+"""Nodes in this process for tests of feeds, and consumers that record their items."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PATIENT = Config(acceptable_pause_seconds=3.0)
 
 
 class Words(SimpleRaftApp):
-    """The state is what was written, in order. It refuses what begins with "no"."""
+    """An app whose state is the list of all commands. It refuses commands that start with "no"."""
 
     def __init__(self) -> None:
         self.words: list[bytes] = []
@@ -46,7 +46,7 @@ def single(storage: RaftStorage | None = None, config: Config = PATIENT, address
 
 @contextmanager
 def cluster(size: int = 3, config: Config = PATIENT) -> Iterator[list[RaftNode]]:
-    """So many nodes, running; there is a leader."""
+    """Provide this number of running nodes, with a leader."""
     ids = [f"n{number}" for number in range(1, size + 1)]
     bootstrap = dict(zip(ids, free_addresses(size), strict=True))
     nodes = [
@@ -75,7 +75,7 @@ def words(count: int, start: int = 0) -> list[bytes]:
 
 
 def taken(feed: Feed, count: int) -> list[FeedItem]:
-    """The next items, none of which may be a Compacted."""
+    """Return the next items, and check that none is a Compacted."""
     items: list[FeedItem] = []
     for item in feed:
         assert isinstance(item, FeedItem), item
@@ -86,7 +86,7 @@ def taken(feed: Feed, count: int) -> list[FeedItem]:
 
 
 class Consumer(threading.Thread):
-    """Goes through a feed until that ends, and notes what it gets."""
+    """Reads a feed until it ends, and records its items."""
 
     def __init__(self, feed: Feed) -> None:
         super().__init__(daemon=True)

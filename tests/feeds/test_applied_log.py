@@ -1,4 +1,4 @@
-"""What is read of the log after the fact was committed and applied: also while the store holds something else there."""
+"""Feeds read only committed and applied entries, also while the store still contains others."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from geraft.core.snapshots import Snapshot
 from geraft.feeds.items import FeedItem
 from geraft.replicated.encoding import encode_session_write
 from geraft.replicated.sessions import SessionTable
-from geraft.runtime.applied_log import AppliedLog
+from geraft.runtime.feeds import AppliedLog
 from geraft.runtime.recent_entries import RecentEntries
 from geraft.storage import MemoryStorage
 from geraft.storage.base import Identity
@@ -22,7 +22,7 @@ def batch(first_index: int, *commands: bytes, term: int = 1, kind: EntryKind = E
 
 
 class Node:
-    """What the log is read of. applied_index, durable_index, newest: as the node knows them."""
+    """The node whose log is read. applied_index, durable_index, newest: as the node reports them."""
 
     def __init__(self, *batches: EntryBatch) -> None:
         self.storage = MemoryStorage()
@@ -44,9 +44,9 @@ def commands(items: Sequence[FeedItem]) -> list[bytes]:
     return [item.command for item in items]
 
 
-def test_what_the_disk_has_of_a_deposed_leader_is_not_read() -> None:
+def test_feed_ignores_uncommitted_entries_of_a_deposed_leader() -> None:
     node = Node(batch(1, b"one"), batch(2, b"never committed"))
-    # Entry 2 of the new leader was committed by others, and applied from memory: our disk still has the old one.
+    # Entry 2 of the new leader was committed by others and applied from memory. The disk still has the old entry.
     node.durable_index = 1
     assert node.after(0) == [b"one"] and node.after(1) == []
     node.storage.write(None, [batch(2, b"two", term=2)])
@@ -54,15 +54,15 @@ def test_what_the_disk_has_of_a_deposed_leader_is_not_read() -> None:
     assert node.after(1) == [b"two"]
 
 
-def test_nothing_is_read_before_it_is_applied() -> None:
+def test_feed_returns_applied_entries_only() -> None:
     node = Node(batch(1, b"one", b"two", b"three"))
     node.applied_index = 2
     assert node.after(0) == [b"one", b"two"]
 
 
-def test_the_newest_come_from_memory_with_what_came_of_them_and_older_ones_from_the_store() -> None:
+def test_feed_reads_new_entries_with_results_from_memory_and_older_ones_from_disk() -> None:
     node = Node(batch(1, b"one", b"two"), batch(3, b"three", b"four"))
-    node.log.read(4, 1)  # somebody reads, so from now on it is kept
+    node.log.read(4, 1)  # after the first read, new entries are kept in memory
     node.recent.add(batch(3, b"three", b"four"), [b"3", b"4"])
     first = node.log.read(0, 1 << 20)
     assert [(item.command, item.result) for item in first.items] == [(b"one", None), (b"two", None)]
@@ -70,35 +70,37 @@ def test_the_newest_come_from_memory_with_what_came_of_them_and_older_ones_from_
     assert [(item.index, item.command, item.result) for item in rest.items] == [(4, b"four", b"4")]
 
 
-def test_entries_without_a_command_are_passed() -> None:
+def test_feed_skips_entries_without_a_command() -> None:
     node = Node(batch(1, b"", kind=EntryKind.NOOP), batch(2, b"two"), batch(3, b"", kind=EntryKind.NOOP))
     page = node.log.read(0, 1 << 20)
     assert commands(page.items) == [b"two"] and page.upto == 3
 
 
-def test_a_write_that_was_repeated_stands_there_once() -> None:
-    from geraft.replicated.sessions import Limits, opening
+def test_feed_contains_a_repeated_write_once() -> None:
+    from geraft.replicated.sessions import SessionLimits, open_session_command
 
     written = encode_session_write(7, 1, 1, b"once")
     late = encode_session_write(9, 1, 1, b"of a session that expired")
-    node = Node(batch(1, opening(Limits(), 7), written, written, late, kind=EntryKind.SESSION))
+    node = Node(batch(1, open_session_command(SessionLimits(), 7), written, written, late, kind=EntryKind.SESSION))
     outcomes = [
         node.sessions.apply(index, command, lambda command, index: b"done")
-        for index, command in enumerate((opening(Limits(), 7), written, written, late), 1)
+        for index, command in enumerate((open_session_command(SessionLimits(), 7), written, written, late), 1)
     ]
     assert node.after(0) == [b"once"]
     restored = SessionTable.decode(node.sessions.encode())
     node.sessions = restored
     assert node.after(0) == [b"once"], "also after a restart from a snapshot"
     node.log.read(4, 1)
-    node.recent.add(batch(1, opening(Limits(), 7), written, written, late, kind=EntryKind.SESSION), outcomes)
+    node.recent.add(
+        batch(1, open_session_command(SessionLimits(), 7), written, written, late, kind=EntryKind.SESSION), outcomes
+    )
     (item,) = node.log.read(0, 1 << 20).items
     assert (item.index, item.result) == (2, b"done")
 
 
-def test_who_comes_too_late_is_sent_to_the_snapshot() -> None:
+def test_feed_behind_the_log_gets_compacted() -> None:
     node = Node(batch(1, b"one"), batch(2, b"two"))
-    node.storage._batches = node.storage._batches[1:]  # as it is after a cut
+    node.storage._batches = node.storage._batches[1:]  # like after a cut
     page = node.log.read(0, 1)
     assert page.compacted is None and page.upto == 0, "its snapshot is about to be recorded"
     node.newest = SimpleNamespace(index=1)  # type: ignore[assignment]

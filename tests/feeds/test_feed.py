@@ -1,4 +1,4 @@
-"""A feed gives every command that was applied, in order, goes on where its consumer was, and ends when it should."""
+"""A feed returns every applied command in order, continues at the position of its consumer, and ends when closed."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from geraft.runtime import recent_entries as recent
 from geraft.testing.cluster import free_addresses, wait_until
 
 
-def test_it_gives_every_command_with_what_came_of_it() -> None:
+def test_feed_returns_every_command_with_its_result() -> None:
     with single() as node, node.feed("index") as feed:
         consumer = Consumer(feed)
-        wait_until("the feed is open", lambda: node.status().feeds)
+        node.apply(b"before")  # results of commands are kept once a feed has been read
+        wait_until("the feed is read", lambda: len(consumer.items) == 1)
         node.apply(b"one")
         with pytest.raises(Refused):
             node.apply(b"no")
@@ -26,8 +27,8 @@ def test_it_gives_every_command_with_what_came_of_it() -> None:
             session.apply(b"two")
             with pytest.raises(Refused):
                 session.apply(b"nothing")
-        wait_until("all have come", lambda: len(consumer.items) == 4)
-        first, refused, second, refused_in_session = consumer.items
+        wait_until("all have come", lambda: len(consumer.items) == 5)
+        _, first, refused, second, refused_in_session = consumer.items
         assert isinstance(first, FeedItem) and first.command == b"one" and first.result == b"ONE"
         assert isinstance(second, FeedItem) and second.command == b"two" and second.result == b"TWO"
         assert abs(first.time.wall_seconds - time.time()) < 60 and first.term == node.status().term
@@ -36,7 +37,7 @@ def test_it_gives_every_command_with_what_came_of_it() -> None:
         assert in_order(consumer.items)
 
 
-def test_a_new_one_begins_with_the_first_command_and_says_what_is_no_longer_known() -> None:
+def test_new_feed_starts_with_the_first_command_without_old_results() -> None:
     with single() as node:
         for word in words(3):
             node.apply(word)
@@ -48,13 +49,13 @@ def test_a_new_one_begins_with_the_first_command_and_says_what_is_no_longer_know
             assert [item.command for item in taken(feed, 1)] == words(1, 2)
 
 
-def test_it_goes_on_where_the_consumer_was(tmp_path: Path) -> None:
+def test_feed_continues_at_the_position_of_its_consumer(tmp_path: Path) -> None:
     path, (address,) = tmp_path / "log.db", free_addresses(1)
     with single(SqliteStorage(path), address=address) as node:
         for word in words(10):
             node.apply(word)
         with node.feed("index") as feed:
-            taken(feed, 4)  # the last of which is not dealt with
+            taken(feed, 4)  # the last item is not confirmed
         with node.feed("index") as feed:
             assert [item.command for item in taken(feed, 3)] == words(3, 3)
             feed.acknowledge()
@@ -72,7 +73,7 @@ def test_it_goes_on_where_the_consumer_was(tmp_path: Path) -> None:
         assert [item.command for item in taken(node.feed("index"), 1)] == words(1)
 
 
-def test_many_at_once_are_dealt_with_together() -> None:
+def test_feed_returns_batches() -> None:
     with single() as node:
         for word in words(10):
             node.apply(word)
@@ -83,7 +84,7 @@ def test_many_at_once_are_dealt_with_together() -> None:
             assert list(feed) == []
 
 
-def test_who_lags_reads_from_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lagging_feed_reads_from_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recent, "RECENT_BYTES_MAX", 500)  # a few entries
     with single() as node, node.feed("index", timeout_seconds=0.2) as feed:
         assert list(feed) == []
@@ -95,7 +96,7 @@ def test_who_lags_reads_from_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_it_ends_when_it_is_closed_or_the_node_stops() -> None:
+def test_feed_ends_when_it_is_closed_or_the_node_stops() -> None:
     with single() as node:
         closed, stopped = Consumer(node.feed("one")), Consumer(node.feed("two"))
         wait_until("both are open", lambda: len(node.status().feeds) == 2)
@@ -107,27 +108,27 @@ def test_it_ends_when_it_is_closed_or_the_node_stops() -> None:
     assert closed.error is stopped.error is None
 
 
-def test_another_consumer_takes_it_over() -> None:
+def test_new_consumer_takes_the_feed_over() -> None:
     with single() as node:
         before = Consumer(node.feed("index"))
         wait_until("it is open", lambda: node.status().feeds)
         after = Consumer(node.feed("index"))
 
         def goes_on() -> bool:
-            node.apply(b"one")  # the earlier one may still have got the first
+            node.apply(b"one")  # the earlier feed may still have received the first
             return bool(after.commands)
 
         wait_until("the later one goes on", goes_on)
 
         def is_told() -> bool:
-            node.apply(b"more")  # who has nothing to do needs not be told
+            node.apply(b"more")  # an idle consumer needs no notification
             return before.error is not None
 
         wait_until("the earlier one is told", is_told)
         assert isinstance(before.error, FeedTaken) and after.error is None
 
 
-def test_one_without_a_name_begins_with_what_comes_next_and_leaves_nothing_behind() -> None:
+def test_unnamed_feed_starts_at_the_end_and_stores_no_position() -> None:
     with single() as node:
         node.apply(b"before")
         found = node.feed()
@@ -141,7 +142,7 @@ def test_one_without_a_name_begins_with_what_comes_next_and_leaves_nothing_behin
         assert node.status().feeds == ()
 
 
-def test_what_can_be_no_feed_is_refused_at_the_door() -> None:
+def test_invalid_feed_arguments_are_refused_at_once() -> None:
     node = single()
     for name in ("two words", 3):
         with pytest.raises(ConfigError):
@@ -151,8 +152,8 @@ def test_what_can_be_no_feed_is_refused_at_the_door() -> None:
 
 
 @pytest.mark.slow
-def test_the_log_is_kept_for_who_lags_and_beyond_the_bound_he_begins_anew(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recent, "RECENT_BYTES_MAX", 1)  # or he would read from memory
+def test_log_is_kept_for_lagging_feeds_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recent, "RECENT_BYTES_MAX", 1)  # so that the feed reads from the store, not from memory
     config = Config(acceptable_pause_seconds=3.0, trailing_entries=0, compaction_log_bytes=0)
     with single(config=config) as node:
         feed = node.feed("index")
@@ -160,7 +161,7 @@ def test_the_log_is_kept_for_who_lags_and_beyond_the_bound_he_begins_anew(monkey
         assert [item.command for item in taken(feed, 1)] == [b"first"]
 
         def cut() -> int:
-            """Two snapshots, behind which the log may go; gives its base, once it had the time to."""
+            """Make two snapshots, so that the log may be cut, and return its base after some time for the cut."""
             for word in words(2):
                 node.apply(word)
                 node.take_snapshot()
@@ -172,7 +173,7 @@ def test_the_log_is_kept_for_who_lags_and_beyond_the_bound_he_begins_anew(monkey
         node.tune(feed_log_bytes_max=0)
         node.apply(b"more")
         wait_until("the log is cut", lambda: cut() > feed.position + 2)
-        late = next(feed)  # what was fetched before the log was cut
+        late = next(feed)  # fetched before the log was cut
         while isinstance(late, FeedItem):
             late = next(feed)
         assert isinstance(late, Compacted)
@@ -182,7 +183,7 @@ def test_the_log_is_kept_for_who_lags_and_beyond_the_bound_he_begins_anew(monkey
         assert [item.command for item in taken(feed, 1)] == [b"last"]
 
 
-def test_a_client_and_other_nodes_go_on_with_a_shared_one() -> None:
+def test_shared_feed_continues_on_other_nodes_and_clients() -> None:
     with cluster(3, PATIENT) as nodes:
         for word in words(6):
             nodes[0].apply(word)
@@ -193,7 +194,7 @@ def test_a_client_and_other_nodes_go_on_with_a_shared_one() -> None:
                 assert [item.command for item in taken(feed, 2)] == words(2, 2)
             with client.feed("shared") as feed:
                 assert [item.command for item in taken(feed, 2)] == words(2, 3)
-            with nodes[2].feed("shared") as feed:  # its own one
+            with nodes[2].feed("shared") as feed:  # each node has its own position
                 assert [item.command for item in taken(feed, 1)] == words(1)
             with (
                 Client([node.address for node in nodes], read_from="any") as sparing,
@@ -207,7 +208,7 @@ def test_a_client_and_other_nodes_go_on_with_a_shared_one() -> None:
             assert client.status(client.cluster_info().leader_address).feeds == ()
 
 
-def test_each_group_of_a_host_has_its_own() -> None:
+def test_each_group_of_a_host_has_its_own_feeds() -> None:
     (address,) = free_addresses(1)
     with RaftHost(address, config=PATIENT, quiesce_after_seconds=0.2) as host:
         nodes = [

@@ -1,4 +1,4 @@
-"""Whatever fails between a consumer and nodes: it misses nothing, gets all in order, and each item at least once."""
+"""Under any failure between consumer and nodes, a feed delivers every item at least once, in order."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from hypothesis import strategies as st
 from geraft import LogTime
 from geraft.errors import FeedTaken, NoLeader, OutcomeUnknown
 from geraft.feeds import Compacted, Feed, FeedItem, feed
-from geraft.feeds.items import Ask, Page, Source
+from geraft.feeds.items import FeedPage, FeedRequest, FeedSource
 from geraft.feeds.marks import FeedMarks
 from geraft.pb import geraft_pb2 as pb
 
 
 class Cluster:
-    """Answers as a node does: badly at times, and of a mark that was written it may say that it does not know."""
+    """Answers like a node: sometimes with an error, and sometimes with an unknown outcome for a position that was
+    written."""
 
     def __init__(self, rng: random.Random, last_index: int) -> None:
         self.rng = rng
@@ -29,7 +30,7 @@ class Cluster:
         self.fails = 0.2
         self.asked = 0
 
-    def ask(self, ask: Ask) -> Page:
+    def ask(self, ask: FeedRequest) -> FeedPage:
         self.asked += 1
         assert self.asked < 10_000, "the feed asks again and again, and gets on with nothing"
         if self.rng.random() < self.fails:
@@ -43,15 +44,15 @@ class Cluster:
         if self.rng.random() < self.fails:
             raise OutcomeUnknown("the answer was lost")
         if not ask.bytes_max:
-            return Page((), ask.after, mark=mark)
+            return FeedPage((), ask.after, mark=mark)
         if ask.after < self.base:
-            return Page((), ask.after, Compacted(self.base), mark, self.generation)
+            return FeedPage((), ask.after, Compacted(self.base), mark, self.generation)
         upto = min(ask.after + self.rng.randrange(8), self.last_index)
         items = [FeedItem(index, 1, LogTime(), b"", None) for index in self.indexes if ask.after < index <= upto]
-        return Page(items, max(upto, ask.after), None, mark, self.generation)
+        return FeedPage(items, max(upto, ask.after), None, mark, self.generation)
 
     def open(self) -> Feed:
-        return Feed(Source(self.ask, lambda: False), "index")
+        return Feed(FeedSource(self.ask, lambda: False), "index")
 
 
 @pytest.fixture(autouse=True)
@@ -61,14 +62,14 @@ def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @given(st.integers(0, 2**32), st.integers(20, 80))
-def test_no_gap_no_reordering_and_each_at_least_once(seed: int, last_index: int) -> None:
+def test_feed_delivers_each_item_at_least_once_in_order(seed: int, last_index: int) -> None:
     rng = random.Random(seed)
     cluster = Cluster(rng, last_index)
     wanted = cluster.indexes[-1] if cluster.indexes else 0
     dealt_with: set[int] = set()
-    known_upto = 0  # the consumer has read the state as of there
+    known_upto = 0  # the consumer has read the state up to this index
     while wanted and wanted not in dealt_with and known_upto < wanted:
-        found = cluster.open()  # as after a crash of the one before
+        found = cluster.open()  # like after a crash of the consumer before
         before = 0
         in_hand: list[int] = []
         for _ in range(rng.randrange(1, 12)):
@@ -84,7 +85,7 @@ def test_no_gap_no_reordering_and_each_at_least_once(seed: int, last_index: int)
                     assert due <= set(in_hand), f"{item.index} comes, and {due} never did"
                     in_hand.append(item.index)
                 before = item.index
-            if wanted in in_hand or known_upto >= wanted:  # nothing more will come
+            if wanted in in_hand or known_upto >= wanted:  # no more items follow
                 dealt_with.update(in_hand)
                 break
         if rng.random() < 0.5:
@@ -93,7 +94,7 @@ def test_no_gap_no_reordering_and_each_at_least_once(seed: int, last_index: int)
             cluster.base = max(cluster.base, rng.randrange(last_index))
 
 
-def test_a_feed_that_was_closed_gives_nothing_more() -> None:
+def test_closed_feed_returns_no_items() -> None:
     cluster = Cluster(random.Random(1), 50)
     cluster.fails = 0.0
     found = cluster.open()
@@ -102,24 +103,24 @@ def test_a_feed_that_was_closed_gives_nothing_more() -> None:
     assert list(found) == []
 
 
-def test_a_cluster_that_was_made_anew_is_not_taken_for_the_old_one() -> None:
+def test_feed_notices_a_recovered_cluster() -> None:
     cluster = Cluster(random.Random(1), 50)
     cluster.fails = 0.0
     found = cluster.open()
     next(found)
     cluster.generation = 1
-    with pytest.raises(FeedTaken, match="made anew"):
+    with pytest.raises(FeedTaken, match="recovered or restored"):
         list(found)
 
 
-def test_marks_are_the_same_after_a_restart_and_go_with_the_cluster() -> None:
+def test_feed_marks_survive_restarts_and_belong_to_their_cluster() -> None:
     marks = FeedMarks()
     opened = marks.take(pb.FeedMark(name="a", reader=1, index=5, opens=True))
     assert isinstance(opened, pb.FeedMark) and opened.index == 5
     assert isinstance(marks.take(pb.FeedMark(name="a", reader=2, index=9)), FeedTaken)
     assert isinstance(marks.take(pb.FeedMark(name="b", reader=1, index=9)), FeedTaken)
     marks.take(pb.FeedMark(name="a", reader=1, index=9))
-    marks.take(pb.FeedMark(name="a", reader=1, index=7))  # late, and no step back
+    marks.take(pb.FeedMark(name="a", reader=1, index=7))  # arrives late, and must not move the position back
     marks.take(pb.FeedMark(name="a", store_id="s", reader=3, opens=True))
     again = FeedMarks(marks.records)
     assert [(mark.store_id, mark.index) for mark in again.records] == [("", 9), ("s", 0)]

@@ -1,4 +1,4 @@
-"""A webhook gets every command in order and at least once, whatever becomes of the receiver and of the leader."""
+"""A webhook delivers every command at least once, in order, during failures of the receiver and leader changes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SECRET = "a secret"
 
 
 class Receiver:
-    """An HTTP server that notes what it has taken. does: what it does to the next requests, in place of taking them."""
+    """An HTTP server that records accepted items. does: what it does with the next requests instead."""
 
     def __init__(self, address: str, credentials: ssl.SSLContext | None = None) -> None:
         self.url = f"{'http' if credentials is None else 'https'}://{address}/hook"
@@ -84,7 +84,7 @@ def receiver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Receiver]:
 
 
 @pytest.mark.slow
-def test_what_is_not_taken_is_sent_again_before_anything_else(receiver: Receiver) -> None:
+def test_rejected_request_is_repeated_before_later_ones(receiver: Receiver) -> None:
     receiver.does = ["500", "hang", "redirect", "404"]
     with single() as node, Webhook(node, receiver.url, secret=SECRET, timeout_seconds=1.0) as hook:
         wait_until("it begins", lambda: node.status().feeds)
@@ -96,7 +96,7 @@ def test_what_is_not_taken_is_sent_again_before_anything_else(receiver: Receiver
         wait_until("it is well", lambda: not hook.error)
 
 
-def test_a_receiver_that_was_gone_misses_nothing(receiver: Receiver) -> None:
+def test_receiver_gets_everything_after_an_outage(receiver: Receiver) -> None:
     with single() as node, Webhook(node, receiver.url) as hook:
         wait_until("it begins", lambda: node.status().feeds)
         node.apply(b"before")
@@ -113,8 +113,9 @@ def test_a_receiver_that_was_gone_misses_nothing(receiver: Receiver) -> None:
             again.die()
 
 
+@pytest.mark.essential
 @pytest.mark.slow
-def test_the_next_leader_goes_on_where_the_last_one_was(receiver: Receiver) -> None:
+def test_next_leader_continues_at_the_stored_position(receiver: Receiver) -> None:
     with cluster(3) as nodes, ExitStack() as stack:
         for node in nodes:
             stack.enter_context(Webhook(node, receiver.url, new_after=0))
@@ -130,8 +131,8 @@ def test_the_next_leader_goes_on_where_the_last_one_was(receiver: Receiver) -> N
 
 
 @pytest.mark.slow
-def test_only_who_leads_sends() -> None:
-    """Each node has a receiver of its own here, by which it is known who has sent."""
+def test_only_the_leader_sends() -> None:
+    """Each node has its own receiver here, which shows the sender."""
     leaders: set[str] = set()
 
     def note(node: RaftNode, *, new_role: str, **_: object) -> None:
@@ -148,12 +149,12 @@ def test_only_who_leads_sends() -> None:
         for word in words(5):
             nodes[0].apply(word, timeout_seconds=30.0)
             wait_until("it has come", lambda word=word: any(word in one.commands for one in receivers.values()))
-            time.sleep(webhook.LOOK_SECONDS)  # the others look whether it is their turn
+            time.sleep(webhook.LOOK_SECONDS)  # the other nodes check whether they lead
         assert {id for id, one in receivers.items() if one.done} <= leaders
 
 
 def credentials_of(directory: Path) -> tuple[Path, Path]:
-    """A certificate for 127.0.0.1 that signs itself, and its key."""
+    """Return a self-signed certificate for 127.0.0.1, and its key."""
     certificate, key = directory / "certificate.pem", directory / "key.pem"
     names = ["-subj", "/CN=127.0.0.1", "-addext", "subjectAltName=IP:127.0.0.1"]
     command = [
@@ -174,7 +175,7 @@ def credentials_of(directory: Path) -> tuple[Path, Path]:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("openssl"), reason="it makes the certificate")
-def test_only_who_shows_the_right_certificate_gets_anything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_receiver_needs_a_valid_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(webhook, "RETRY_SECONDS", 0.02)
     certificate, key = credentials_of(tmp_path)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -192,7 +193,7 @@ def test_only_who_shows_the_right_certificate_gets_anything(tmp_path: Path, monk
         receiver.die()
 
 
-def test_a_signature_is_of_the_body_and_of_a_time() -> None:
+def test_signature_covers_body_and_time() -> None:
     now = int(time.time())
     header = signature(SECRET, b"body", now)
     assert is_genuine(SECRET, header, b"body")
@@ -202,7 +203,7 @@ def test_a_signature_is_of_the_body_and_of_a_time() -> None:
     assert not any(is_genuine(SECRET, wrong, b"body") for wrong in ("", "t=,v1=", f"t={now}", "t=\u0661,v1=0"))
 
 
-def test_a_url_that_can_be_none_is_refused() -> None:
+def test_invalid_url_is_rejected() -> None:
     for url in ("example.org/hook", "ftp://example.org", "http://"):
         with pytest.raises(ConfigError):
             Webhook(single(), url)

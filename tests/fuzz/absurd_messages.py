@@ -1,9 +1,10 @@
-"""One server that is told whatever the wire lets through, by members and by strangers: the bytes of an input choose.
+"""One server that receives any message that the wire allows, from members and unknown servers, as the bytes of an input
+say.
 
-Each message is encoded and decoded as a node's transport does, so the core is told nothing that a node's would not be.
-Numbers are those at which something changes: where the log begins, is committed and ends, and one beside that. Time
-passes, the disk writes and the app applies in between, in any order. No assert may be reached, and what must hold of
-one server holds after each step, whatever it was told.
+Each message is encoded and decoded as by a node's transport, so the core gets only messages that a node's core could
+get. Numbers are those at which behaviour changes: the beginning, the commit index and the end of the log, and their
+neighbours. Between messages time passes, the disk writes and the app applies, in any order. No assertion of geraft may
+fail, and the invariants of a single server must hold after each step.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from geraft.core.effects import (
     RecordSnapshot,
     Role,
 )
-from geraft.core.entries import INDEX_MAX, ZERO, Ballot, EntryBatch, EntryId, EntryKind
+from geraft.core.entries import INDEX_MAX, NO_ENTRY, Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.events import (
     Applied,
     ChangeMembership,
@@ -34,9 +35,9 @@ from geraft.core.events import (
     Propose,
     ReadRequested,
     SettingsChanged,
+    SnapshotCreated,
     SnapshotFetched,
     SnapshotFetchFailed,
-    SnapshotMade,
     Tick,
     TransferRequested,
 )
@@ -52,6 +53,7 @@ from geraft.core.membership import (
     refusal_of,
 )
 from geraft.core.messages import (
+    AcknowledgedState,
     AppendEntries,
     AppendEntriesReply,
     Heartbeat,
@@ -61,7 +63,6 @@ from geraft.core.messages import (
     RequestVote,
     RequestVoteReply,
     TimeoutNow,
-    Told,
 )
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
@@ -84,15 +85,15 @@ PARSERS: dict[type[PeerMessage], tuple[Any, Callable[[Any], PeerMessage]]] = {
     TimeoutNow: (pb.TimeoutNowReq, wire.timeout_now),
 }
 OTHERS = ("2", "2", "3", "4", "9")
-"""Who speaks: members, one that may become one, and a stranger."""
+"""Senders: members, a possible new member, and an unknown server."""
 
 
 class NothingMore(Exception):
-    """All bytes are used up."""
+    """All bytes of the input are used."""
 
 
 class Choices:
-    """Made by the bytes, one by one. Raises NothingMore at their end."""
+    """Choices determined by the bytes, one by one. Raises NothingMore at their end."""
 
     def __init__(self, data: bytes) -> None:
         self._bytes = iter(data)
@@ -104,7 +105,7 @@ class Choices:
 
 
 class Patient:
-    """Server 1 of three, with all that it depends on."""
+    """Server 1 of three, with its disk, app and log readers."""
 
     def __init__(self, choices: Choices) -> None:
         self.choices = choices
@@ -123,7 +124,7 @@ class Patient:
             self._lead()
 
     def _write_log(self, first: EntryBatch, *, cut_to: int) -> None:
-        """Entries 2 to 7, of terms 2 and 3; those up to cut_to are part of a snapshot only."""
+        """Write entries 2 to 7, of terms 2 and 3. Those up to cut_to exist only in a snapshot."""
         self.server.write(
             Ballot(4),
             [
@@ -150,7 +151,7 @@ class Patient:
             storage.close()
 
     def _lead(self) -> None:
-        """Win an election by the votes of everybody else."""
+        """Win an election with the votes of all other servers."""
         for _ in range(100):
             if self.raft.role is Role.LEADER:
                 break
@@ -184,10 +185,10 @@ class Patient:
                 case FetchSnapshot():
                     self.fetches.append(effect)
 
-    # What befalls it
+    # Events
 
     def live(self) -> None:
-        """Something of its own happens, or somebody says something."""
+        """Take one step: a local event, or a message."""
         work = self.choices.pick((*[self.hear] * 6, self.pass_time, self.write, self.write, self.apply, self.be_asked))
         work()
 
@@ -195,7 +196,7 @@ class Patient:
         self.tell(Tick(now_seconds=self.raft.now + self.choices.pick((0.05, 0.1, 0.4, 2.0, -1.0))))
 
     def write(self) -> None:
-        """The disk does all that waits for it, or the oldest piece."""
+        """The disk completes all pending writes, or the oldest one."""
         self.finish_writes(self.choices.pick((1, 100)))
 
     def finish_writes(self, count: int = 100) -> None:
@@ -204,7 +205,7 @@ class Patient:
                 self.tell(event)
 
     def apply(self) -> None:
-        """The app, the store's readers and a fetch come to their ends."""
+        """The app, the log readers and a snapshot transfer complete their work."""
         while self.applying:
             self.tell(Applied(index=self.applying.popleft()))
         while self.loads:
@@ -218,7 +219,7 @@ class Patient:
                 self.tell(SnapshotFetched(leader=fetch.leader, snapshot=snapshot))
 
     def be_asked(self) -> None:
-        """By callers, who may be anybody, and by its own app and streams."""
+        """A request from any caller, from the app or from a stream."""
         raft, pick = self.raft, self.choices.pick
         peer = pick(OTHERS)
         timeouts = Settings(election_timeout_seconds=pick((0.5, 4.0)), trailing_entries=pick((0, 2)))
@@ -243,7 +244,7 @@ class Patient:
             PeerDisconnected(peer=peer),
             SettingsChanged(settings=replace(timeouts, heartbeat_interval_seconds=0.1)),
         )
-        made = SnapshotMade(index=raft.last_applied, size_bytes=1, checksum=1)
+        made = SnapshotCreated(index=raft.last_applied, size_bytes=1, checksum=1)
         self.tell(pick((*events, *((made,) * 3 if raft.last_applied else ()))))
 
     def hear(self) -> None:
@@ -252,9 +253,9 @@ class Patient:
             parser, parse = PARSERS[type(message)]
             self.tell(parse(parser.FromString(wire.encode(message, "c", "1"))))
         except (wire.BadMessage, ValueError):
-            pass  # it never comes so far
+            pass  # the server rejects it before that
 
-    # What it is told
+    # Messages
 
     def _message(self) -> PeerMessage:
         raft, pick = self.raft, self.choices.pick
@@ -262,8 +263,8 @@ class Patient:
         kind = pick((AppendEntries, AppendEntries, AppendEntries, *PARSERS))
         term = raft.term if pick((True, True, False)) else self._term()
         forgot = pick((*[False] * 15, True))
-        head: dict[str, Any] = {"sender": sender, "sender_store": f"s{sender}", "term": term, "forgot": forgot}
-        told = pick((None, None, Told("s1", self._entry(), pick((True, False)))))
+        head: dict[str, Any] = {"sender": sender, "sender_store": f"s{sender}", "term": term, "lost_data": forgot}
+        told = pick((None, None, AcknowledgedState("s1", self._entry(), pick((True, False)))))
         if kind is AppendEntries:
             prev = self._entry()
             return AppendEntries(
@@ -272,10 +273,10 @@ class Patient:
                 batches=tuple(self._batches(prev, term)),
                 commit_index=self._index(),
                 attempt=self._index(),
-                told=told,
+                acknowledged=told,
             )
         if kind is OfferSnapshot:
-            return OfferSnapshot(**head, last_entry=self._entry(), told=told)
+            return OfferSnapshot(**head, last_entry=self._entry(), acknowledged=told)
         if kind is AppendEntriesReply:
             rejected = pick((None, None, self._entry()))
             known = raft.progress_of(sender)
@@ -286,14 +287,14 @@ class Patient:
         if kind is Heartbeat:
             self.rounds += 1
             round = pick((self.rounds, 0, INDEX_MAX))
-            return Heartbeat(**head, commit_index=self._index(), round=round, told=told)
+            return Heartbeat(**head, commit_index=self._index(), round=round, acknowledged=told)
         if kind is HeartbeatReply:
             known_round = raft.leadership.round if raft.leadership is not None else 0
             round = pick((known_round, known_round, 0, INDEX_MAX))
             silent_seconds = pick((0.0, 1.0, 1e300))
             lacks = pick((False, False, True))
             return HeartbeatReply(
-                **head, round=round, last_applied=self._index(), silent_seconds=silent_seconds, lacks=lacks
+                **head, round=round, last_applied=self._index(), silent_seconds=silent_seconds, lacks_acknowledged=lacks
             )
         if kind is RequestVote:
             flags = {"pre_vote": pick((False, True)), "forced": pick((False, True))}
@@ -315,10 +316,10 @@ class Patient:
         return max(self.choices.pick((*places, 0, 1, INDEX_MAX)), 0)
 
     def _entry(self) -> EntryId:
-        """Of its log, or almost."""
+        """Return the id of an entry in the server's log, or one close to it."""
         index = self._index()
         if index == 0:
-            return ZERO
+            return NO_ENTRY
         term = self.raft.log.term_at(index)
         return EntryId(self._term() if term is None or self.choices.pick((False, False, False, True)) else term, index)
 
@@ -354,7 +355,7 @@ class Patient:
         )
 
     def _snapshot(self, last_entry: EntryId) -> Snapshot | None:
-        """As its leader describes it, if at all."""
+        """Return a snapshot as its leader describes it, or none."""
         if self.choices.pick((False, False, True)):
             return None
         snapshot = Snapshot(

@@ -1,11 +1,10 @@
-"""Feeds bytes that are almost right to everything that decodes bytes: only the errors that it promises may come out.
+"""Feeds almost valid bytes to everything that decodes bytes. Only documented errors may be raised.
 
-python tests/fuzz/fuzzing.py [--seconds N] [TARGET ...]      what make fuzz runs, on one core
+python tests/fuzz/fuzzing.py [--seconds N] [TARGET ...]      as by make fuzz, on one core
 python tests/fuzz/fuzzing.py --write-corpus                  writes tests/fuzz/corpus anew
 
-A mutated input that reaches lines of geraft that none before it reached is kept, and mutated further. Chance comes from
-a seed. An input that breaks a promise is written to tests/fuzz/found; once its cause is mended it belongs into the
-corpus.
+A mutated input that reaches new lines of geraft is kept and mutated further. A seed determines the mutations. An input
+that causes another error is written to tests/fuzz/found; once the fault is corrected, add it to the corpus.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ from geraft.core.messages import (
     TimeoutNow,
 )
 from geraft.errors import AnswerLost, CommandFailed, GeraftError, NotLeader, ReadFailed, Refused, StorageError
-from geraft.feeds.items import Ask, Compacted, FeedItem, Page
+from geraft.feeds.items import Compacted, FeedItem, FeedPage, FeedRequest
 from geraft.kv import KeyValueApp, compare_and_set, delete, get, list_pairs, put
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import read_answer
@@ -63,23 +62,19 @@ from geraft.testing import scenarios
 from geraft.testing.objects import Calls
 from geraft.testing.objects import record as record_calls
 from geraft.threads.waiters import finish
-from geraft.transport import call_server, frame_server, multiplexer, processes, wire
-from geraft.transport import call_server_frames as caller_frames
-from geraft.transport import feed_rpcs as feeds
-from geraft.transport.authorization import Access
-from geraft.transport.call_server import CallStreams
-from geraft.transport.call_server_frames import CallerFrames
+from geraft.transport import call_server, call_server_frames, feed_rpcs, multiplexer, port, wire
+from geraft.transport.authorization import Authorizer
+from geraft.transport.call_server import CallService
+from geraft.transport.call_server_frames import FramedCallService
 from geraft.transport.failures import error_from_failure, failure_from_error
-from geraft.transport.frame_server import FrameServer
 from geraft.transport.frames import PREFACE, FrameReader, frame
 from geraft.transport.grpc_mode import NativeMode, NativeOutbox
-from geraft.transport.inbound import Inbound
-from geraft.transport.keepalive import KeepAlive
-from geraft.transport.limits import Room, Rooms
-from geraft.transport.member_frames import MemberFrames
+from geraft.transport.keepalive import ProcessKeepalive
+from geraft.transport.limits import ConcurrencyLimit, ServerLimits
+from geraft.transport.multiplexer import ProcessLink
 from geraft.transport.peer import PeerLink
-from geraft.transport.peer_inbound import MemberStreams
-from geraft.transport.processes import ProcessLink
+from geraft.transport.peer_inbound import FramedPeerService, InboundStreamRegistry, PeerInbox
+from geraft.transport.port import FrameRouter
 
 HERE = Path(__file__).resolve().parent
 CORPUS = HERE / "corpus"
@@ -89,9 +84,10 @@ PACKAGE = str(Path(geraft.__file__).parent)
 
 @dataclass(frozen=True)
 class Target:
-    """decode: raises one of `allowed` at most, and AssertionError if what it gives is wrong. examples: good inputs.
+    """A decoder to test. decode: may raise only the errors in `allowed`, and AssertionError if its result is wrong.
+    examples: valid inputs.
 
-    slow: touches the disk. in_tree: whether the examples lie in the corpus, or are made when they are needed.
+    slow: uses the disk. in_tree: whether the examples are in the corpus, or generated when they are needed.
     """
 
     name: str
@@ -102,7 +98,7 @@ class Target:
     in_tree: bool = True
 
 
-# What is decoded ------------------------------------------------------------------------------------------------------
+# Decoders ------------------------------------------------------------------------------------------------------------
 
 CONFIGURATION = Configuration(
     voters=(Member("n1", "127.0.0.1:7001", "store1"), Member("n2", "127.0.0.1:7002")),
@@ -120,7 +116,7 @@ def batch_examples() -> list[bytes]:
 
 
 def decode_log_record(data: bytes) -> None:
-    """What is taken is understood: written again and read again it is the same."""
+    """Records that are accepted must stay the same when they are written and read again."""
     batch = decode_batch(data)
     fresh = EntryBatch(
         term=batch.term,
@@ -145,7 +141,7 @@ WIRE: tuple[tuple[Any, Callable[[Any], object]], ...] = (
 
 
 def decode_wire_message(data: bytes) -> None:
-    """The first byte says which kind it is."""
+    """The first byte selects the kind of message."""
     kind, decode = WIRE[data[0] % len(WIRE)] if data else WIRE[0]
     decode(wire.parse(kind.FromString, data[1:]))
 
@@ -166,7 +162,8 @@ def wire_examples() -> list[bytes]:
 
 
 class Listener:
-    """A process with one group, as far as a stream from another one needs it: multiplexer.Multiplexer."""
+    """A process with one group, with the interface that a stream from another process needs
+    (multiplexer.Multiplexer)."""
 
     def __init__(self) -> None:
         self.hub = SimpleNamespace(post=lambda run: run())
@@ -179,10 +176,11 @@ class Listener:
 
 
 def take_requests(data: bytes) -> None:
-    """Of another process: what is no message of its group ends nothing, and what can be of no group ends the stream."""
+    """Receive requests of another process. A wrong message for the group is ignored; a message that no group can have
+    ends the stream."""
     outbox = NativeOutbox()
     listener: Any = Listener()
-    arrivals = multiplexer.Arrivals(listener, outbox, NativeMode(), lambda: None, proven_member=None)
+    arrivals = multiplexer.InboundProcessStream(listener, outbox, NativeMode(), lambda: None, proven_member=None)
     arrivals.read(iter([as_message_batch(data)]))
     for kind, answer in outbox:
         if kind == pb.ITEM_KIND_NOT_HEARD:
@@ -192,22 +190,22 @@ def take_requests(data: bytes) -> None:
 
 
 def _mistake(message: str, *arguments: object) -> None:
-    """In place of log.exception, which would be the end of what nobody expected."""
+    """Replaces log.exception, which reports unexpected errors, so that they fail the test."""
     raise AssertionError(message % arguments)
 
 
 def take_replies(data: bytes) -> None:
-    """Of a process that was dialled."""
+    """Receive replies of a process to which this one has connected."""
     node = SimpleNamespace(deliver=lambda message: None, deliver_note=lambda note: None)
-    dialler: Any = SimpleNamespace(keepalive=KeepAlive(lambda run: run()))
+    dialler: Any = SimpleNamespace(keepalive=ProcessKeepalive(lambda run: run()))
     link: Any = SimpleNamespace(
-        peer="n1", is_heard=lambda header: True, _services=node, not_heard=lambda sentence, passing=False: None
+        peer="n1", accepts=lambda header: True, _services=node, sender_rejected=lambda sentence, passing=False: None
     )
     link.take = partial(PeerLink.take, link)
     dialler._links = {("a", "n1"): link}
     dialler._take_reply = partial(ProcessLink._take_reply, dialler)
     dialler._take_not_heard = partial(ProcessLink._take_not_heard, dialler)
-    with patch.object(processes.log, "exception", _mistake):
+    with patch.object(multiplexer.log, "exception", _mistake):
         ProcessLink.take(dialler, as_message_batch(data))
 
 
@@ -215,15 +213,15 @@ WHOLE = 0xFF
 
 
 def as_message_batch(data: bytes) -> bytes:
-    """After WHOLE a message batch as it is. Else the first byte is the kind of one item, and what follows its message:
-    inside of a message batch hardly any change of it would leave the lengths right."""
+    """Return the message batch after a first byte WHOLE. Any other first byte is the kind of a single item, followed by
+    its message: changes inside of a whole batch would nearly always make its lengths wrong."""
     if data[:1] == bytes([WHOLE]):
         return data[1:]
     return pb.MessageBatch(items=[pb.Item(kind=data[0] if data else 0, message=data[1:])]).SerializeToString()  # type: ignore[arg-type]
 
 
 def message_batch_examples(items: list[tuple[int, bytes]]) -> list[bytes]:
-    """All in one message batch, and each by itself."""
+    """Return one message batch with all items, and one for each."""
     record = pb.MessageBatch()
     for kind, message in items:
         record.items.add(kind=kind, message=message)  # type: ignore[arg-type]
@@ -267,10 +265,11 @@ def reply_message_batches() -> list[bytes]:
 
 
 class Taken:
-    """An outbox from which all is taken at once."""
+    """An outbox that returns all its content at once."""
 
     waiting_count = waiting_bytes = 0
     drained: Any = None
+    splits_large = False
 
     def __init__(self) -> None:
         self.items: list[tuple[int, bytes]] = []
@@ -286,7 +285,7 @@ class Taken:
 
 
 class Fed(FrameReader):
-    """A connection over which these bytes come, in pieces as large as the first byte says, and then no more."""
+    """A connection that provides these bytes, in pieces of the size in the first byte, and then ends."""
 
     def __init__(self, data: bytes) -> None:
         super().__init__(4096)
@@ -294,7 +293,7 @@ class Fed(FrameReader):
         self.outbox = Taken()
         self.last: tuple[int, bytes] | None = None
         self.proven_member = self.caller = None
-        self.take_up = self.let_go = lambda *said, **options: None
+        self.accept_hello = self.release = lambda *said, **options: None
 
     def receive(self, size: int) -> bytes:
         if not self._data:
@@ -303,12 +302,12 @@ class Fed(FrameReader):
         piece, self._data = self._data[:size], self._data[size:]
         return piece
 
-    def say_last(self, kind: int, encoded: bytes) -> None:
+    def send_last(self, kind: int, encoded: bytes) -> None:
         self.last = kind, encoded
 
 
 def take_frames(data: bytes) -> None:
-    """Of a connection to a node's port: it ends for what is wrong, and says why."""
+    """Receive the bytes of a connection to a node's port, which ends with a reason at the first error."""
     node: Any = SimpleNamespace(cluster_id="cluster", node_id="n2", store_id="store2", group="a")
     node.admit = lambda sender, store: None
     node.is_member = lambda id: id == "n1"
@@ -316,20 +315,24 @@ def take_frames(data: bytes) -> None:
     node.submit = lambda *calls: finish(calls, [5 if call.kind in INDEX_KINDS else b"answer" for call in calls])
     node.cluster_info = pb.ClusterInfoRep
     config, mode = geraft.Config(), NativeMode()
-    members = MemberFrames(node, MemberStreams(node, Inbound(node), Room("newcomers", 4)), mode, config)
-    callers = CallerFrames(CallStreams(lambda group: node, mode, config.message_bytes_max, Rooms(config), Access()))
-    servers: dict[int, frame_server.ServeFrames] = {
+    members = FramedPeerService(
+        node, InboundStreamRegistry(node, PeerInbox(node), ConcurrencyLimit("newcomers", 4)), mode, config
+    )
+    callers = FramedCallService(
+        CallService(lambda group: node, mode, config.message_bytes_max, ServerLimits(config), Authorizer())
+    )
+    servers: dict[int, port.ServeFrames] = {
         pb.ITEM_KIND_HELLO_REQ: members.serve,
         pb.ITEM_KIND_CALLER_HELLO_REQ: callers.serve,
-        pb.ITEM_KIND_CLUSTER_INFO_REQ: callers.tell_cluster,
+        pb.ITEM_KIND_CLUSTER_INFO_REQ: callers.answer_cluster_info,
     }
     connection: Any = Fed(data)
     with (
-        patch.object(frame_server.log, "exception", _mistake),
-        patch.object(caller_frames.log, "exception", _mistake),
+        patch.object(port.log, "exception", _mistake),
+        patch.object(call_server_frames.log, "exception", _mistake),
         patch.object(call_server.log, "exception", _mistake),
     ):
-        FrameServer(None, servers).hear(connection, lambda: None)  # type: ignore[arg-type]
+        FrameRouter(None, servers).receive(connection, lambda: None)  # type: ignore[arg-type]
     for kind, encoded in connection.outbox.items:
         if kind == pb.ITEM_KIND_CALL_REP:
             assert pb.CallRep.FromString(encoded).answers
@@ -342,7 +345,7 @@ def take_frames(data: bytes) -> None:
 
 
 def frame_examples() -> list[bytes]:
-    """After a hello: all requests in one connection, and each by itself."""
+    """Return one connection with a hello and all requests, and one for each request."""
     header = pb.Header(cluster_id="cluster", sender="n1", receiver="n2", sender_store="store1", term=3, group="a")
     begin = PREFACE + frame(pb.ITEM_KIND_HELLO_REQ, pb.HelloReq(header=header).SerializeToString())
     requests = [frame(batch[0], batch[1:]) for batch in request_message_batches() if batch[0] in range(1, 10)]
@@ -365,11 +368,11 @@ def frame_examples() -> list[bytes]:
 
 
 def decode_feed(data: bytes) -> None:
-    """What a consumer asks of a node, or the answer."""
+    """Decode a consumer's request to a node, or the answer."""
     if data[:1] == b"\0":
-        feeds.decode_ask(wire.parse(pb.ReadFeedReq.FromString, data[1:]))
+        feed_rpcs.decode_ask(wire.parse(pb.ReadFeedReq.FromString, data[1:]))
         return
-    page = feeds.decode_page(wire.parse(pb.ReadFeedRep.FromString, data[1:]))
+    page = feed_rpcs.decode_page(wire.parse(pb.ReadFeedRep.FromString, data[1:]))
     assert all(item.result is None or isinstance(item.result, bytes | GeraftError) for item in page.items)
 
 
@@ -380,9 +383,9 @@ def feed_examples() -> Iterable[bytes]:
         FeedItem(8, 2, geraft.LogTime(), b"x", None),
     ]
     mark = pb.FeedMark(name="index", store_id="s1", reader=7, index=4, opens=True)
-    yield b"\0" + feeds.encode_ask(Ask(mark, True, 4, 1000, 0.5)).SerializeToString()
-    for page in (Page(items, 9, mark=mark), Page((), 4, Compacted(8))):
-        yield b"\1" + feeds.encode_page(page, 1 << 20)
+    yield b"\0" + feed_rpcs.encode_ask(FeedRequest(mark, True, 4, 1000, 0.5)).SerializeToString()
+    for page in (FeedPage(items, 9, mark=mark), FeedPage((), 4, Compacted(8))):
+        yield b"\1" + feed_rpcs.encode_page(page, 1 << 20)
 
 
 def decode_failure(data: bytes) -> None:
@@ -395,7 +398,7 @@ def failure_examples() -> list[bytes]:
 
 
 def write_key_value(data: bytes) -> None:
-    """Whatever a command is, it is answered: an exception would stop every replica at this entry."""
+    """Apply any command. It must return an answer: an exception would stop every replica at this entry."""
     app = KeyValueApp()
     app.process_write(put("a", b"1"), 1)
     reply = app.process_write(data, 2)
@@ -423,7 +426,7 @@ class Pair:
 
 
 class Shelf(geraft.ReplicatedObject):
-    """Keeps whatever can be sent."""
+    """An object that stores any value that can be sent."""
 
     def __init__(self) -> None:
         self.things: dict[str, Any] = {}
@@ -461,7 +464,7 @@ def shelf_calls() -> Calls:
 
 
 def command_object(data: bytes) -> None:
-    """Whatever it is, the entry is done, and what it leaves can be kept."""
+    """Apply any command. The entry must complete, and leave a state that can be stored."""
     app = ObjectApp(Shelf)
     reply = app.process_write(data, 1)
     assert isinstance(reply, bytes)
@@ -477,7 +480,7 @@ def query_object(data: bytes) -> None:
 
 @cache
 def database() -> DatabaseApp:
-    """One for all, as it takes a while to make, and each entry must leave it fit for the next."""
+    """Return one database for all inputs, as creating it takes time. Each entry must leave it usable."""
     app = DatabaseApp()
     app.open()
     app.install_snapshot(None)
@@ -486,7 +489,7 @@ def database() -> DatabaseApp:
 
 
 def write_database(data: bytes) -> None:
-    """Whatever it is, the entry is done: one that is asked again for ever would hold up all nodes."""
+    """Apply any command. The entry must complete: one that is retried for ever would stop all nodes."""
     app = database()
     reply, _ = app.process_write(data, 1)
     app.commit({}, 1)
@@ -521,7 +524,8 @@ def object_snapshots() -> list[bytes]:
 
 
 def replay_scenario(data: bytes) -> None:
-    """No story that can be told breaks Raft, and one that can't be is refused. A forged leader may: it is trusted."""
+    """Play a scenario. A valid one must not break the invariants of Raft, and an invalid one is rejected. Messages of a
+    forged leader are exempt, as leaders are trusted."""
     story = data[:600].decode("utf-8", errors="replace")
     if "forge" not in story:
         scenarios.replay(story)
@@ -532,7 +536,7 @@ def scenario_examples() -> list[bytes]:
 
 
 def snapshot_file(data: bytes) -> None:
-    """What is read from a damaged file is what was saved, or is refused."""
+    """Read a damaged snapshot file: the result is the saved content, or an error."""
     with tempfile.TemporaryDirectory() as directory:
         repository = FileRepository(directory)
         repository.save(7, [SNAPSHOT[:100], SNAPSHOT[100:]])
@@ -560,7 +564,7 @@ def _write_store(storage: RaftStorage) -> None:
 
 
 def _read_store(storage: RaftStorage) -> None:
-    """What is read is what was written, as far as it goes: damage is named, never taken for entries."""
+    """Read a damaged store: the entries are those written, up to a reported damage."""
     try:
         state = storage.open()
         written = {1: (1, b""), 2: (2, b""), 3: (2, b"set a 1"), 4: (2, b""), 5: (2, b"\x00" * 40), 6: (3, b"last")}
@@ -577,7 +581,7 @@ def file_store(data: bytes) -> None:
         path = Path(directory) / "log"
         _write_store(FileStorage(path))
         segment = _last_segment(path)
-        segment.write_bytes(data.ljust(segment.stat().st_size, b"\0"))  # what is allocated beyond its end is zero
+        segment.write_bytes(data.ljust(segment.stat().st_size, b"\0"))  # allocated space behind the end is zero
         _read_store(FileStorage(path))
 
 
@@ -645,12 +649,12 @@ TARGETS = {
 
 
 def corpus_of(target: Target) -> list[bytes]:
-    """The good examples, and what the corpus holds beside them: inputs that once did harm."""
+    """Return the valid examples, and inputs of the corpus that have caused errors."""
     files = sorted((CORPUS / target.name).glob("*"))
     return [*(() if target.in_tree and files else target.examples()), *(file.read_bytes() for file in files)]
 
 
-# How --------------------------------------------------------------------------------------------------------------
+# Fuzzer --------------------------------------------------------------------------------------------------------------
 
 TELLING_NUMBERS = (0, 1, 0x7F, 0x80, 0xFF, 2**31, 2**32 - 1, 2**63 - 1, 2**63, 2**64 - 1)
 
@@ -681,9 +685,9 @@ def mutate(rng: random.Random, data: bytes, others: list[bytes]) -> bytes:
                 changed[at:at] = rng.randbytes(size)
             case 4:
                 changed[at:at] = changed[at : at + size * 4]
-            case 5:  # where protobuf may have a number or a length
+            case 5:  # at places where protobuf may have a number or a length
                 changed[at : at + rng.randrange(3)] = varint(rng.choice(TELLING_NUMBERS))
-            case 6:  # a field of any number and type
+            case 6:  # a field with any number and type
                 changed[at:at] = varint(rng.randrange(1, 20) << 3 | rng.randrange(6)) + varint(rng.randrange(300))
             case _:
                 other = rng.choice(others)
@@ -694,8 +698,8 @@ def mutate(rng: random.Random, data: bytes, others: list[bytes]) -> bytes:
 
 @dataclass
 class Outcome:
-    """good: how many of the corpus were decoded. kept: inputs that reached new lines. broken: an input by how it
-    broke a promise."""
+    """good: number of decoded inputs of the corpus. kept: inputs that reached new lines. broken: inputs that caused an
+    unexpected error, by the error."""
 
     runs: int = 0
     good: int = 0
@@ -704,7 +708,7 @@ class Outcome:
 
 
 def fuzz(target: Target, seconds: float, seed: int) -> Outcome:
-    """Try mutations for so long, at least ten of them, and every input of the corpus."""
+    """Try mutations for this time, at least ten of them, and every input of the corpus."""
     rng = random.Random(seed)
     outcome = Outcome()
     seen: set[tuple[str, int]] = set()
@@ -761,7 +765,7 @@ def main() -> int:
     if options.write_corpus:
         write_corpus()
         return 0
-    logging.disable(logging.CRITICAL)  # of the damage that is found
+    logging.disable(logging.CRITICAL)  # hides messages about the damage
     seed = options.seed if options.seed is not None else random.randrange(1 << 32)
     broken = 0
     for name in options.targets:

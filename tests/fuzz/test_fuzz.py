@@ -1,4 +1,4 @@
-"""Everything that decodes bytes refuses what is wrong with the error it promises; a longer run is `make fuzz`."""
+"""All decoders reject invalid bytes with the documented errors. `make fuzz` is a longer run."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from geraft.pb import geraft_pb2 as pb
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
-def test_the_corpus_and_almost_right_bytes_are_decoded_or_refused(name: str) -> None:
-    """Some hundreds beside the corpus: in four times as many not one comes to a line that the corpus does not reach."""
+def test_corpus_and_almost_valid_bytes_are_decoded_or_rejected(name: str) -> None:
+    """Some hundred inputs beside the corpus. Four times as many reached no lines that the corpus does not reach."""
     outcome = fuzz(TARGETS[name], seconds=0.25, seed=1)
     assert not outcome.broken, outcome.broken
     assert outcome.runs >= 10
@@ -20,8 +20,8 @@ def test_the_corpus_and_almost_right_bytes_are_decoded_or_refused(name: str) -> 
 
 
 @pytest.mark.slow
-def test_a_decoder_that_lets_an_error_out_is_found() -> None:
-    """A term that no store can hold, after a batch that is right."""
+def test_decoder_with_an_undocumented_error_is_detected() -> None:
+    """The input is a valid batch, followed by a term that no store can hold."""
 
     def careless(data: bytes) -> None:
         record = pb.EntryBatch.FromString(data)
@@ -30,7 +30,7 @@ def test_a_decoder_that_lets_an_error_out_is_found() -> None:
     careful = TARGETS["log_record"]
     target = Target("careless", careless, careful.allowed, careful.examples)
     found: set[str] = set()
-    for seed in range(1, 61):  # a second each, in which a busy machine tries few
+    for seed in range(1, 61):  # each takes a second, in which a busy machine tries few inputs
         found |= {how.partition(":")[0] for how in fuzz(target, seconds=1.0, seed=seed).broken}
         if found >= {"DecodeError", "AssertionError"}:
             return

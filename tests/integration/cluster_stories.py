@@ -1,4 +1,4 @@
-"""What the stories over real processes share: callers that write all the time, and whether all of it is there."""
+"""Shared helpers for tests with real processes: permanent writers, and checks that no write is lost."""
 
 from __future__ import annotations
 
@@ -21,11 +21,14 @@ from geraft.pb.geraft_pb2_grpc import RaftStub
 from geraft.testing.cluster import Cluster, wait_until
 
 SLOW_TO_ELECT = ("--set", "election_timeout_seconds=5")
-"""Instead of PATIENT where leadership is handed over or members change. Must be the same on all nodes."""
+"""Settings for tests with leadership transfers or membership changes, in place of PATIENT. Must be equal on all
+nodes."""
+NEVER_ELECTS_SECONDS = 30.0
+"""An election timeout after the start. Anything that takes less than half of it did not wait for one."""
 
 
 def tune(addresses: Iterable[str], *, group: str = "", **settings: float) -> None:
-    """Change settings of the nodes there; they keep them until they restart."""
+    """Change settings of the nodes. They last until the node restarts."""
     for address in addresses:
         with Client(address, group=group) as client:
             wait_until(f"{address} to be tuned", partial(client.tune_config, settings, address))
@@ -33,9 +36,9 @@ def tune(addresses: Iterable[str], *, group: str = "", **settings: float) -> Non
 
 @contextmanager
 def tuned(cluster: Cluster, **settings: float) -> Iterator[None]:
-    """All nodes run, and go by these settings within the block; those that run at its end go by the defaults after it.
+    """Run all nodes with these settings within the block, and with the default settings after it.
 
-    To be entered before it is asked who leads, so that nothing changes in between.
+    Enter it before reading who leads, as it may change the leader.
     """
     tune(map(cluster.address, cluster.members), **settings)
     try:
@@ -46,9 +49,9 @@ def tuned(cluster: Cluster, **settings: float) -> Iterator[None]:
 
 
 class Writers:
-    """Threads that write, each key once, from entering to leaving. acknowledged: what was answered, value by key.
+    """Threads that write each key once, until the block ends. acknowledged: value of each answered write by key.
 
-    pause_seconds: of each between two writes. It leaves the cores to those who serve, and who are to start.
+    pause_seconds: between two writes of a thread. It leaves CPU time to the nodes.
     """
 
     def __init__(self, cluster: Cluster, prefix: str, callers: int = 4, pause_seconds: float = 0.05) -> None:
@@ -68,7 +71,7 @@ class Writers:
             try:
                 self._client.apply(put(key, value))
             except (NothingHappened, OutcomeUnknown):
-                continue  # while there is no leader; what counts is what was acknowledged
+                continue  # there may be no leader; only acknowledged writes are checked
             except BaseException as error:
                 self.unexpected.append(error)
                 return
@@ -76,9 +79,9 @@ class Writers:
             time.sleep(self._pause_seconds)
 
     def wait_for_more(self, count: int = 25) -> None:
-        """Block until so many further writes are acknowledged."""
-        wanted = len(self.acknowledged) + count
-        wait_until(f"{count} more writes", lambda: len(self.acknowledged) >= wanted or self.unexpected, 60.0)
+        """Block until this number of further writes is acknowledged."""
+        wanted, limit_seconds = len(self.acknowledged) + count, 60.0 + count / 10
+        wait_until(f"{count} more writes", lambda: len(self.acknowledged) >= wanted or self.unexpected, limit_seconds)
         assert not self.unexpected
 
     def __enter__(self) -> Self:
@@ -95,8 +98,8 @@ class Writers:
         self._client.close()
 
 
-def held(cluster: Cluster, node: str, prefix: str) -> dict[str, bytes]:
-    """What this very node has applied of the keys with the prefix."""
+def values_on(cluster: Cluster, node: str, prefix: str) -> dict[str, bytes]:
+    """Return the keys with the prefix and their values as applied on this node."""
     with cluster.client() as client:
         reply = client.read(list_pairs(prefix), "stale", address=cluster.address(node), timeout_seconds=30)
     return dict(decode_pairs(reply))
@@ -112,31 +115,31 @@ def wait_until_voters(client: Client, *nodes: str) -> None:
 
 
 def assert_nothing_lost(cluster: Cluster, writers: Writers) -> None:
-    """Every acknowledged write is on every node, and all nodes hold the same."""
+    """Check that every node has all acknowledged writes, and that all nodes have the same state."""
     cluster.wait_until_even()
     assert writers.acknowledged
-    held_by = {node: held(cluster, node, writers.prefix) for node in cluster.members}
-    name, first = held_by.popitem()
+    values_by_node = {node: values_on(cluster, node, writers.prefix) for node in cluster.members}
+    name, first = values_by_node.popitem()
     missing = {key for key, value in writers.acknowledged.items() if first.get(key) != value}
     assert not missing
-    for node, pairs in held_by.items():
+    for node, pairs in values_by_node.items():
         assert pairs == first, f"{node} and {name} differ"
 
 
 def read_there(address: str, request: bytes, timeout_seconds: float) -> bytes:
-    """A linearizable read that the node at the address must answer by itself. Raises grpc.RpcError if it does not."""
+    """Make a linearizable read that this node must answer itself. Raises grpc.RpcError if it does not."""
     with grpc.insecure_channel(address) as channel:
         asked = pb.ApplyReq(message=request, timeout_ms=int(timeout_seconds * 1000), forwarded=True)
         return bytes(RaftStub(channel).RequestApply(asked, timeout=timeout_seconds).message)
 
 
 def terms(cluster: Cluster) -> dict[str, int]:
-    """The term of each node; all run."""
+    """Return the term of each node. All nodes must run."""
     return {node: cluster.status(node).term for node in cluster.members}
 
 
 def refusals(cluster: Cluster, node: str) -> dict[str, str]:
-    """Why the node does not hear a peer, or the peer not it, by peer."""
+    """Return by peer why the node gets no messages from it, or the peer none from the node."""
     try:
         return {peer.id: peer.refusal for peer in cluster.status(node).peers if peer.refusal}
     except GeraftError:

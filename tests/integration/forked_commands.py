@@ -1,4 +1,5 @@
-"""Commands of a shell that need not load geraft: most of what a page of many short ones costs is that they do."""
+"""Shell commands that run in forks of one process with geraft loaded, as loading it takes most of the time of a short
+command."""
 
 from __future__ import annotations
 
@@ -17,11 +18,12 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 class ForkedCommands:
-    """`python FILE ...` and `geraft ...`, for who has the directory on the PATH. One runs at a time, without input."""
+    """Provides `python FILE ...` and `geraft ...` in a directory for the PATH. Runs one command at a time, without
+    input."""
 
     def __init__(self, directory: Path) -> None:
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._listener.bind("")  # Linux gives it a name
+        self._listener.bind("")  # a path of the descriptor on Linux
         self._listener.listen()
         name = self._listener.getsockname()[1:].decode()
         directory.mkdir()

@@ -1,4 +1,4 @@
-"""Processes that host a node beside work of their own (programs/host.py), and programs that end by themselves."""
+"""Processes that run a node beside other work (programs/host.py), and programs that end by themselves."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import os
 import select
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -29,14 +30,17 @@ Process = subprocess.Popen[str] | ForkedProcess
 def start_program(
     program: str | Path, *arguments: object, patched: bool = False, stderr: int = 2, directory: Path | None = None
 ) -> Process:
-    """programs/NAME or another file, with pipes to its stdin and from its stdout.
+    """Start programs/NAME or another file, with pipes for stdin and stdout.
 
-    patched: by gevent, at its beginning. It need not load geraft first, where that is possible. stderr: a descriptor.
-    directory: where it runs; by default here.
+    patched: by gevent, at its beginning. It then starts in a fork with geraft loaded, where possible. stderr: a
+    descriptor. directory: in which it runs, by default that of the tests.
     """
     path = str(HERE / "programs" / program)
     words = list(map(str, arguments))
-    environment = {**os.environ, "PYTHONPATH": str(HERE.parents[1])}
+    environment = {
+        **os.environ,
+        "PYTHONPATH": os.pathsep.join([str(HERE.parents[1]), os.environ.get("PYTHONPATH", "")]),
+    }
     if fork_server.POSSIBLE:
         modules = fork_server.PATCHED if patched else fork_server.MODULES
         return start_forked(words, environment, stderr, program=path, directory=str(directory or ""), modules=modules)
@@ -52,7 +56,7 @@ def start_program(
 
 
 def line_of(process: Process, timeout_seconds: float = ANSWER_SECONDS) -> str:
-    """The next line that it prints. It must not print more than one before it is asked for more."""
+    """Return the next line of output. The program must not print further lines before it gets a request."""
     assert process.stdout is not None
     ready, _, _ = select.select([process.stdout], [], [], timeout_seconds)
     assert ready, f"no answer within {timeout_seconds} s"
@@ -60,18 +64,56 @@ def line_of(process: Process, timeout_seconds: float = ANSWER_SECONDS) -> str:
 
 
 def whole_lines(process: Process) -> Iterator[str]:
-    """What it prints, line by line. Who is killed while he prints may leave a part of his last line."""
+    """Yield the output line by line, without a partial last line of a killed program."""
     assert process.stdout is not None
     return (line.strip() for line in process.stdout if line.endswith("\n"))
 
 
 def end_program(process: Process) -> None:
-    """End it if it still runs; again is no error."""
+    """Kill the program if it still runs. May be called again."""
     process.kill()
     process.wait(30)
     for pipe in (process.stdin, process.stdout):
         if pipe is not None:
             pipe.close()
+
+
+class PrintingProgram:
+    """A program that prints lines until its input closes. lines: its whole lines. times: when each arrived."""
+
+    def __init__(self, program: str, *arguments: object) -> None:
+        self.process = start_program(program, *arguments)
+        self.lines: list[str] = []
+        self.times: list[float] = []
+        self._reader = threading.Thread(target=self._read)
+        self._reader.start()
+
+    def _read(self) -> None:
+        for line in whole_lines(self.process):
+            self.times.append(time.monotonic())
+            self.lines.append(line)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self.end()
+
+    def end(self) -> None:
+        assert self.process.stdin is not None
+        self.process.stdin.close()
+        try:
+            self.process.wait(60)
+        finally:
+            self.kill()
+
+    def kill(self) -> None:
+        """Kill the program if it still runs. May be called again."""
+        self.process.kill()
+        self.process.wait(30)
+        self._reader.join()
 
 
 class Hosts:
@@ -120,7 +162,7 @@ class Hosts:
         return self.directory / f"{node}.log"
 
     def tell(self, node: str, *words: object) -> None:
-        """Give it a line; answer() gives what it says to it, or raises the GeraftError that came of it."""
+        """Send a line to the program. answer() returns the answer, or raises the GeraftError of the call."""
         stdin = self._processes[node].stdin
         assert stdin is not None
         stdin.write(" ".join(map(str, words)) + "\n")
@@ -135,7 +177,7 @@ class Hosts:
         return said
 
     def answers(self, node: str) -> bool:
-        """Whether an answer waits."""
+        """Whether an answer is available."""
         return bool(select.select([self._processes[node].stdout], [], [], 0)[0])
 
     def ask(self, node: str, *words: object) -> Any:
@@ -143,7 +185,7 @@ class Hosts:
         return self.answer(node)
 
     def seconds_to_end(self, node: str) -> float:
-        """Tell the main program to end without stopping its node, and give how long the process took to."""
+        """End the main program without stopping its node, and return how long the process took to exit."""
         assert self.ask(node, "end") == "ending"
         began = time.monotonic()
         assert self._processes[node].wait(60) == 0, self.log(node).read_text()[-2000:]
@@ -152,7 +194,7 @@ class Hosts:
         return took
 
     def views(self) -> dict[str, tuple[int, str]]:
-        """Term and leader as each node that answers sees them."""
+        """Return term and leader as seen by each node that answers."""
         seen = {}
         for node, address in self.members.items():
             try:
@@ -163,7 +205,7 @@ class Hosts:
         return seen
 
     def settle(self) -> tuple[int, str]:
-        """Block until all agree on a leader; gives its term and id."""
+        """Block until all nodes agree on a leader. Returns its term and id."""
 
         def agreed() -> tuple[int, str] | None:
             views = self.views()
@@ -175,7 +217,7 @@ class Hosts:
         return found
 
     def let_lead(self, node: str) -> int:
-        """Hand leadership to the node, again if that fails; gives its term."""
+        """Transfer leadership to the node, repeatedly if necessary. Returns its term."""
 
         def leads() -> bool:
             _, leader = self.settle()

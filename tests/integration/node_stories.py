@@ -1,4 +1,4 @@
-"""What the stories share whose nodes all run in the process of the test."""
+"""Shared helpers for tests whose nodes all run in the process of the test."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ BRISK = Config(
     apply_retry_seconds=0.2,
     stop_timeout_seconds=10.0,
 )
-"""For short stories; not so brisk that a busy machine starts elections of its own."""
-PATIENT = replace(BRISK, election_timeout_seconds=2.0, acceptable_pause_seconds=3.0)
-"""For those that are about no election: a slow machine may let the process stand still for two seconds."""
+"""Settings for short tests, slow enough that a busy machine causes no elections."""
+PATIENT = replace(BRISK, election_timeout_seconds=5.0, acceptable_pause_seconds=3.0)
+"""Settings for tests without elections: a slow machine may suspend the process for some seconds, also during a
+leadership transfer."""
 
 
 def key_value_app() -> RaftApp:
@@ -31,7 +32,7 @@ def key_value_app() -> RaftApp:
 
 
 class Nodes:
-    """Nodes of one cluster by id, all in this process. app and storage make what each gets."""
+    """Nodes of one cluster by id, all in this process. app and storage create those of each node."""
 
     def __init__(
         self,
@@ -53,7 +54,7 @@ class Nodes:
         return self.nodes[node]
 
     def make(self, node: str, **changes: Any) -> RaftNode:
-        """A new node of that id, not started."""
+        """Create a node of that id, without starting it."""
         arguments = {"id": node, "bootstrap": self.members, "config": self._config, **changes}
         self.nodes[node] = RaftNode(self._app(), self._storage(node), **arguments)
         return self.nodes[node]
@@ -67,7 +68,7 @@ class Nodes:
             node.stop()
 
     def leader(self, *among: str) -> RaftNode:
-        """The node that leads, as soon as all of these, by default all that there are, agree on it."""
+        """Return the leader as soon as all these nodes agree on it, by default all nodes."""
         asked = [self.nodes[node] for node in among] or list(self.nodes.values())
 
         def agreed() -> RaftNode | None:
@@ -80,14 +81,14 @@ class Nodes:
         return found
 
     def roles(self) -> tuple[RaftNode, list[RaftNode]]:
-        """The leader and its followers, of one moment."""
+        """Return the leader and its followers at one moment."""
         leader = self.leader()
         return leader, [node for node in self.nodes.values() if node is not leader]
 
 
 @contextmanager
 def running(*args: Any, start: tuple[str, ...] = (), **changes: Any) -> Iterator[Nodes]:
-    """Nodes(...), started; all are stopped at the end."""
+    """Run Nodes(...) within the block."""
     for attempt in range(5):
         nodes = Nodes(*args, **changes)
         try:
@@ -104,7 +105,7 @@ def running(*args: Any, start: tuple[str, ...] = (), **changes: Any) -> Iterator
 
 
 class Heard:
-    """What a signal told, as the keyword arguments of each sending, from entering to leaving."""
+    """Collects the keyword arguments of a signal within the block."""
 
     def __init__(self, signal: Signal, sender: RaftNode) -> None:
         self._signal, self._sender = signal, sender

@@ -1,5 +1,4 @@
-"""Rules for keys in a cluster with certificates: whoever is asked, and however, a client does no more than his rule
-allows; and the log tells who made it."""
+"""Access rules in a cluster with certificates: they apply on every interface, and the audit log names who set them."""
 
 from __future__ import annotations
 
@@ -12,14 +11,14 @@ from click.testing import CliRunner
 from node_stories import PATIENT, Nodes
 
 from geraft import Client, RaftNode, SqliteStorage
-from geraft.calls.requests import Call, Caller, CallKind
+from geraft.calls.requests import Call, CallKind, RemoteCaller
 from geraft.cli import main
 from geraft.errors import AccessDenied, Rejected
 from geraft.feeds import AdminAct, FeedItem
 from geraft.kv import commands, watch
 from geraft.pb import geraft_pb2 as pb
 from geraft.rights import AccessRule
-from geraft.security.identity import Identity, Role
+from geraft.security.identity import SecurityRole, TlsIdentity
 from geraft.service import run_in_grpc
 from geraft.testing.certificates import Certificates
 from geraft.testing.cluster import wait_until
@@ -52,61 +51,62 @@ def admin(certificates: Certificates, nodes: Nodes) -> Iterator[Client]:
 
 @pytest.fixture(scope="module")
 def web(certificates: Certificates, nodes: Nodes, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
-    credentials = certificates.write(tmp_path_factory.mktemp("web"), Identity("bank", Role.WRITE, "web"))
+    credentials = certificates.write(tmp_path_factory.mktemp("web"), TlsIdentity("bank", SecurityRole.WRITE, "web"))
     with Client(nodes.members.values(), 60.0, tls=credentials) as client:
         yield client
 
 
-def test_a_client_does_what_his_rule_allows_whoever_is_asked(nodes: Nodes, admin: Client, web: Client) -> None:
+@pytest.mark.essential
+def test_access_rule_applies_on_every_member(nodes: Nodes, admin: Client, web: Client) -> None:
     web.apply(commands.put("orders/2", b"milk"))
     assert commands.decode_value(web.read(commands.get("orders/2"))) == b"milk"
     assert [key for key, _ in commands.decode_pairs(web.read(commands.list_pairs("orders/")))] == [
         "orders/1",
         "orders/2",
     ]
-    with pytest.raises(AccessDenied, match="client web may not write 'users/ann': that takes a rule"):
+    with pytest.raises(AccessDenied, match="client web may not write 'users/ann': that requires a rule"):
         web.apply(commands.put("users/ann", b"x"))
     with pytest.raises(AccessDenied, match="may not write 'prices/tea'"):
         web.commit(commands.put("prices/tea", b"x"))
-    with pytest.raises(AccessDenied, match="may not read everything"):
+    with pytest.raises(AccessDenied, match="may not read all keys"):
         web.read(commands.list_pairs())
-    with pytest.raises(AccessDenied, match="may not read all that begins with 'users/'"):
+    with pytest.raises(AccessDenied, match="may not read all keys that begin with 'users/'"):
         next(watch(web, "users/"))
     (refused, done) = web.apply_many([commands.delete("users/ann"), commands.put("orders/3", b"")])
     assert isinstance(refused, AccessDenied) and isinstance(done, bytes)
     for id, address in nodes.members.items():
         for level in ("linearizable", "lease", "stale"):
             with pytest.raises(AccessDenied):
-                asked(web, address, CallKind.READ, commands.get("users/ann"))
+                answer_of(web, address, CallKind.READ, commands.get("users/ann"))
             assert web.read(commands.get("orders/1"), level, read_from="any"), (id, level)
-        with pytest.raises(AccessDenied):  # a follower passes it on, and says for whom
-            asked(web, address, CallKind.APPLY, commands.delete("users/ann"))
-        asked(web, address, CallKind.APPLY, commands.put("orders/4", b""))
+        with pytest.raises(AccessDenied):  # a follower forwards the call with the name of the client
+            answer_of(web, address, CallKind.APPLY, commands.delete("users/ann"))
+        answer_of(web, address, CallKind.APPLY, commands.put("orders/4", b""))
     assert commands.decode_value(admin.read(commands.get("users/ann"))) == b"secret"
 
 
-def asked(client: Client, address: str, kind: CallKind, message: bytes, pretends: str = "") -> Any:
-    """What that server answers, which may pass the call on."""
-    call = Call(kind, message, deadline=monotonic() + 60.0, caller=Caller(pretends))
+def answer_of(client: Client, address: str, kind: CallKind, message: bytes, pretends: str = "") -> Any:
+    """Return the answer of this server, which may forward the call."""
+    call = Call(kind, message, deadline=monotonic() + 60.0, caller=RemoteCaller(pretends))
     client._gateway.connection(address).submit([call], forwarded=False)
     return call.result(60.0, AssertionError)
 
 
-def test_nobody_gets_more_by_saying_that_he_calls_for_somebody_else(nodes: Nodes, admin: Client, web: Client) -> None:
+def test_calling_for_another_client_grants_no_further_rights(nodes: Nodes, admin: Client, web: Client) -> None:
     (address, *_) = nodes.members.values()
     with pytest.raises(AccessDenied, match="client web may not"):
-        asked(web, address, CallKind.READ, commands.get("users/ann"), pretends="ann")
+        answer_of(web, address, CallKind.READ, commands.get("users/ann"), pretends="ann")
     with pytest.raises(AccessDenied, match="client web may not"):
-        asked(admin, address, CallKind.READ, commands.get("users/ann"), pretends="web")
+        answer_of(admin, address, CallKind.READ, commands.get("users/ann"), pretends="web")
     act = pb.AdminAct(who="ann", did="nothing", access=pb.AccessRule(client="web", write=[""]))
-    for client in (web, admin):  # who has it written for others has to be a member
+    for client in (web, admin):  # only members may write for other clients
         with pytest.raises(AccessDenied, match="the role member"):
-            asked(client, address, CallKind.RECORD_ACT, act.SerializeToString())
+            answer_of(client, address, CallKind.RECORD_ACT, act.SerializeToString())
     with pytest.raises(AccessDenied, match="the role admin"):
         web.set_access("web", write=[""])
 
 
-def test_a_call_of_its_own_is_held_to_the_rule_too(nodes: Nodes, admin: Client, web: Client) -> None:
+def test_access_rule_applies_to_single_rpcs(nodes: Nodes, admin: Client, web: Client) -> None:
     for address in nodes.members.values():
         channel = web._gateway.connection(address).channel
         for method, request in {
@@ -139,13 +139,33 @@ def test_a_feed_has_only_commands_for_keys_that_may_be_read(admin: Client, web: 
         web.ask_feed(web_acts())
 
 
+def test_client_can_not_move_a_feed_whose_name_it_may_not_write(nodes: Nodes, admin: Client, web: Client) -> None:
+    billing = admin.feed("billing", after=0, timeout_seconds=60.0)
+    next(billing)
+    next(billing)
+    billing.acknowledge()
+    position = billing.position
+    for id in nodes.members:
+        with pytest.raises(AccessDenied, match="client web may not read the feed 'billing'"):
+            next(web.feed("billing", timeout_seconds=60.0))
+        with pytest.raises(AccessDenied, match="client web may not read the feed 'billing'"):
+            mark = pb.FeedMark(name="billing", reader=7, opens=True, anew=True, index=10**6)
+            answer_of(web, nodes.members[id], CallKind.MARK_FEED, mark.SerializeToString())
+    with pytest.raises(AccessDenied, match="may not read the feed 'billing'"):
+        web.drop_feed("billing")
+    assert next(billing).index > position, "its consumer continues and did not lose the feed"
+    billing.close()
+    with web.feed("orders/index", after=0, timeout_seconds=60.0) as own:
+        assert next(own)
+
+
 def web_acts() -> Any:
-    from geraft.feeds.items import Ask
+    from geraft.feeds.items import FeedRequest
 
-    return Ask(after=0, bytes_max=1000, acts=True)
+    return FeedRequest(after=0, bytes_max=1000, acts=True)
 
 
-def test_the_page_of_a_node_holds_who_asks_to_his_rule(nodes: Nodes, admin: Client) -> None:
+def test_access_rule_applies_to_the_web_page(nodes: Nodes, admin: Client) -> None:
     with nodes["n1"].make_client() as page:
         for_web = page.acting_for("client web with the role write", "web")
         assert for_web.read(commands.get("orders/1"))
@@ -156,7 +176,7 @@ def test_the_page_of_a_node_holds_who_asks_to_his_rule(nodes: Nodes, admin: Clie
         assert page.read(commands.get("users/ann"))
 
 
-def test_rules_are_set_listed_and_dropped_by_the_command(
+def test_access_command_sets_lists_and_deletes_rules(
     certificates: Certificates, nodes: Nodes, admin: Client, web: Client
 ) -> None:
     seeds = ["--seeds", ",".join(nodes.members.values()), "--tls-dir", certificates.client("admin"), "--timeout", "60"]
@@ -179,17 +199,17 @@ def test_rules_are_set_listed_and_dropped_by_the_command(
     assert admin.access() == (AccessRule("web", ("prices/",), ("orders/",)),)
 
 
-def test_without_certificates_a_rule_would_bind_nobody() -> None:
+def test_access_rules_require_certificates() -> None:
     nodes = Nodes(1, config=PATIENT)
     nodes.start()
     try:
-        with Client(nodes.members.values(), 60.0) as client, pytest.raises(Rejected, match="nobody proves here"):
+        with Client(nodes.members.values(), 60.0) as client, pytest.raises(Rejected, match="not authenticated"):
             client.set_access("web")
     finally:
         nodes.stop()
 
 
-# Who did what. The last one, as it stops a node
+# The audit log. The last test, as it stops a node
 
 
 def acts_of(node: RaftNode) -> list[tuple[str, str]]:
@@ -197,7 +217,7 @@ def acts_of(node: RaftNode) -> list[tuple[str, str]]:
     return [(item.who, item.did) for item in feed if isinstance(item, AdminAct)]
 
 
-def test_the_log_tells_who_did_what_only_admins_may(
+def test_audit_log_names_the_caller_of_each_admin_action(
     certificates: Certificates, nodes: Nodes, admin: Client, tmp_path: Path
 ) -> None:
     who = "client admin with the role admin"
@@ -218,7 +238,8 @@ def test_the_log_tells_who_did_what_only_admins_may(
     ]
     for node in nodes.nodes.values():
         wait_until(f"all stands in the log of {node.id}", lambda node=node: set(wanted) <= set(acts_of(node)), 60.0)
-    assert any(did.startswith("took a backup of n1 as of entry ") for _, did in acts_of(nodes["n1"]))
+    backup = "took a backup of n1 as of entry "
+    wait_until("the backup is logged", lambda: any(did.startswith(backup) for _, did in acts_of(nodes["n1"])), 60.0)
     path = nodes["n3"]._runtime.parts.storage.path
     nodes["n3"].stop()
     done = CliRunner().invoke(main, ["log", "dump", path])

@@ -1,4 +1,4 @@
-"""What the app makes of a command reaches every caller as the same: on leader or follower, by client or session."""
+"""Every caller gets the same result of a command: on the leader or a follower, by client or session."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def trio() -> Iterator[Trio]:
 
 
 @pytest.mark.slow
-def test_every_caller_is_told_the_same_of_a_refusal_and_of_an_answer_that_is_none(trio: Trio) -> None:
+def test_every_caller_gets_the_same_error_for_refusals_and_invalid_answers(trio: Trio) -> None:
     leader, follower = trio.nodes[trio.leader], trio.nodes[trio.followers[0]]
     seeds = trio.members.values()
     with Client(seeds) as client, Client(seeds, exactly_once=True) as once, follower.session() as session:
@@ -89,8 +89,8 @@ def test_every_caller_is_told_the_same_of_a_refusal_and_of_an_answer_that_is_non
     assert leader.read(b"", timeout_seconds=20) == b"5005"
 
 
-def test_reads_that_hang_keep_no_entries_from_who_lags(trio: Trio) -> None:
-    """The leader has to read them from its store, as they are in its memory no more."""
+def test_hanging_reads_do_not_delay_a_lagging_follower(trio: Trio) -> None:
+    """The leader has to read the entries from its store, as they are no longer in its cache."""
     leader, (lags, other) = trio.nodes[trio.leader], trio.followers
     trio.nodes[lags].stop(5)
     for _ in range(40):

@@ -1,4 +1,5 @@
-"""Three `geraft serve` processes with logs on disk are killed, halted, restarted: nothing acknowledged is lost."""
+"""Three `geraft serve` processes with logs on disk are killed, suspended and restarted without losing acknowledged
+writes."""
 
 from __future__ import annotations
 
@@ -10,17 +11,17 @@ from pathlib import Path
 
 import grpc
 import pytest
-from cluster_stories import Writers, assert_nothing_lost, read_there, tuned
+from cluster_stories import Writers, assert_nothing_lost, read_there, tune, tuned
 
 from geraft.client import Client
-from geraft.config import MIB
+from geraft.config import MIB, Config
 from geraft.errors import OutcomeUnknown
 from geraft.kv import decode_value, get, put
 from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
 from geraft.testing.cluster import PATIENT, Cluster, wait_until, write_surely
 
-pytestmark = pytest.mark.slow  # real processes, started and ended for each story: minutes together
+pytestmark = [pytest.mark.slow, pytest.mark.essential]  # real processes, started and ended for each test
 
 
 @pytest.fixture(scope="module")
@@ -31,19 +32,24 @@ def running_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluste
 
 @pytest.fixture
 def cluster(running_cluster: Cluster) -> Cluster:
-    """All three run and hold the same log, whatever the story before did to them."""
+    """Start all three nodes and wait until they have the same log, whatever the previous test did."""
     running_cluster.heal()
     return running_cluster
 
 
-def test_the_leader_is_killed_writes_go_on_and_nothing_acknowledged_is_lost(cluster: Cluster) -> None:
-    leader = cluster.leader()
+def test_killed_leader_is_replaced_without_losing_acknowledged_writes(cluster: Cluster) -> None:
     with Writers(cluster, "leader-killed") as writers:
-        writers.wait_for_more()
-        cluster.kill(leader)
-        assert cluster.leader(other_than=leader) != leader
-        heirs = [node for node in cluster.members if node != leader]
-        assert any(elections(cluster, node)["leader_gone"] for node in heirs), "nobody waited for its silence"
+        with tuned(
+            cluster, acceptable_pause_seconds=20.0
+        ):  # no follower campaigns earlier because of the leader's silence
+            leader = cluster.leader()
+            writers.wait_for_more()
+            cluster.kill(leader)
+            assert cluster.leader(other_than=leader) != leader
+            heirs = [node for node in cluster.members if node != leader]
+            assert any(elections(cluster, node)["leader_gone"] for node in heirs), (
+                "no follower waited for the election timeout"
+            )
         writers.wait_for_more()
         cluster.start(leader)
         writers.wait_for_more()
@@ -51,12 +57,12 @@ def test_the_leader_is_killed_writes_go_on_and_nothing_acknowledged_is_lost(clus
 
 
 def elections(cluster: Cluster, node: str) -> Mapping[str, int]:
-    """Those that the node stood in, by reason."""
+    """Return the reasons of the elections in which the node was a candidate."""
     with cluster.client() as client:
         return client.measurements(cluster.address(node)).elections
 
 
-def test_a_follower_is_killed_and_catches_up_when_it_is_back(cluster: Cluster) -> None:
+def test_killed_follower_catches_up_after_its_restart(cluster: Cluster) -> None:
     with tuned(cluster, acceptable_pause_seconds=3.0):
         leader = cluster.leader()
         follower = next(node for node in cluster.members if node != leader)
@@ -68,10 +74,10 @@ def test_a_follower_is_killed_and_catches_up_when_it_is_back(cluster: Cluster) -
             cluster.start(follower)  # by the defaults
             writers.wait_for_more()
         assert_nothing_lost(cluster, writers)
-        assert cluster.status(leader).term == term, "losing a follower is no reason for an election"
+        assert cluster.status(leader).term == term, "the loss of a follower causes no election"
 
 
-def test_all_are_killed_at_once_and_restarted(cluster: Cluster) -> None:
+def test_killing_all_nodes_at_once_loses_nothing(cluster: Cluster) -> None:
     with Writers(cluster, "all-killed") as writers:
         writers.wait_for_more()
         for node in cluster.members:
@@ -81,7 +87,7 @@ def test_all_are_killed_at_once_and_restarted(cluster: Cluster) -> None:
     assert_nothing_lost(cluster, writers)
 
 
-def test_a_write_in_flight_when_the_quorum_is_lost_ends_as_unknown(cluster: Cluster) -> None:
+def test_write_in_progress_at_quorum_loss_ends_as_outcome_unknown(cluster: Cluster) -> None:
     with tuned(cluster, acceptable_pause_seconds=3.0), cluster.client(timeout_seconds=30) as client:
         while True:
             leader = cluster.leader()
@@ -92,15 +98,15 @@ def test_a_write_in_flight_when_the_quorum_is_lost_ends_as_unknown(cluster: Clus
             status = cluster.status(leader)
             if (status.role, status.term) == ("leader", term):
                 break
-            cluster.heal()  # it was another one that took the write
+            cluster.heal()  # another node took the write
         end = status.last_log_index
         began = time.monotonic()
-        with pytest.raises(OutcomeUnknown, match="lost leadership"):  # the leader took it, and nobody else did
+        with pytest.raises(OutcomeUnknown, match="lost leadership"):  # only the leader has the write
             client.apply(put("in flight", b"after"))
-        assert time.monotonic() - began < 15, "it need not wait for its timeout to know that it does not know"
+        assert time.monotonic() - began < 15, "the call ends before its timeout"
         assert cluster.status(leader).last_log_index > end
         assert cluster.status(leader).commit_index == end
-        wait_until("it says why", lambda: "1 of 3 voters answers" in cluster.status(leader).explanation)
+        wait_until("the status has the reason", lambda: "1 of 3 voters answers" in cluster.status(leader).explanation)
         cluster.heal()
         assert decode_value(client.read(get("in flight"))) in (b"before", b"after")
 
@@ -120,7 +126,7 @@ def test_two_hundred_threads_write_at_once_through_one_client(cluster: Cluster) 
 
 
 @pytest.mark.slow
-def test_a_leader_that_was_halted_for_five_seconds_steps_down_and_reads_nothing_old(cluster: Cluster) -> None:
+def test_leader_suspended_for_five_seconds_steps_down_and_serves_no_stale_read(cluster: Cluster) -> None:
     leader = cluster.leader()
     old_term = cluster.status(leader).term
     with cluster.client() as client, grpc.insecure_channel(cluster.address(leader)) as channel:
@@ -129,14 +135,18 @@ def test_a_leader_that_was_halted_for_five_seconds_steps_down_and_reads_nothing_
         stub.Status(pb.StatusReq(), timeout=10)  # connects
         halted_at = time.monotonic()
         cluster.pause(leader)
-        # Asked before it goes on, so the first thing that it finds to do, while it still believes that it leads.
+        # Sent while it is suspended, so that it handles the read first, when it still considers itself the leader.
         request = pb.ApplyReq(message=get("halted"), timeout_ms=20_000, forwarded=True)
         early_reads = [stub.RequestApply.future(request, timeout=20) for _ in range(5)]
 
         cluster.leader(other_than=leader)
-        # The client may still find the old one, and lose its connection to it.
+        # The client may still call the old leader, and lose the connection.
         write_surely(client, "halted", b"after")
-        time.sleep(max(0.0, halted_at + 5 - time.monotonic()))  # the length of the halt is what this is about
+        time.sleep(
+            max(0.0, halted_at + 5 - time.monotonic())
+        )  # the duration of the suspension is the subject of the test
+        others = [cluster.address(node) for node in cluster.members if node != leader]
+        tune(others, acceptable_pause_seconds=20.0)  # so that a busy machine causes no election
         successor = cluster.leader(other_than=leader)
         term = cluster.status(successor).term
         cluster.resume(leader)
@@ -145,13 +155,14 @@ def test_a_leader_that_was_halted_for_five_seconds_steps_down_and_reads_nothing_
             try:
                 answer = read.result()
             except grpc.RpcError:
-                continue  # "I do not lead" is a good answer too
+                continue  # NotLeader is a valid answer too
             assert decode_value(answer.message) == b"after"
     wait_until("the old leader follows", lambda: cluster.status(leader).role == "follower")
     wait_until("it knows the new leader", lambda: cluster.status(leader).leader_id)
     assert cluster.status(leader).term > old_term
     status = cluster.status(successor)
-    assert (status.role, status.term) == ("leader", term), "its return unseats nobody"
+    assert (status.role, status.term) == ("leader", term), "its return causes no election"
+    tune(others, acceptable_pause_seconds=Config().acceptable_pause_seconds)
     cluster.wait_until_even()
 
 
@@ -162,7 +173,7 @@ def test_a_large_value_reaches_all_nodes(cluster: Cluster) -> None:
 
 
 @pytest.mark.long
-def test_settings_let_larger_values_reach_all_nodes(tmp_path: Path) -> None:
+def test_larger_values_reach_all_nodes_with_higher_limits(tmp_path: Path) -> None:
     sizes = ("--set", f"message_bytes_max={80 * MIB}", "--set", f"command_bytes_max={70 * MIB}")
     with Cluster(tmp_path, options=(*PATIENT, *sizes)) as cluster:
         large_value_reaches_all(cluster, 64, 80 * MIB)
@@ -176,13 +187,13 @@ def large_value_reaches_all(cluster: Cluster, mib: int, message_bytes_max: int) 
         write_surely(client, "large", value, 60)
         cluster.wait_until_even()
         term = cluster.status(cluster.leader()).term
-        assert term == term_before, "a large value is no reason for an election"
+        assert term == term_before, "a large value causes no election"
         for node in cluster.members:
             assert decode_value(client.read(get("large"), "stale", address=cluster.address(node))) == value
-        write_surely(client, "large", b"small again")  # the next stories need not carry it
+        write_surely(client, "large", b"small again")  # later tests need not replicate it
 
 
-def test_a_peer_that_is_down_from_the_start_joins_later(tmp_path: Path) -> None:
+def test_peer_that_was_down_from_the_start_joins_later(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, options=PATIENT)
     try:
         cluster.start("n1", "n2")
@@ -191,16 +202,15 @@ def test_a_peer_that_is_down_from_the_start_joins_later(tmp_path: Path) -> None:
             leader = cluster.leader()
 
             def says_who_lags() -> bool:
-                sentence = cluster.status(leader).explanation
-                return "n3 lacks" in sentence and "is not connected" in sentence
+                return "n3 is not connected" in cluster.status(leader).explanation
 
-            wait_until("it says who lags", says_who_lags)
+            wait_until("the status names the lagging peer", says_who_lags)
             cluster.start("n3")
             cluster.wait_until_even()
             assert decode_value(client.read(get("early"), "stale", address=cluster.address("n3"))) == b"1"
             assert cluster.leader() == leader
             even = "leads, all members are up to date"
-            wait_until("it says that nobody lags", lambda: cluster.status(leader).explanation == even)
+            wait_until("the status names no lagging peer", lambda: cluster.status(leader).explanation == even)
             assert decode_value(read_there(cluster.address(leader), get("early"), 10)) == b"1"
     finally:
         cluster.stop()

@@ -1,4 +1,4 @@
-"""What befalls the disk of one node: it is full, or an older copy of it is put back. It says so, the others go on."""
+"""The disk of one node is full, or replaced by an older copy. The node reports it, and the others continue."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def cluster(running_cluster: Cluster) -> Cluster:
 
 
 def fill_disk(cluster: Cluster, node: str) -> None:
-    """No file of the node's may grow by more than ROOM_BYTES beyond the largest one from now on."""
+    """Limit the growth of each file of the node to ROOM_BYTES beyond the present largest file."""
     largest = max(path.stat().st_size for path in cluster.data(node).rglob("*") if path.is_file())
     limit = max(largest, cluster.nodes[node].log_path.stat().st_size) + ROOM_BYTES
     _, hard = resource.prlimit(cluster.nodes[node].pid, resource.RLIMIT_FSIZE)
@@ -38,7 +38,7 @@ def fill_disk(cluster: Cluster, node: str) -> None:
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
-def test_a_full_disk_stops_its_node_and_no_other(cluster: Cluster, role: str) -> None:
+def test_full_disk_stops_only_its_own_node(cluster: Cluster, role: str) -> None:
     leader = cluster.leader()
     full = leader if role == "leader" else next(node for node in cluster.members if node != leader)
     with Writers(cluster, f"full-{role}") as writers, cluster.client(timeout_seconds=30) as client:
@@ -53,7 +53,7 @@ def test_a_full_disk_stops_its_node_and_no_other(cluster: Cluster, role: str) ->
         wait_until("the node with the full disk ends", ended, 60.0)
         assert cluster.nodes[full].wait_until_ended() == 1
         last_words = cluster.nodes[full].said().strip().splitlines()[-1]
-        assert last_words.startswith("geraft: "), "one line for people at the end"
+        assert last_words.startswith("geraft: "), "the last line has the reason"
         assert "log.db" in last_words
         cluster.leader(other_than=full)
         writers.wait_for_more()
@@ -62,8 +62,9 @@ def test_a_full_disk_stops_its_node_and_no_other(cluster: Cluster, role: str) ->
     assert_nothing_lost(cluster, writers)
 
 
-def test_a_follower_over_an_older_copy_of_its_store_is_noticed_and_replaced(cluster: Cluster) -> None:
-    """Somebody puts back an image of its disk: it lacks what it acknowledged, and both sides say what to do."""
+@pytest.mark.essential
+def test_follower_with_an_older_copy_of_its_store_is_detected_and_replaced(cluster: Cluster) -> None:
+    """An old disk image is restored: the store lacks acknowledged entries, and both sides report what to do."""
     leader = cluster.leader()
     node = next(node for node in cluster.members if node != leader)
     copy = cluster.directory / "copy"
@@ -79,16 +80,19 @@ def test_a_follower_over_an_older_copy_of_its_store_is_noticed_and_replaced(clus
         shutil.copytree(copy, cluster.data(node))
         cluster.start(node)
 
-        def told() -> bool:
+        def both_report() -> bool:
             return all(f"remove {node} from the cluster" in cluster.status(one).explanation for one in (leader, node))
 
-        wait_until("both sides say what to do", told)
+        wait_until("both sides report what to do", both_report)
         assert f"the store of {node} has lost entry" in cluster.nodes[node].said()
         wait_until("it is a learner", lambda: cluster.status(node).membership == "learner")
         cluster.wait_until_even()  # it has its entries again
         cluster.restart(node)
-        wait_until("it still knows", lambda: f"remove {node}" in cluster.status(node).explanation)
-        client.remove_server(node)  # as it was told
+        wait_until(
+            "it still has the quarantine after the restart",
+            lambda: f"remove {node}" in cluster.status(node).explanation,
+        )
+        client.remove_server(node)  # as the message said
         cluster.kill(node)
         cluster.replace(node)
         wait_until("it is a voter again", lambda: cluster.status(node).membership == "voter")

@@ -1,4 +1,4 @@
-"""What one node says does not arrive at another, though the other way round it does; then the network heals."""
+"""Messages are lost in one direction between two nodes; then the network recovers."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from geraft import Config
 from geraft.kv import decode_value, get
 from geraft.testing.cluster import Cluster, LinkedCluster, wait_until, write_surely
 
-pytestmark = pytest.mark.slow  # real processes, started and ended for each story: minutes together
+pytestmark = [pytest.mark.slow, pytest.mark.essential]  # real processes, started and ended for each test
 
 NODES = ("n1", "n2", "n3")
 
 
 class Network:
-    """A cluster with links between its nodes, and what they lose just now."""
+    """A cluster with controllable links between its nodes."""
 
     def __init__(self, cluster: LinkedCluster) -> None:
         self.cluster = cluster
         self._cuts = contextlib.ExitStack()
 
     def lose(self, *links: tuple[str, str]) -> None:
-        """Of each (sender, receiver) nothing arrives from now on."""
+        """Lose all messages of each pair (sender, receiver) from now on."""
         self._cuts.close()
         self._cuts.enter_context(self.cluster.links.cut(links))
 
@@ -48,16 +48,16 @@ def network(running_network: Network) -> Iterator[Network]:
 @pytest.mark.parametrize(
     "lost", ["what the leader says", pytest.param("what the follower says", marks=pytest.mark.slow)]
 )
-def test_a_follower_that_is_half_cut_off_disturbs_nobody_and_catches_up(network: Network, lost: str) -> None:
+def test_follower_with_one_way_connection_loss_causes_no_election_and_catches_up(network: Network, lost: str) -> None:
     cluster = network.cluster
-    with tuned(cluster, election_timeout_seconds=3.0):  # so that the other two hold no election of their own
+    with tuned(cluster, election_timeout_seconds=5.0):  # so that the other two nodes start no election themselves
         leader = cluster.leader()
         follower = next(node for node in NODES if node != leader)
         tune([cluster.address(follower)], election_timeout_seconds=Config().election_timeout_seconds)
         term = cluster.status(leader).term
         network.lose((leader, follower) if lost == "what the leader says" else (follower, leader))
-        # Nothing is written yet, so its log is as good as any: the third node might well vote for it. Long enough for a
-        # follower that hears nothing to ask for it again and again.
+        # Nothing is written yet, so its log is complete and the third node could vote for it. Long enough for a
+        # follower without messages to request votes repeatedly.
         wait_until("the silence lasted for three election timeouts", silence_of(cluster, leader, follower, 3.0))
         status = cluster.status(leader)
         assert (status.role, status.term) == ("leader", term)
@@ -69,7 +69,7 @@ def test_a_follower_that_is_half_cut_off_disturbs_nobody_and_catches_up(network:
                 peer = next(peer for peer in status.peers if peer.id == follower)
                 return peer.match_index < status.commit_index - 50
 
-            wait_until("the follower lags in the leader's eyes", left_behind)
+            wait_until("the leader reports that the follower lags", left_behind)
             writers.wait_for_more()
             network.lose()
         assert_nothing_lost(cluster, writers)
@@ -91,7 +91,7 @@ def silence_of(cluster: Cluster, leader: str, follower: str, seconds: float) -> 
 
 
 @pytest.mark.parametrize("lost", ["what it says", "what it hears"])
-def test_a_leader_that_is_half_cut_off_gives_way_and_reads_nothing_old(network: Network, lost: str) -> None:
+def test_leader_with_one_way_connection_loss_steps_down_and_serves_no_stale_read(network: Network, lost: str) -> None:
     cluster = network.cluster
     leader = cluster.leader()
     others = [node for node in NODES if node != leader]
@@ -101,9 +101,9 @@ def test_a_leader_that_is_half_cut_off_gives_way_and_reads_nothing_old(network: 
         links = [(leader, other) for other in others]
         network.lose(*(links if lost == "what it says" else [(other, leader) for leader, other in links]))
 
-        # The cluster goes on without it, and while it is alone it answers no read with what it has.
+        # The cluster continues without it, and while it is isolated it answers no read from its own state.
         successor = cluster.leader(other_than=leader)
-        # Callers may still find the old one, which takes a write, loses its leadership, and says that it is unknown.
+        # Callers may still reach the old leader, which accepts a write, loses leadership and answers OutcomeUnknown.
         write_surely(client, "half", b"after")
         with contextlib.suppress(grpc.RpcError):
             assert decode_value(read_there(cluster.address(leader), get("half"), 1.0)) == b"after"

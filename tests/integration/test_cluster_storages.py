@@ -1,4 +1,4 @@
-"""Data and members survive the restart of all nodes at once, whatever store each of them keeps it in."""
+"""Data and members survive a simultaneous restart of all nodes, with each kind of log store."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ STORAGES = {
 
 
 @pytest.mark.parametrize("kind", ["one of each", pytest.param("files", marks=pytest.mark.long)])
-def test_all_nodes_are_killed_and_come_back_with_what_they_acknowledged(tmp_path: Path, kind: str) -> None:
-    """The others join the first one while it runs, so that it is the logs alone that tell who is a member."""
+def test_all_killed_nodes_restart_with_all_acknowledged_writes(tmp_path: Path, kind: str) -> None:
+    """The other nodes join the first one, so that only the logs say who is a member."""
     storages = STORAGES[kind]
     if "rocksdb" in storages.values() and find_spec("rocksdict") is None:
         pytest.skip("the extra rocksdb is not installed")

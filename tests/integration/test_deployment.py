@@ -1,4 +1,4 @@
-"""What deploy/ holds is sound, and its commands run a cluster, take backups and hand leadership over."""
+"""The files in deploy/ are valid, and their commands run a cluster, take backups and transfer leadership."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 
 
 class Pack(NamedTuple):
-    """The words after `geraft`. nodes: of each node, by its id. others: that run beside them."""
+    """The arguments after `geraft`. nodes: of each node, by its id. others: of other services."""
 
     nodes: dict[str, list[str]]
     others: list[list[str]]
@@ -94,10 +94,10 @@ def running(nodes: dict[str, NodeProcess]) -> Iterator[None]:
 @pytest.mark.parametrize(
     "pack_of", [of_compose, of_kubernetes, of_kubernetes_with_certificates, of_systemd, of_procfile]
 )
-def test_its_commands_run_a_cluster_that_bears_restarts(
+def test_deployment_commands_run_a_cluster_that_survives_restarts(
     pack_of: Callable[[], Pack], tmp_path: Path, certificates: Certificates
 ) -> None:
-    """With addresses and directories of this machine in the place of those that stand there."""
+    """With addresses and directories of this machine in place of those in the files."""
     pack = pack_of()
     (listed,) = {re.search(r"--bootstrap[= ](\S+)", " ".join(words))[1] for words in pack.nodes.values()}  # type: ignore[index]
     members = dict(member.split("=") for member in listed.split(","))
@@ -109,7 +109,7 @@ def test_its_commands_run_a_cluster_that_bears_restarts(
         for member, address in members.items():
             text = re.sub(rf"(?<![\w.]){re.escape(address)}", addresses[member], text)
         text = re.sub(r"(0\.0\.0\.0|127\.0\.0\.1):7001", addresses[id], text)
-        text = re.sub(r"\w+:7001", ",".join(addresses.values()), text)  # a name for all of them
+        text = re.sub(r"\w+:7001", ",".join(addresses.values()), text)  # a common name of all nodes
         text = re.sub(r"(?<=--data-dir[=\n])\S+", f"{tmp_path}/{id}", text)
         text = re.sub(r"file:///\S+", f"file://{tmp_path}/backups", text)
         text = re.sub(r"/etc/geraft/tls|/tls/[\w-]+", certificates.member(id), text)
@@ -132,8 +132,8 @@ def test_its_commands_run_a_cluster_that_bears_restarts(
         if pack.others:
             assert len(list((tmp_path / "backups").iterdir())) == 1, said
         if "geraft-0" in members:
-            assert " leads\n" in said and "does not lead: nothing to do" in said
-        leader = wait_until("somebody leads", lambda: client.cluster_info().leader_id)
+            assert " leads\n" in said and "is not the leader: nothing to do" in said
+        leader = wait_until("there is a leader", lambda: client.cluster_info().leader_id)
         nodes[leader].terminate()
         assert nodes[leader].wait_until_ended() == 0
         write_surely(client, "color", b"red")
@@ -141,7 +141,7 @@ def test_its_commands_run_a_cluster_that_bears_restarts(
         nodes[leader].wait_until_ready()
 
 
-def test_the_manifests_belong_together() -> None:
+def test_kubernetes_manifests_are_consistent() -> None:
     found = manifests()
     pods = found["StatefulSet"]["spec"]
     labels = pods["template"]["metadata"]["labels"].items()
@@ -157,8 +157,8 @@ def test_the_manifests_belong_together() -> None:
     assert 2 * (pods["replicas"] - found["PodDisruptionBudget"]["spec"]["maxUnavailable"]) > pods["replicas"]
 
 
-def test_the_page_answers_under_the_name_of_all_nodes() -> None:
-    """A node refuses names that it does not know, as pages of strangers come by them."""
+def test_web_page_answers_under_the_common_name_of_all_nodes() -> None:
+    """A node rejects unknown host names, which protects it from DNS rebinding."""
     node = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["x-node"]
     assert node["networks"]["inside"]["aliases"] == [node["environment"]["GERAFT_WEB_HOSTS"]]
     found = manifests()
@@ -167,7 +167,7 @@ def test_the_page_answers_under_the_name_of_all_nodes() -> None:
     assert name == found["Service"]["metadata"]["name"]
 
 
-def test_the_image_gets_what_it_is_built_of() -> None:
+def test_docker_image_context_contains_all_sources() -> None:
     ignored = (DEPLOY / "Dockerfile.dockerignore").read_text().split()
     assert ignored[0] == "*"
     sent = {name.removeprefix("!") for name in ignored if name.startswith("!")}
@@ -178,8 +178,17 @@ def test_the_image_gets_what_it_is_built_of() -> None:
     assert {line.split()[0] for line in instructions.splitlines() if line} == known
 
 
+def test_systemd_restarts_a_failing_node_without_limit() -> None:
+    """At boot the address or the disk may be late, and by default systemd gives up after some seconds."""
+    unit = (DEPLOY / "systemd" / "geraft.service").read_text()
+    head, _, service = unit.partition("[Service]")
+    assert "\nStartLimitIntervalSec=0\n" in head and "\nRestart=on-failure\n" in service
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"].values()
+    assert {service["restart"] for service in services} == {"unless-stopped"}
+
+
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="systemd-analyze is not here")
-def test_the_units_are_sound_and_closed(tmp_path: Path) -> None:
+def test_systemd_units_are_valid_and_sandboxed(tmp_path: Path) -> None:
     units = []
     for unit in (DEPLOY / "systemd").glob("geraft*.*r*"):
         if unit.suffix in (".service", ".timer"):
@@ -200,8 +209,8 @@ def test_the_units_are_sound_and_closed(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow  # starts a process
-def test_one_name_with_the_addresses_of_all_members_is_enough(tmp_path: Path) -> None:
-    """As the name of a headless service. The first address is that of a member that is away."""
+def test_one_dns_name_with_all_member_addresses_is_enough_to_connect(tmp_path: Path) -> None:
+    """As of a headless service of Kubernetes. The first address is that of a stopped member."""
     (address,) = free_addresses(1)
     host, _, port = address.partition(":")
     (tmp_path / "hosts").write_text(f"127.0.0.250 cluster.test\n{host} cluster.test\n")

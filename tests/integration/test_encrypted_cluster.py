@@ -1,4 +1,4 @@
-"""A cluster with certificates goes on while they are exchanged, and while it is moved over to them."""
+"""A cluster with certificates keeps working while they are replaced, and while it is switched to TLS."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ import geraft
 from geraft import Client, MemoryStorage
 from geraft.errors import JoinRefused
 from geraft.kv import commands
-from geraft.security.authority import Authority, write_credentials
-from geraft.security.identity import Identity, Role
+from geraft.security.authority import CertificateAuthority, write_credentials
+from geraft.security.identity import SecurityRole, TlsIdentity
 from geraft.security.tls import Plain, Tls
 from geraft.structures import Structures
 from geraft.testing.certificates import Certificates
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow
 
 
 class Writer:
-    """Writes one value after the other, until it ends; each of them must come through, and once."""
+    """Writes one value after the other until it is stopped. Each must be applied exactly once."""
 
     def __init__(self, client: Client, key: str) -> None:
         self._client = client
@@ -44,7 +44,7 @@ class Writer:
             while not self._ending:
                 self._client.apply(commands.put(f"{self._key}-{self.written}", b"x"))
                 self.written += 1
-                time.sleep(0.005)  # a load, and not all that the machine can do
+                time.sleep(0.005)  # a moderate load
         except Exception as error:
             self.error = error
 
@@ -61,7 +61,7 @@ class Writer:
 
 @contextmanager
 def writing(nodes: Nodes, key: str, tls: Tls | str | None = None) -> Iterator[Writer]:
-    """With a session, as a connection that ends would else leave open whether its last write has happened."""
+    """Uses a session, as otherwise the last write on a closed connection would have an unknown outcome."""
     with Client(nodes.members.values(), 60.0, exactly_once=True, tls=tls) as client:
         writer = Writer(client, key)
         try:
@@ -72,12 +72,12 @@ def writing(nodes: Nodes, key: str, tls: Tls | str | None = None) -> Iterator[Wr
             assert client.read(commands.get(f"{key}-{number}"))
 
 
-def test_every_certificate_and_the_authority_are_exchanged_under_load(tmp_path: Path) -> None:
-    old, new = Authority.new("bank"), Authority.new("bank")
-    owners = {id: Identity("bank", Role.MEMBER, id) for id in ("n1", "n2", "n3")}
-    owners["ann"] = Identity("bank", Role.WRITE, "ann")
+def test_all_certificates_and_the_authority_are_replaced_under_load(tmp_path: Path) -> None:
+    old, new = CertificateAuthority.new("bank"), CertificateAuthority.new("bank")
+    owners = {id: TlsIdentity("bank", SecurityRole.MEMBER, id) for id in ("n1", "n2", "n3")}
+    owners["ann"] = TlsIdentity("bank", SecurityRole.WRITE, "ann")
 
-    def write(by: Authority, *believed: Authority) -> None:
+    def write(by: CertificateAuthority, *believed: CertificateAuthority) -> None:
         for name, identity in owners.items():
             write_credentials(str(tmp_path / name), *by.issue(identity), b"".join(each.pem for each in believed))
 
@@ -95,7 +95,7 @@ def test_every_certificate_and_the_authority_are_exchanged_under_load(tmp_path: 
                 for tls in credentials.values():
                     assert tls.refresh()
             writer.goes_on()
-            gates = [node._runtime.transport._server._port._gate for node in nodes.nodes.values()]  # type: ignore[union-attr]
+            gates = [node._runtime.transport._server._port._terminator for node in nodes.nodes.values()]  # type: ignore[union-attr]
             wait_until(
                 "the old connections have ended",
                 lambda: all(sock._root == _der(new) for gate in gates if gate for sock in list(gate._open)),
@@ -106,13 +106,14 @@ def test_every_certificate_and_the_authority_are_exchanged_under_load(tmp_path: 
         nodes.stop()
 
 
-def _der(authority: Authority) -> bytes:
+def _der(authority: CertificateAuthority) -> bytes:
     import ssl
 
     return ssl.PEM_cert_to_DER_cert(authority.pem.decode())
 
 
-def test_a_node_without_a_certificate_is_told_at_once_that_it_can_not_join(certificates: Certificates) -> None:
+@pytest.mark.essential
+def test_node_without_a_certificate_is_rejected_at_once(certificates: Certificates) -> None:
     nodes = Nodes(1, config=PATIENT)
     nodes.make("n1", tls=certificates.member("n1")).start()
     try:
@@ -126,7 +127,8 @@ def test_a_node_without_a_certificate_is_told_at_once_that_it_can_not_join(certi
         nodes.stop()
 
 
-def test_processes_that_open_a_directory_reach_its_node_over_tls(certificates: Certificates, tmp_path: Path) -> None:
+@pytest.mark.essential
+def test_attached_processes_reach_the_node_over_tls(certificates: Certificates, tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     ours = {"id": "n1", "members": {"n1": address}, "tls": certificates.member("n1")}
     with (
@@ -169,7 +171,7 @@ def test_a_forked_child_reaches_the_node_of_its_parent_over_tls(certificates: Ce
     assert done.stdout == "b'parent'\nb'child'\n", done.stderr
 
 
-def test_a_running_cluster_is_moved_over_to_tls_and_back(certificates: Certificates) -> None:
+def test_running_cluster_is_switched_to_tls_and_back(certificates: Certificates) -> None:
     stores = {f"n{number}": MemoryStorage() for number in (1, 2, 3)}
     nodes = Nodes(config=PATIENT, storage=stores.__getitem__)
     nodes.start()

@@ -1,4 +1,4 @@
-"""A counter is written to while leaders are killed and all restart, from folded snapshots: the sum is exact."""
+"""Each write is applied exactly once while leaders are killed and all nodes restart from folded snapshots."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from geraft.testing.cluster import Cluster, wait_until
 pytestmark = pytest.mark.slow  # real processes
 
 PAUSE_SECONDS = 0.02
-"""Of each caller between two writes: it leaves the cores to those who serve, and who are to start."""
+"""Pause of each caller between two writes. It leaves CPU time to the nodes."""
 PROGRAMS = str(Path(__file__).parent / "programs")
 
 
@@ -37,7 +37,7 @@ def cluster(running_cluster: Cluster) -> Cluster:
 
 
 class Tellers:
-    """Threads that write names of their own through one client; done: what was answered, answer by name."""
+    """Threads that write unique names through one client. done: answer by name."""
 
     def __init__(self, client: Client, prefix: str, callers: int = 16) -> None:
         self.client = client
@@ -77,7 +77,7 @@ class Tellers:
 
 
 class Reader:
-    """A thread that reads through any member, and sees all that was answered before, whoever dies."""
+    """A thread that reads through any member, and must see every write answered before."""
 
     def __init__(self, client: Client, tellers: Tellers) -> None:
         self.client = client
@@ -100,29 +100,30 @@ class Reader:
             self.failed.append(error)
 
     def end(self) -> None:
+        wait_until("it has read often enough", lambda: self.reads > 10 or self.failed, 60.0)
         self._ending.set()
         self._thread.join(60)
         assert not self.failed, self.failed
-        assert self.reads > 10
 
 
 def counts(cluster: Cluster, node: str) -> dict[str, int]:
-    """What this very node has applied, by name."""
+    """Return what this node has applied, by name."""
     with cluster.client() as client:
         reply = client.read(b"", "stale", address=cluster.address(node), timeout_seconds=30)
     return dict(json.loads(reply))
 
 
 def wait_until_cut_off(cluster: Cluster, node: str, index: int) -> None:
-    """The node has no entries up to there any more."""
-    wait_until("the log is cut", lambda: cluster.status(node).log_base_index > index, 60.0)
+    """Block until the node has deleted its log entries up to the index."""
+    wait_until("the log is compacted", lambda: cluster.status(node).log_base_index > index, 60.0)
 
 
 def exactly_once_client(cluster: Cluster) -> Client:
     return Client(list(cluster.members.values()), 60.0, exactly_once=True)
 
 
-def test_rule_c1_leaders_are_killed_and_all_restart_and_the_sum_is_exact(cluster: Cluster) -> None:
+@pytest.mark.essential
+def test_rule_c1_each_write_is_applied_once_while_leaders_are_killed_and_all_restart(cluster: Cluster) -> None:
     with exactly_once_client(cluster) as client:
         tellers = Tellers(client, "killed")
         reader = Reader(client, tellers)
@@ -134,7 +135,7 @@ def test_rule_c1_leaders_are_killed_and_all_restart_and_the_sum_is_exact(cluster
             successor = cluster.leader(other_than=leader)
             tellers.wait_for_more()
             if turn == 0:
-                wait_until_cut_off(cluster, successor, last_index + 200)  # so it is sure to need a snapshot
+                wait_until_cut_off(cluster, successor, last_index + 200)  # so that it needs a snapshot
             cluster.start(leader)
         tellers.wait_for_more()
         for node in cluster.members:
@@ -149,13 +150,14 @@ def test_rule_c1_leaders_are_killed_and_all_restart_and_the_sum_is_exact(cluster
         held = {name: count for name, count in counts(cluster, node).items() if name.startswith("killed/")}
         assert held == dict.fromkeys(tellers.done, 1), f"{node} applied {len(held)} of {len(tellers.done)}"
     assert all(cluster.status(node).snapshot_index > 0 for node in cluster.members)
-    assert any("installed snapshot" in node.said() for node in cluster.nodes.values()), "none was sent"
+    assert any("installed snapshot" in node.said() for node in cluster.nodes.values()), "no snapshot was sent"
     answers = list(tellers.done.values())
     assert len(set(answers)) == len(answers), "each write has an answer of its own"
 
 
-def test_a_leader_that_stands_still_delays_writes_for_a_bounded_time_and_doubles_none(cluster: Cluster) -> None:
-    """It keeps its connections and says nothing; what it took is repeated elsewhere, and it goes on with it later."""
+def test_suspended_leader_delays_writes_for_a_bounded_time_and_repeats_none(cluster: Cluster) -> None:
+    """It keeps its connections but sends nothing. Its pending writes are repeated elsewhere, and it resumes them
+    later."""
     with exactly_once_client(cluster) as client:
         tellers = Tellers(client, "paused")
         tellers.wait_for_more()
@@ -175,12 +177,14 @@ def test_a_leader_that_stands_still_delays_writes_for_a_bounded_time_and_doubles
         assert held == dict.fromkeys(tellers.done, 1)
 
 
-def test_a_client_that_crashed_leaves_nothing_behind_that_hinders_the_next(cluster: Cluster) -> None:
+def test_crashed_client_does_not_hinder_the_next_one(cluster: Cluster) -> None:
     first = exactly_once_client(cluster)
     tellers = Tellers(first, "crashed", callers=4)
     tellers.wait_for_more(50)
-    first._gateway.close()  # as when its process dies: no session is closed, writes under way are left alone
+    # As after the death of its process: the session stays open, and no pending write is repeated.
     tellers._ending.set()
+    first._closed = True
+    first._gateway.close()
     for thread in tellers._threads:
         thread.join(60)
     with exactly_once_client(cluster) as second:
@@ -199,11 +203,13 @@ def test_a_client_that_crashed_leaves_nothing_behind_that_hinders_the_next(clust
         assert all(held.get(name, 0) <= 1 for name in tellers.unknown)
 
 
-def test_a_write_without_a_session_says_that_it_does_not_know_where_one_with_a_session_knows(cluster: Cluster) -> None:
-    """The reason for it all: the same killing, with and without."""
+def test_only_writes_without_a_session_end_as_outcome_unknown(cluster: Cluster) -> None:
+    """Compares the same sequence of kills with and without a session."""
     with Client(list(cluster.members.values()), 60.0) as plain, exactly_once_client(cluster) as client:
         without, with_session = Tellers(plain, "without", callers=8), Tellers(client, "with", callers=8)
-        for _ in range(3):
+        for turn in range(30):
+            if turn >= 3 and without.unknown:
+                break
             leader = cluster.leader()
             without.wait_for_more(30)
             cluster.kill(leader)

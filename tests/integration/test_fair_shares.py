@@ -1,4 +1,5 @@
-"""A client who asks for all he can get costs others at most half of their rate, whatever it is that he asks for."""
+"""A client that sends requests without limit reduces the rate of other clients by at most half, whatever it
+requests."""
 
 from __future__ import annotations
 
@@ -18,8 +19,8 @@ from geraft import Client
 from geraft.cli.cluster import CERTIFICATES, LocalCluster
 from geraft.errors import OutcomeUnknown
 from geraft.kv import commands
-from geraft.security.authority import Authority, write_credentials
-from geraft.security.identity import Identity, Role
+from geraft.security.authority import CertificateAuthority, write_credentials
+from geraft.security.identity import SecurityRole, TlsIdentity
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +32,7 @@ ROUNDS_MIN, ROUNDS_MAX = 4, 50
 
 @contextmanager
 def calling(client: Client) -> Iterator[Callable[[], int]]:
-    """Some callers, each with one small write after the other; gives how many came through."""
+    """Run some callers that write in a loop, and return the number of successful writes."""
     done = [0] * CALLERS
     ending = threading.Event()
 
@@ -59,17 +60,18 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """One node, and certificates for two clients beside it."""
     place = tmp_path_factory.mktemp("cluster")
     cluster = LocalCluster(1, place, storage="memory", encrypted=True)
-    authority = Authority.read(str(place / CERTIFICATES))
+    authority = CertificateAuthority.read(str(place / CERTIFICATES))
     for name in ("good", "bad"):
-        identity = Identity(authority.cluster, Role.WRITE, name)
+        identity = TlsIdentity(authority.cluster, SecurityRole.WRITE, name)
         write_credentials(str(place / name), *authority.issue(identity), authority.pem)
     with cluster:
         yield cluster
 
 
 @pytest.mark.parametrize("kind", ["reads", "calls", "connections", "values"])
-def test_who_floods_costs_others_at_most_half_of_their_rate(cluster: LocalCluster, kind: str) -> None:
-    """Both are measured by turns, as others use the machine too: until it is so, or for very long."""
+def test_flooding_client_reduces_the_rate_of_others_by_at_most_half(cluster: LocalCluster, kind: str) -> None:
+    """Measures both rates alternately, as others use the machine too, until the limit holds or a long time has
+    passed."""
     (address,) = cluster.addresses
     with Client(address, 60.0, tls=cluster.directory / "good") as good, calling(good) as done:
         command = [sys.executable, str(FLOOD), address, str(cluster.directory / "bad"), kind]
@@ -80,7 +82,7 @@ def test_who_floods_costs_others_at_most_half_of_their_rate(cluster: LocalCluste
             for turn in range(1, ROUNDS_MAX + 1):
                 for state in came:
                     os.kill(bad.pid, state)
-                    time.sleep(PAUSE_SECONDS)  # what is under way ends, or begins
+                    time.sleep(PAUSE_SECONDS)  # wait until the present calls have ended, or begun
                     before = done()
                     time.sleep(ROUND_SECONDS)
                     came[state] += done() - before

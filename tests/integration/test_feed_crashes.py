@@ -1,21 +1,17 @@
-"""Feeds over processes that are killed: the consumers, those that run their nodes, and the leader."""
+"""Feeds deliver everything while consumers, owners of nodes and leaders are killed."""
 
 from __future__ import annotations
 
 import json
-import os
 import random
-import signal
 import sys
-import threading
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from itertools import pairwise, takewhile
 from pathlib import Path
 
 import pytest
-from host_processes import start_program, whole_lines
+from host_processes import PrintingProgram
 
 from geraft.client import Client
 from geraft.errors import GeraftError, NothingHappened
@@ -27,58 +23,24 @@ sys.path.insert(0, str(Path(__file__).parent / "programs"))
 
 from opener import Tally
 
-pytestmark = pytest.mark.slow  # six processes, some of which die
+pytestmark = pytest.mark.slow  # six processes, some of which are killed
 
 SECONDS = 60.0
 AWAY_SECONDS_MAX = 10.0
 SHORT_LOGS = ("compaction_log_bytes=10000", "trailing_entries=0", "feed_log_bytes_max=10000")
-"""So that who was away for some seconds finds the log cut, whether it is a node or a consumer."""
+"""Compacts the log so soon that a node or consumer which was stopped for seconds needs a snapshot."""
 
 
-class Program:
-    """A process that prints lines."""
-
-    def __init__(self, program: str, directory: Path, id: str, members: dict[str, str], *more: str) -> None:
-        self.process = start_program(program, directory, id, json.dumps(members), *more)
-        self.lines: list[str] = []
-        self._reader = threading.Thread(target=self._read)
-        self._reader.start()
-
-    def _read(self) -> None:
-        for line in whole_lines(self.process):
-            self.lines.append(line)
-
-    def kill(self) -> None:
-        os.kill(self.process.pid, signal.SIGKILL)
-        self.process.wait(30)
-        self._reader.join()
-
-    def end(self) -> None:
-        assert self.process.stdin is not None
-        self.process.stdin.close()
-        try:
-            self.process.wait(60)
-        finally:
-            self.process.kill()
-            self.process.wait()
-            self._reader.join()
-
-
-@contextmanager
-def running(*arguments: object) -> Iterator[Program]:
-    program = Program(*arguments)  # type: ignore[arg-type]
-    try:
-        yield program
-    finally:
-        program.end()
-
-
-def test_every_command_comes_whoever_is_killed(tmp_path: Path) -> None:
+def test_feed_delivers_every_command_while_processes_are_killed(tmp_path: Path) -> None:
     ids = ["n1", "n2", "n3"]
     members = dict(zip(ids, free_addresses(3), strict=True))
-    feeders: list[Program] = []
+    feeders: list[PrintingProgram] = []
     with ExitStack() as stack, Client(list(members.values()), timeout_seconds=30.0) as client:
-        writers = [stack.enter_context(running("opener.py", tmp_path / id, id, members, id)) for id in ids]
+
+        def start(program: str, id: str, *more: str) -> PrintingProgram:
+            return stack.enter_context(PrintingProgram(program, tmp_path / id, id, json.dumps(members), *more))
+
+        writers = [start("opener.py", id, id) for id in ids]
 
         def owner() -> int:
             try:
@@ -87,10 +49,12 @@ def test_every_command_comes_whoever_is_killed(tmp_path: Path) -> None:
                 return 0
 
         def feed_on() -> None:
-            """Another consumer goes on, and gets something new."""
-            feeders.append(stack.enter_context(running("feeder.py", tmp_path / "n1", "n1", members)))
+            """Start another consumer and wait until it gets a new item."""
+            feeders.append(
+                stack.enter_context(PrintingProgram("feeder.py", tmp_path / "n1", "n1", json.dumps(members)))
+            )
             known = set(fed())
-            wait_until("the feed goes on", lambda: set(fed()) - known, 90.0)
+            wait_until("the feed continues", lambda: set(fed()) - known, 90.0)
 
         def fed() -> list[str]:
             return [line for feeder in feeders for line in feeder.lines]
@@ -98,26 +62,26 @@ def test_every_command_comes_whoever_is_killed(tmp_path: Path) -> None:
         feed_on()
         feeders[-1].kill()
         feed_on()
-        # Whoever runs the node of the feed dies, the consumer itself perhaps.
+        # Kills the process that runs the node of the feed, which may be the consumer itself.
         killed = wait_until("a process runs the node", owner, 60.0)
         for each in [*feeders, *writers]:
             if each.process.pid == killed:
                 each.kill()
-        writers.append(stack.enter_context(running("opener.py", tmp_path / "n1", "n1", members, "later")))
+        writers.append(start("opener.py", "n1", "later"))
         if feeders[-1].process.poll() is not None:
             feed_on()
         known = len(fed())
-        wait_until("the feed goes on over the death of its node", lambda: len(fed()) > known, 90.0)
+        wait_until("the feed continues after the kill of its node's process", lambda: len(fed()) > known, 90.0)
         leader = client.cluster_info().leader_id
         if leader != "n1":
             writers[ids.index(leader)].kill()
         known = len(fed())
-        wait_until("the feed goes on under another leader", lambda: len(fed()) > known, 90.0)
+        wait_until("the feed continues with another leader", lambda: len(fed()) > known, 90.0)
         acknowledged = {line for writer in writers for line in writer.lines if "-" in line and " " not in line}
         last = client.read_index()
         wait_until("it has come to the end", lambda: any(int(line.split()[0]) >= last for line in fed()), 90.0)
 
-        with client.feed("judge") as feed:  # the others write on, so there is always one more
+        with client.feed("judge") as feed:  # the others keep writing, so there is always a next item
             items = list(takewhile(lambda item: item.index <= last, feed))
     right = [
         f"{item.index} {call.arguments[0]}"
@@ -126,7 +90,7 @@ def test_every_command_comes_whoever_is_killed(tmp_path: Path) -> None:
         for call in method_calls(item.command)
     ]
     given = {line for line in fed() if int(line.split()[0]) <= last}
-    assert sorted(given, key=lambda line: int(line.split()[0])) == right, "none is missing, and none is made up"
+    assert sorted(given, key=lambda line: int(line.split()[0])) == right, "the items are exactly the commands"
     assert acknowledged <= {line.split()[1] for line in fed()}
     assert len({line.split()[1] for line in right}) == len(right), "a repeated write comes once"
     for feeder in feeders:
@@ -134,10 +98,10 @@ def test_every_command_comes_whoever_is_killed(tmp_path: Path) -> None:
         assert all(before < after for before, after in pairwise(indexes)), "in order"
 
 
-def check_consumer(lives: list[Program], names: dict[int, str]) -> tuple[set[str], int]:
-    """What a consumer knows after all his lives, and how often he had to begin anew.
+def check_consumer(lives: list[PrintingProgram], names: dict[int, str]) -> tuple[set[str], int]:
+    """Check what a consumer has received over all restarts, and return how often it had to begin anew.
 
-    names: of all commands, by index. He gets them in order, and none before he knows all those before.
+    names: of all commands, by index. They must arrive in order, and without gaps.
     """
     known: set[str] = set()
     checked, anew = iter(sorted(names.items())), 0
@@ -164,12 +128,14 @@ def check_consumer(lives: list[Program], names: dict[int, str]) -> tuple[set[str
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_whoever_dies_each_consumer_learns_of_everything_in_order(tmp_path: Path, seed: int) -> None:
-    """Also while logs are cut, nodes get snapshots, and leadership goes round."""
+def test_each_consumer_gets_everything_in_order_while_processes_are_killed(tmp_path: Path, seed: int) -> None:
+    """Also while logs are compacted, nodes get snapshots and the leader changes."""
     rng = random.Random(seed)
     ids = ["n1", "n2", "n3"]
     members = dict(zip(ids, free_addresses(3), strict=True))
-    lives: dict[tuple[str, str], list[Program]] = {(program, id): [] for program in ("opener", "feeder") for id in ids}
+    lives: dict[tuple[str, str], list[PrintingProgram]] = {
+        (program, id): [] for program in ("opener", "feeder") for id in ids
+    }
 
     def fed_lines(*of: str) -> list[str]:
         return [line for id in of or ids for life in lives["feeder", id] for line in list(life.lines)]
@@ -177,7 +143,7 @@ def test_whoever_dies_each_consumer_learns_of_everything_in_order(tmp_path: Path
     def start(program: str, id: str) -> None:
         before = lives[program, id]
         name = [f"{id}.{len(before)}"] if program == "opener" else []
-        before.append(Program(f"{program}.py", tmp_path / id, id, members, *name, *SHORT_LOGS))
+        before.append(PrintingProgram(f"{program}.py", tmp_path / id, id, json.dumps(members), *name, *SHORT_LOGS))
 
     with ExitStack() as stack, Client(list(members.values()), timeout_seconds=60.0) as client:
         stack.callback(lambda: [life.end() for all_lives in lives.values() for life in all_lives[-1:]])
@@ -186,7 +152,7 @@ def test_whoever_dies_each_consumer_learns_of_everything_in_order(tmp_path: Path
         began = time.monotonic()
 
         def is_enough() -> bool:
-            """On a slow machine it takes a while until somebody was away for too long."""
+            """On a slow machine it takes a while until a consumer needs a snapshot."""
             some_began_anew = any(line.startswith("state") for line in fed_lines())
             return time.monotonic() > began + SECONDS * (1 if some_began_anew else 5)
 
@@ -196,7 +162,7 @@ def test_whoever_dies_each_consumer_learns_of_everything_in_order(tmp_path: Path
                 with suppress(GeraftError):
                     client.transfer_leadership(rng.choice(ids), timeout_seconds=5.0)
             id = rng.choice(ids)
-            whole = [(program, id) for program in ("opener", "feeder")]  # the machine, and another one runs no node
+            whole = [(program, id) for program in ("opener", "feeder")]  # all processes of one machine
             victims = whole if rng.random() < 0.4 else rng.sample(list(lives), rng.choice((1, 2)))
             for each in victims:
                 lives[each][-1].kill()

@@ -1,4 +1,4 @@
-"""Three processes with a node of each of several groups: what befalls a process befalls all of its groups."""
+"""Three processes, each with one node of several groups: kills, suspensions, broken links and membership changes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Groups:
             client.close()
 
     def write(self, name: str, timeout_seconds: float = 30.0) -> None:
-        """One key to each group, whose value tells the group."""
+        """Write one key to each group, whose value names the group."""
         for group, client in self.clients.items():
             value = f"{name} in {group}".encode()
             self._write(client, put(name, value), timeout_seconds)
@@ -49,7 +49,7 @@ class Groups:
 
     @staticmethod
     def _write(client: Client, command: bytes, timeout_seconds: float) -> None:
-        """Again, if its outcome is unknown: the same value twice is no harm."""
+        """Repeat a write with an unknown outcome, as writing the same value twice is harmless."""
 
         def written() -> bool:
             client.apply(command, timeout_seconds=5.0)
@@ -61,7 +61,8 @@ class Groups:
         return self.clients[group].status(self.cluster.address(node), timeout_seconds=2.0)
 
     def leaders(self, *nodes: str) -> dict[str, str]:
-        """Of each group, as these nodes agree; raises AssertionError if they do not within a while."""
+        """Return the leader of each group, once these nodes agree on it. Raises AssertionError if they do not in
+        time."""
 
         def of(group: str) -> str:
             statuses = [self.status(group, node) for node in nodes or self.cluster.members]
@@ -76,10 +77,10 @@ class Groups:
             return all("is quiescent" in self.status(group, node).explanation for node in nodes or self.cluster.members)
 
         for group in self.clients:
-            wait_until(f"{group} is quiescent", partial(quiescent, group), 90.0)
+            wait_until(f"{group} is quiescent", partial(quiescent, group), 150.0)
 
     def check(self, *nodes: str) -> None:
-        """Each of these nodes has exactly what was written to its group."""
+        """Check that each of these nodes has exactly the writes of its group."""
         for group in self.written:
             for node in nodes or self.cluster.members:
                 wait_until(f"{node} has all of {group}", partial(self._has_all, group, node))
@@ -99,7 +100,7 @@ def three(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[Clus
         yield cluster, groups
 
 
-def test_a_process_that_is_killed_costs_no_group_anything(three: tuple[Cluster, Groups]) -> None:
+def test_killed_process_loses_no_acknowledged_write_of_any_group(three: tuple[Cluster, Groups]) -> None:
     cluster, groups = three
     groups.write("before")
     groups.wait_until_all_quiescent()
@@ -114,7 +115,7 @@ def test_a_process_that_is_killed_costs_no_group_anything(three: tuple[Cluster, 
     groups.wait_until_all_quiescent()
 
 
-def test_a_leader_whose_process_has_ended_is_replaced_before_its_silence_says_anything(tmp_path: Path) -> None:
+def test_leader_of_an_ended_process_is_replaced_before_the_election_timeout(tmp_path: Path) -> None:
     with Cluster(tmp_path, options=OPTIONS[:4]) as cluster, ExitStack() as stack:
         groups = Groups(cluster, GROUPS[:2])
         stack.callback(groups.close)
@@ -125,7 +126,7 @@ def test_a_leader_whose_process_has_ended_is_replaced_before_its_silence_says_an
         groups.write("without it", timeout_seconds=60.0)
 
 
-def test_all_are_killed_and_come_back(three: tuple[Cluster, Groups]) -> None:
+def test_all_groups_survive_the_kill_of_all_processes(three: tuple[Cluster, Groups]) -> None:
     cluster, groups = three
     for number in range(3):
         groups.write(f"key {number}")
@@ -137,9 +138,8 @@ def test_all_are_killed_and_come_back(three: tuple[Cluster, Groups]) -> None:
 
 
 @pytest.mark.parametrize("three", [PATIENT], indirect=True, ids=["patient"])
-def test_a_process_that_stands_still_while_its_groups_are_quiescent(three: tuple[Cluster, Groups]) -> None:
-    """Its keep-alive stops, so the others elect leaders for its groups; when it goes on, it finds that out and
-    follows."""
+def test_groups_of_a_suspended_process_get_new_leaders(three: tuple[Cluster, Groups]) -> None:
+    """Its keep-alives stop, so the other processes elect leaders for its groups. When it continues, it follows them."""
     cluster, groups = three
     groups.write("before")
     groups.wait_until_all_quiescent()
@@ -150,7 +150,7 @@ def test_a_process_that_stands_still_while_its_groups_are_quiescent(three: tuple
     during = groups.leaders(*left)
     assert victim not in during.values()
     assert {group: leader for group, leader in before.items() if leader != victim}.items() <= during.items(), (
-        "whose leader lives, keeps it"
+        "groups with a running leader keep it"
     )
     groups.write("meanwhile")
     cluster.resume(victim)
@@ -159,20 +159,20 @@ def test_a_process_that_stands_still_while_its_groups_are_quiescent(three: tuple
     groups.wait_until_all_quiescent()
 
 
-def test_processes_have_one_connection_each_way_however_many_groups(three: tuple[Cluster, Groups]) -> None:
+def test_processes_have_two_connections_each_way_however_many_groups(three: tuple[Cluster, Groups]) -> None:
     cluster, groups = three
     groups.wait_until_all_quiescent()
     ports = {int(address.rpartition(":")[2]): node for node, address in cluster.members.items()}
     for node in cluster.members:
 
-        def one_to_each_other(node: str = node) -> bool:
+        def two_to_each_other(node: str = node) -> bool:
             out = [ports[port] for port in ports_dialled_by(cluster.nodes[node].pid) if port in ports]
-            return sorted(out) == sorted(set(cluster.members) - {node})
+            return sorted(out) == sorted([*(set(cluster.members) - {node})] * 2)
 
-        wait_until(f"{node} has opened one to each other", one_to_each_other)
+        wait_until(f"{node} has opened two to each other", two_to_each_other)
 
 
-def test_a_link_that_fails_one_way_while_all_are_quiescent(tmp_path: Path) -> None:
+def test_one_way_connection_loss_is_detected_while_groups_are_quiescent(tmp_path: Path) -> None:
     with LinkedCluster(tmp_path, options=OPTIONS[:4]) as cluster, ExitStack() as stack:
         groups = Groups(cluster, GROUPS[:2])
         stack.callback(groups.close)
@@ -187,8 +187,8 @@ def test_a_link_that_fails_one_way_while_all_are_quiescent(tmp_path: Path) -> No
         groups.wait_until_all_quiescent()
 
 
-def test_one_of_the_processes_is_monkey_patched(tmp_path: Path) -> None:
-    with Cluster(tmp_path, options=OPTIONS, patched=1) as cluster, ExitStack() as stack:
+def test_groups_work_with_one_monkey_patched_process(tmp_path: Path) -> None:
+    with Cluster(tmp_path, options=[*OPTIONS, *PATIENT], patched=1) as cluster, ExitStack() as stack:
         groups = Groups(cluster)
         stack.callback(groups.close)
         groups.write("before")
@@ -202,11 +202,11 @@ def test_one_of_the_processes_is_monkey_patched(tmp_path: Path) -> None:
         groups.check("n2", "n3")
 
 
-def test_members_of_a_group_come_and_go_and_the_other_groups_stay(tmp_path: Path) -> None:
+def test_membership_changes_of_one_group_leave_the_others_unchanged(tmp_path: Path) -> None:
     with Cluster(tmp_path, options=[*OPTIONS[:4], "--trailing-entries", "5"]) as cluster, ExitStack() as stack:
         groups = Groups(cluster, GROUPS[:2])
         stack.callback(groups.close)
-        for part in range(2):  # the log is cut up to the older of two snapshots
+        for part in range(2):  # the log is compacted up to the older of two snapshots
             for number in range(10):
                 groups.write(f"key {10 * part + number}")
             for group in groups.clients:
@@ -217,21 +217,26 @@ def test_members_of_a_group_come_and_go_and_the_other_groups_stay(tmp_path: Path
             wait_until(f"n4 votes in {group}", partial(is_voter, client, "n4"))
         groups.check("n4")
         first, second = groups.clients
-        groups.clients[first].remove_server("n4", timeout_seconds=20.0)
-        wait_until(f"n4 has left {first}", lambda: not is_voter(groups.clients[first], "n4"))
+
+        def has_left() -> bool:
+            if is_voter(groups.clients[first], "n4"):
+                groups.clients[first].remove_server("n4", timeout_seconds=20.0)  # again if its outcome was unknown
+            return not is_voter(groups.clients[first], "n4")
+
+        wait_until(f"n4 has left {first}", has_left, 60.0)
         wait_until(f"n4 votes in {second}", lambda: is_voter(groups.clients[second], "n4"))
-        heir = next(node for node in cluster.members if node != groups.leaders("n1", "n2", "n3")[second])
+        new_leader = next(node for node in cluster.members if node != groups.leaders("n1", "n2", "n3")[second])
 
-        def heir_leads() -> bool:
-            groups.clients[second].transfer_leadership(heir, timeout_seconds=20.0)
-            return groups.leaders("n1", "n2", "n3")[second] == heir
+        def new_leader_leads() -> bool:
+            groups.clients[second].transfer_leadership(new_leader, timeout_seconds=20.0)
+            return groups.leaders("n1", "n2", "n3")[second] == new_leader
 
-        wait_until(f"{heir} leads {second}", heir_leads)
+        wait_until(f"{new_leader} leads {second}", new_leader_leads)
         groups.write("after")
         assert decode_value(groups.clients[second].read(get("after"))) == f"after in {second}".encode()
 
 
-def test_the_program_of_the_documentation(tmp_path: Path) -> None:
+def test_documented_program_for_groups_works(tmp_path: Path) -> None:
     (code,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "groups.md").read_text(), re.DOTALL)
     program = tmp_path / "program.py"
     program.write_text(code)
@@ -263,7 +268,7 @@ def is_voter(client: Client, node: str) -> bool:
 
 
 def ports_dialled_by(pid: int) -> list[int]:
-    """The remote port of each established TCP connection of that process (proc(5): net/tcp)."""
+    """Return the remote port of each established TCP connection of the process (proc(5): net/tcp)."""
     sockets = set()
     for name in os.listdir(f"/proc/{pid}/fd"):
         try:

@@ -1,4 +1,4 @@
-"""What a client with a certificate tries, and a stranger, against a real cluster: nothing changes, and it goes on."""
+"""Hostile requests of clients with and without a certificate do not change or stop a real cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from geraft.replicated.encoding import encode_batch
 from geraft.security.tls import Tls
 from geraft.service import run_in_grpc
 from geraft.testing.certificates import Certificates
-from geraft.transport.authorization import ROLES
+from geraft.transport.authorization import RPC_ROLES
 from geraft.transport.dialer import Dialer, LazyChannel
 
 sys.path.append(str(Path(__file__).parent.parent / "transport"))
@@ -46,7 +46,7 @@ def nodes(certificates: Certificates) -> Iterator[Nodes]:
 
 
 def ask(channel: LazyChannel, sent: list[tuple[str, bytes]]) -> list[tuple[str, str]]:
-    """Code and details with which each RPC ends that gets one message; some at a time."""
+    """Send one message to each RPC, several at a time, and return the codes and details."""
 
     def call() -> list[tuple[str, str]]:
         made: Any = channel.get()
@@ -70,7 +70,7 @@ def _end_of(rpc: Any) -> tuple[str, str]:
 
 
 def state_of(nodes: Nodes, admin: Client) -> tuple[Any, ...]:
-    """What a hostile message could have changed."""
+    """Return the state that a hostile message could change."""
     leader = nodes.leader()
     members = {member.id: member.address for member in leader.cluster_info().members}
     pairs = commands.decode_pairs(admin.read(commands.list_pairs()))
@@ -79,7 +79,7 @@ def state_of(nodes: Nodes, admin: Client) -> tuple[Any, ...]:
 
 
 def forged(nodes: Nodes, victim: RaftNode) -> dict[str, bytes]:
-    """To a follower, in the name of its leader: an entry that nobody wrote; and whatever else takes a cluster over."""
+    """Return forged messages: entries in the name of the leader, and others that could take over a cluster."""
     leader, status = nodes.leader(), victim.status()
     messages = Messages(status.cluster_id)
     names = {"sender": leader.id, "receiver": victim.id, "term": status.term}
@@ -109,7 +109,7 @@ def forged(nodes: Nodes, victim: RaftNode) -> dict[str, bytes]:
     }
 
 
-def test_no_client_poses_as_a_leader_takes_the_data_or_the_cluster(certificates: Certificates, nodes: Nodes) -> None:
+def test_client_can_not_pose_as_leader_or_take_over_the_cluster(certificates: Certificates, nodes: Nodes) -> None:
     with Client(nodes.members.values(), 60.0, tls=certificates.client("admin")) as admin:
         before = state_of(nodes, admin)
         for tls, code in ((Tls(certificates.client("write")), "PERMISSION_DENIED"), (None, "UNAVAILABLE")):
@@ -122,9 +122,7 @@ def test_no_client_poses_as_a_leader_takes_the_data_or_the_cluster(certificates:
         assert state_of(nodes, admin) == before
 
 
-def test_whatever_a_client_sends_who_may_read_the_cluster_stays_as_it_is_and_writes(
-    certificates: Certificates, nodes: Nodes
-) -> None:
+def test_client_with_read_role_can_not_change_or_stop_the_cluster(certificates: Certificates, nodes: Nodes) -> None:
     rng = random.Random(7)
     leader, (follower, _) = nodes.roles()
     write = pb.CallItem(number=1, kind=pb.CALL_KIND_APPLY, message=commands.delete("secret1"))
@@ -143,7 +141,7 @@ def test_whatever_a_client_sends_who_may_read_the_cluster_stays_as_it_is_and_wri
                 message = bytearray(rng.choice(good))
                 for _ in range(rng.choice((0, 1, 3)) if message else 0):
                     message[rng.randrange(len(message))] = rng.randrange(256)
-                sent.append((rng.choice(list(ROLES)), bytes(message)))
+                sent.append((rng.choice(list(RPC_ROLES)), bytes(message)))
             channel = Dialer(2**20, tls=Tls(certificates.client("read"))).channel(node.address)
             assert len(ask(channel, sent)) == HOSTILE // 2
             run_in_grpc(channel.close)

@@ -1,4 +1,5 @@
-"""A job that many processes of three hosts share, while those that lead are killed: each slot runs once, or is told."""
+"""A job shared by many processes of three hosts while owners are killed: each slot runs once, or is reported as
+missed."""
 
 from __future__ import annotations
 
@@ -32,7 +33,9 @@ IDS = ("n1", "n2", "n3")
         pytest.param(4, 1000, 100, marks=[pytest.mark.long, pytest.mark.timeout(600)], id="a-thousand"),
     ],
 )
-def test_each_slot_runs_once_or_is_told(tmp_path: Path, processes: int, slots: int, until_killed: int) -> None:
+def test_each_slot_of_a_job_runs_once_or_is_reported_as_missed(
+    tmp_path: Path, processes: int, slots: int, until_killed: int
+) -> None:
     members = dict(zip(IDS, free_addresses(3), strict=True))
     workers: list[subprocess.Popen[str]] = []
     with ExitStack() as stack:
@@ -50,16 +53,16 @@ def test_each_slot_runs_once_or_is_told(tmp_path: Path, processes: int, slots: i
             )
             stack.callback(workers[-1].kill)
 
-        def said(word: str) -> list[list[str]]:
+        def lines_with(word: str) -> list[list[str]]:
             lines = [line.split() for one in tmp_path.glob("output*") for line in one.read_text().splitlines()]
             return [line[1:] for line in lines if line[0] == word]
 
         for id in IDS * processes:
             start(id)
         client = stack.enter_context(Client(list(members.values()), timeout_seconds=30.0))
-        wait_until("all run", lambda: len(said("opened")) == len(workers), 120.0)
+        wait_until("all run", lambda: len(lines_with("opened")) == len(workers), 120.0)
         kills = 0
-        while (ran_so_far := len(said("slot"))) < slots:
+        while (ran_so_far := len(lines_with("slot"))) < slots:
             time.sleep(0.1)
             if ran_so_far < until_killed * (kills + 1):
                 continue
@@ -78,21 +81,23 @@ def test_each_slot_runs_once_or_is_told(tmp_path: Path, processes: int, slots: i
             assert worker.stdin is not None
             worker.stdin.write("stop\n")
             worker.stdin.flush()
-        wait_until("none takes a slot any more", lambda: len(said("stopped")) == len(living), 60.0)
+        wait_until("no process takes further slots", lambda: len(lines_with("stopped")) == len(living), 60.0)
         for worker in living:
             assert worker.stdin is not None
             worker.stdin.close()
         for worker in living:
             worker.wait(60)
         assert kills
-        ran = [float(slot) for slot, _ in said("slot")]
+        ran = [float(slot) for slot, _ in lines_with("slot")]
         assert len(ran) == len(set(ran)), "a slot ran twice"
-        tokens = [int(token) for _, token in sorted(said("slot"))]
+        tokens = [int(token) for _, token in sorted(lines_with("slot"))]
         assert tokens == sorted(tokens)
-        held = sorted((float(since), float(until)) for since, until in said("held"))
-        assert all(before[1] <= after[0] for before, after in pairwise(held)), "two held the lock"
+        held = sorted((float(since), float(until)) for since, until in lines_with("held"))
+        assert all(before[1] <= after[0] for before, after in pairwise(held)), (
+            "two processes had the lock at the same time"
+        )
         assert len(held) > slots / 2
-        # The processes are gone: ask the logs that they left.
+        # All processes have ended: read their logs.
         opened = [geraft.open(tmp_path / id, Structures, id=id, members=members) for id in IDS]
         for one in opened:
             stack.callback(one.node.stop)

@@ -1,4 +1,4 @@
-"""1 GiB of state moves to a new node with little memory on either side, while writes go on."""
+"""A snapshot of 1 GiB is sent to a new node with little memory on both nodes, while writes continue."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def running(id: str, directory: Path, members: str) -> Iterator[subprocess.Popen
 
 
 def peak_mib(process: subprocess.Popen[str]) -> float:
-    """The most memory that the process held since forget_peak."""
+    """Return the peak memory of the process since forget_peak."""
     (line,) = [
         line for line in Path(f"/proc/{process.pid}/status").read_text().splitlines() if line.startswith("VmHWM")
     ]
@@ -55,7 +55,7 @@ def forget_peak(process: subprocess.Popen[str]) -> float:
     return peak_mib(process)
 
 
-def test_a_gibibyte_of_state_moves_with_under_100_mib_of_memory_on_either_side(tmp_path: Path) -> None:
+def test_snapshot_of_one_gibibyte_needs_under_100_mib_of_memory_per_node(tmp_path: Path) -> None:
     addresses = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
     members = ",".join(f"{id}={address}" for id, address in addresses.items())
     with (
@@ -63,7 +63,7 @@ def test_a_gibibyte_of_state_moves_with_under_100_mib_of_memory_on_either_side(t
         running("n2", tmp_path, members) as two,
         Client(list(addresses.values())[:2], timeout_seconds=120) as client,
     ):
-        assert client.apply(b"fill 1") == b"filled"  # the log is cut up to the older of two snapshots
+        assert client.apply(b"fill 1") == b"filled"  # the log is compacted up to the older of two snapshots
         assert client.apply(b"fill %d" % STATE_MIB, timeout_seconds=120) == b"filled"
 
         def snapshots_recorded() -> bool:
@@ -108,7 +108,7 @@ def test_a_gibibyte_of_state_moves_with_under_100_mib_of_memory_on_either_side(t
                 f" {extra[1]:.0f} MiB; {written} writes meanwhile, the slowest took {slowest:.2f} s"
             )
             assert max(extra) < EXTRA_MIB_MAX
-            assert written > 20, "writes go on"
+            assert written > 20, "writes continue"
 
             def states() -> set[bytes]:
                 return {
@@ -118,4 +118,4 @@ def test_a_gibibyte_of_state_moves_with_under_100_mib_of_memory_on_either_side(t
 
             (state,) = states()
             assert state.startswith(b"%d " % (STATE_MIB << 20))
-            assert client.status().leader_id == leader, "nobody was taken for dead"
+            assert client.status().leader_id == leader, "there was no election"

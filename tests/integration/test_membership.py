@@ -1,4 +1,4 @@
-"""Members of real clusters come and go, while others write, die and return."""
+"""Membership changes of real clusters while clients write and nodes are killed and restarted."""
 
 from __future__ import annotations
 
@@ -11,7 +11,16 @@ from pathlib import Path
 
 import grpc
 import pytest
-from cluster_stories import SLOW_TO_ELECT, Writers, assert_nothing_lost, held, tune, voters, wait_until_voters
+from cluster_stories import (
+    NEVER_ELECTS_SECONDS,
+    SLOW_TO_ELECT,
+    Writers,
+    assert_nothing_lost,
+    tune,
+    values_on,
+    voters,
+    wait_until_voters,
+)
 
 from geraft.errors import CatchUpFailed, MembershipRefused
 from geraft.kv import decode_value, get, put
@@ -28,15 +37,15 @@ ROOT = str(Path(__file__).resolve().parents[2])
 
 
 def geraft(*arguments: str) -> str:
-    """What the command prints; its last line of complaint if it fails."""
+    """Return the output of the command, or the last line of its errors if it fails."""
     done = run_program(arguments, {**os.environ, "PYTHONPATH": ROOT})
     return done.stdout if done.returncode == 0 else done.stdout + "failed: " + done.stderr
 
 
 def ask_through(cluster: Cluster, node: str, message: bytes, *, mutation: bool) -> bytes:
-    """What this very node answers, which passes on what is the leader's; a Client would go straight to the leader.
+    """Call this node, which forwards calls for the leader. A Client would go straight to the leader.
 
-    Again if the outcome is unknown, so the same write twice must be no harm.
+    Repeats a call with an unknown outcome, so the same write twice must be harmless.
     """
     address = cluster.address(node)
     asked = pb.ApplyReq(message=message, mutation=mutation, timeout_ms=30_000, wait_for_leader=True)
@@ -52,7 +61,7 @@ def ask_through(cluster: Cluster, node: str, message: bytes, *, mutation: bool) 
 
 
 def write_through_every_node(cluster: Cluster, prefix: str, count: int = 20) -> None:
-    """Many writes through each node at once; all of them are on each node afterwards."""
+    """Write through each node concurrently, and check that every node has all writes."""
     done: list[str] = []
 
     def write(node: str) -> None:
@@ -67,7 +76,7 @@ def write_through_every_node(cluster: Cluster, prefix: str, count: int = 20) -> 
         thread.join(60)
     assert len(done) == count * len(cluster.members)
     for node in cluster.members:
-        wait_until(f"{node} holds all of it", lambda node=node: len(held(cluster, node, prefix)) == len(done))
+        wait_until(f"{node} holds all of it", lambda node=node: len(values_on(cluster, node, prefix)) == len(done))
 
 
 @pytest.fixture
@@ -76,10 +85,11 @@ def one(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.essential
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("size", [5, pytest.param(8, marks=pytest.mark.long)])
-def test_one_node_grows_step_by_step_and_all_survive_a_power_cut(one: Cluster, size: int) -> None:
-    """Each joins through another one. What is written meanwhile is on all of them, and so is the membership."""
+def test_cluster_grows_from_one_node_and_survives_a_power_failure(one: Cluster, size: int) -> None:
+    """Each node joins through another one. All nodes get the writes made meanwhile, and the membership."""
     cluster = one
     with cluster.client(30) as client, Writers(cluster, "growing", callers=2) as writers:
         write_through_every_node(cluster, "of-1")
@@ -99,21 +109,21 @@ def test_one_node_grows_step_by_step_and_all_survive_a_power_cut(one: Cluster, s
     assert_nothing_lost(cluster, writers)
 
 
-def test_who_never_answers_is_named_and_the_cluster_goes_on(one: Cluster) -> None:
+def test_adding_a_silent_server_fails_with_its_address_and_changes_nothing(one: Cluster) -> None:
     cluster, nobody = one, free_addresses(1)[0]
     with cluster.client(30) as client, Writers(cluster, "going-on", callers=2) as writers:
         with pytest.raises(CatchUpFailed, match=f"n9 at {nobody} never answered"):
             client.add_server("n9", nobody)
         writers.wait_for_more()
         info = client.cluster_info()
-        assert [member.id for member in info.members] == ["n1"], "as before"
+        assert [member.id for member in info.members] == ["n1"], "the members are unchanged"
         with pytest.raises(MembershipRefused, match="without a voter"):
             client.remove_server("n1")
         with pytest.raises(MembershipRefused, match="no member is called 'n9'"):
             client.remove_server("n9")
 
 
-def test_a_read_replica_serves_stale_reads_and_passes_on_the_others(one: Cluster) -> None:
+def test_read_replica_serves_stale_reads_and_forwards_other_calls(one: Cluster) -> None:
     cluster = one
     with cluster.client() as client:
         write_surely(client, "color", b"green")
@@ -123,11 +133,11 @@ def test_a_read_replica_serves_stale_reads_and_passes_on_the_others(one: Cluster
         assert decode_value(client.read(get("color"), "stale", address=replica)) == b"green"
         ask_through(cluster, "n2", put("color", b"red"), mutation=True)
         assert decode_value(ask_through(cluster, "n2", get("color"), mutation=False)) == b"red"
-        wait_until("it says what it is", lambda: cluster.status("n2").explanation == "follows n1 as a learner")
+        wait_until("its status shows a learner", lambda: cluster.status("n2").explanation == "follows n1 as a learner")
         assert cluster.status("n2").membership == "learner"
         assert voters(client) == {"n1"}
         cluster.pause("n2")
-        write_surely(client, "color", b"blue")  # nobody waits for a learner
+        write_surely(client, "color", b"blue")  # no write waits for a learner
         cluster.resume("n2")
         cluster.wait_until_even()
         promoted = geraft("promote", "n2", "--seeds", cluster.address("n1"))
@@ -135,21 +145,25 @@ def test_a_read_replica_serves_stale_reads_and_passes_on_the_others(one: Cluster
         assert "n2  " + replica + "  learner" in geraft("demote", "n2", "--seeds", replica)
 
 
-def test_a_leader_is_removed_and_comes_back_over_another_store(tmp_path: Path) -> None:
+def test_removed_leader_rejoins_with_an_empty_store(tmp_path: Path) -> None:
     with Cluster(tmp_path, options=SLOW_TO_ELECT) as cluster, cluster.client(30) as client:
         leader = cluster.leader()
         others = [node for node in cluster.members if node != leader]
         with Writers(cluster, "removed", callers=2) as writers:
             writers.wait_for_more()
+            tune(map(cluster.address, cluster.members), election_timeout_seconds=NEVER_ELECTS_SECONDS)
             term = cluster.status(leader).term
             client.remove_server(leader)
             began = time.monotonic()
-            heir = cluster.leader(other_than=leader)
-            other = next(node for node in others if node != heir)
+            new_leader = cluster.leader(other_than=leader)
+            other = next(node for node in others if node != new_leader)
             client.transfer_leadership(other)
             seconds = time.monotonic() - began
             assert cluster.leader(other_than=leader) == other
-            assert seconds < 4.0, "nobody waits for an election timeout"
+            assert seconds < NEVER_ELECTS_SECONDS / 2, "no step waits for an election timeout"
+            tune(
+                map(cluster.address, others), election_timeout_seconds=5.0
+            )  # restarted with the settings of the later nodes
             # One election for each; the transfer is repeated if its answer was lost.
             settled = cluster.status(other).term
             assert settled >= term + 2
@@ -158,7 +172,7 @@ def test_a_leader_is_removed_and_comes_back_over_another_store(tmp_path: Path) -
             assert status.membership == "removed"
             assert "start it over an empty store" in status.explanation
             tune([cluster.address(leader)], election_timeout_seconds=1.0)
-            time.sleep(2.0)  # for two of its election timeouts it stays quiet
+            time.sleep(2.0)  # it causes no election for two election timeouts
             assert cluster.status(other).term == settled
 
             cluster.kill(leader)
@@ -172,25 +186,29 @@ def test_a_leader_is_removed_and_comes_back_over_another_store(tmp_path: Path) -
             writers.wait_for_more()
         assert_nothing_lost(cluster, writers)
         wait_until(
-            "the heir leads again",
-            lambda: f"{heir} leads" in geraft("timeout-now", cluster.address(heir)) and cluster.leader() == heir,
+            "the new leader leads again",
+            lambda: (
+                f"{new_leader} leads" in geraft("timeout-now", cluster.address(new_leader))
+                and cluster.leader() == new_leader
+            ),
         )
         moved_to = free_addresses(1)[0]
-        follower = next(node for node in cluster.members if node != heir)
+        follower = next(node for node in cluster.members if node != new_leader)
         cluster.kill(follower)
         cluster.add(follower, address=moved_to, options=["--advertise", moved_to])
         wait_until(
-            "the others know its new address",
+            "the other members have its new address",
             lambda: any(member.address == moved_to for member in client.cluster_info().members),
         )
         write_surely(client, "moved", b"1")
         cluster.wait_until_even()
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize(
     "storage", ["sqlite", *(pytest.param(other, marks=pytest.mark.long) for other in ("file", "rocksdb"))]
 )
-def test_a_cluster_that_lost_two_of_three_is_recovered(tmp_path: Path, storage: str) -> None:
+def test_cluster_without_quorum_is_recovered_from_one_store(tmp_path: Path, storage: str) -> None:
     if storage == "rocksdb" and find_spec("rocksdict") is None:
         pytest.skip("the extra rocksdb is not installed")
     kind = ["--storage", storage]
@@ -200,14 +218,14 @@ def test_a_cluster_that_lost_two_of_three_is_recovered(tmp_path: Path, storage: 
                 write_surely(client, f"kept/{number}", b"%d" % number)
         cluster.wait_until_even()
         data = ["--data-dir", str(cluster.data("n1"))]
-        assert f"{LOG_NAMES[storage]} is in use" in geraft("recover", *data), "not while it runs"
+        assert f"{LOG_NAMES[storage]} is in use" in geraft("recover", *data), "rejected while the node runs"
         for node in cluster.members:
             cluster.kill(node)
         looked = geraft("recover", *data)
-        assert "ALSO IF IT WAS ACKNOWLEDGED" in looked
+        assert "INCLUDING ACKNOWLEDGED WRITES" in looked
         assert "nothing was changed" in looked
         done = geraft("recover", *data, "--yes-i-accept-that-acknowledged-writes-may-be-lost")
-        assert "What to do next" in done, done
+        assert "Next steps" in done, done
         assert (" ".join(kind) in done) is (storage != "sqlite"), "how to start it again"
 
         address = cluster.address("n1")
@@ -219,7 +237,7 @@ def test_a_cluster_that_lost_two_of_three_is_recovered(tmp_path: Path, storage: 
         recovered.start()
         recovered.wait_until_ready()
         cluster.leader()
-        wait_until("all that n1 held is there", lambda: len(held(cluster, "n1", "kept")) == 20)
+        wait_until("all that n1 held is there", lambda: len(values_on(cluster, "n1", "kept")) == 20)
         for node in old:
             cluster.nodes[node].start()
             cluster.nodes[node].wait_until_ready()
@@ -234,7 +252,7 @@ def test_a_cluster_that_lost_two_of_three_is_recovered(tmp_path: Path, storage: 
                 cluster.add(node, join=["n1"], address=old[node])
             wait_until_voters(client, *cluster.members)
             cluster.wait_until_even()
-            assert len(held(cluster, "n3", "kept")) == 21
+            assert len(values_on(cluster, "n3", "kept")) == 21
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""geraft.open of one directory by several processes, whose owner is killed again and again."""
+"""Several processes open one directory by geraft.open, and the owner is killed repeatedly."""
 
 from __future__ import annotations
 
@@ -6,15 +6,13 @@ import json
 import os
 import signal
 import sys
-import threading
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from host_processes import start_program, whole_lines
+from host_processes import PrintingProgram
 
 from geraft.client import Client
 from geraft.errors import NothingHappened
@@ -29,56 +27,31 @@ pytestmark = pytest.mark.slow  # five processes, some of which die
 KILLS = 3
 
 
-class Opener:
-    """A process that has opened the directory of a node and writes. said: when it said what."""
+class Opener(PrintingProgram):
+    """A process that has opened the directory of a node and writes."""
 
     def __init__(self, directory: Path, id: str, members: dict[str, str], name: str) -> None:
-        self.process = start_program("opener.py", directory, id, json.dumps(members), name)
-        self.said: list[tuple[float, str]] = []
-        self._reader = threading.Thread(target=self._read)
-        self._reader.start()
-
-    def _read(self) -> None:
-        for line in whole_lines(self.process):
-            self.said.append((time.monotonic(), line))
+        super().__init__("opener.py", directory, id, json.dumps(members), name)
 
     @property
     def added(self) -> list[str]:
-        return [line for _, line in list(self.said) if line != "opened" and not line.startswith("failed")]
-
-    def end(self) -> None:
-        assert self.process.stdin is not None
-        self.process.stdin.close()
-        try:
-            self.process.wait(60)
-        finally:
-            self.process.kill()
-            self.process.wait()
-            self._reader.join()
+        return [line for line in list(self.lines) if line != "opened" and not line.startswith("failed")]
 
 
-@contextmanager
-def opener(*arguments: object) -> Iterator[Opener]:
-    process = Opener(*arguments)  # type: ignore[arg-type]
-    try:
-        yield process
-    finally:
-        process.end()
-
-
-@pytest.mark.parametrize("size", [1, 3], ids=["alone", "one-of-three"])
-def test_another_process_takes_over_from_one_that_is_killed(
+@pytest.mark.essential
+@pytest.mark.parametrize("size", [pytest.param(1, marks=pytest.mark.interpreter), 3], ids=["alone", "one-of-three"])
+def test_another_process_takes_the_node_over_when_its_owner_is_killed(
     tmp_path: Path, size: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Nothing that was acknowledged is lost, nothing is applied twice, and nobody waits for long."""
+    """No acknowledged write is lost, none is applied twice, and no call waits for long."""
     ids = [f"n{number + 1}" for number in range(size)]
     members = dict(zip(ids, free_addresses(size), strict=True))
     with ExitStack() as stack, Client(list(members.values()), timeout_seconds=30.0) as client:
-        others = [stack.enter_context(opener(tmp_path / id, id, members, id)) for id in ids[1:]]
-        openers = [stack.enter_context(opener(tmp_path / "n1", "n1", members, f"first{each}")) for each in range(3)]
+        others = [stack.enter_context(Opener(tmp_path / id, id, members, id)) for id in ids[1:]]
+        openers = [stack.enter_context(Opener(tmp_path / "n1", "n1", members, f"first{each}")) for each in range(3)]
 
         def owner(*gone: int) -> int:
-            """The process that runs n1, once that is none of those."""
+            """Return the process that runs n1, as soon as it is none of these."""
             found = 0
 
             def somebody() -> bool:
@@ -109,19 +82,21 @@ def test_another_process_takes_over_from_one_that_is_killed(
             wait_until("it is dead", lambda: killed[-1] not in [each.process.pid for each in living()], 10.0)
             count = sum(len(each.added) for each in living())
             wait_until(
-                "the others write on", lambda count=count: sum(len(each.added) for each in living()) > count, 60.0
+                "the others continue to write",
+                lambda count=count: sum(len(each.added) for each in living()) > count,
+                60.0,
             )
             if size == 1:
                 assert owner() not in killed
-            openers.append(stack.enter_context(opener(tmp_path / "n1", "n1", members, f"later{turn}")))
+            openers.append(stack.enter_context(Opener(tmp_path / "n1", "n1", members, f"later{turn}")))
         wait_until_all_write()
         tally = Tally.over(client)
         for each in openers + others:
-            assert not [line for _, line in each.said if line.startswith("failed")]
+            assert not [line for line in each.lines if line.startswith("failed")]
         acknowledged = {name for each in openers + others for name in each.added}
         assert acknowledged <= set(tally.names())
         assert tally.repeated() == {}
-        written = sorted(at for each in openers + others for at, _ in each.said)
+        written = sorted(at for each in openers + others for at in each.times)
         gaps = [
             max(after - before for before, after in pairwise(written) if died_at < after and before < died_at + 5.0)
             for died_at in deaths

@@ -1,4 +1,4 @@
-"""The table "Servers and their habits" of docs/web.md, line by line on the real servers."""
+"""The table "Web servers" of docs/web.md, line by line on the real servers."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -20,16 +21,18 @@ from web_sites import ROOT, ask, running, wait_until_it_serves, write_files_of_t
 from geraft.client import Client
 from geraft.testing.cluster import free_addresses, wait_until
 
-pytestmark = pytest.mark.long  # each starts a server, and some wait for its workers to be replaced
+FOR_EACH_PYTHON = [pytest.mark.slow, pytest.mark.interpreter]
 
 GUNICORN = ["-m", "gunicorn", "-b", "HOST:PORT"]
+UVICORN = ["-m", "uvicorn", "--host", "HOST", "--port", "PORT", "site_async:app"]
 UWSGI = ["-c", "from pyuwsgi import run; run()", "--http", "HOST:PORT", "--die-on-term"]
 UWSGI += ["--master", "--enable-threads", "-w", "site_for_all:app"]
 
 
 @pytest.fixture
 def node_address(tmp_path: Path) -> str:
-    """Of the node; the files of the page lie in tmp_path, and no write of theirs fails if a worker ends."""
+    """Return a free address for the node. The files of the page are in tmp_path, where no write fails when a worker
+    exits."""
     address = write_files_of_the_page(tmp_path)
     for name in ("site_for_all.py", "site_async.py", "tasks.py"):
         text = (tmp_path / name).read_text()
@@ -42,7 +45,7 @@ def node_address(tmp_path: Path) -> str:
 
 @contextmanager
 def serving(directory: Path, command: list[str]) -> Iterator[tuple[str, Path]]:
-    """The server, once it serves: where, and the file of what it says."""
+    """Run the server and wait until it serves. Returns its address and its log file."""
     (site,) = free_addresses(1)
     host, port = site.split(":")
     with running(directory, *(part.replace("HOST", host).replace("PORT", port) for part in command)) as log:
@@ -52,7 +55,7 @@ def serving(directory: Path, command: list[str]) -> Iterator[tuple[str, Path]]:
 
 
 def deposit(site: str, count: int) -> list[int]:
-    """What the balance was after each deposit of 1, in order. None of them may fail."""
+    """Return the balance after each deposit of 1, in order. No request may fail."""
     with ThreadPoolExecutor(8) as visitors:
         answers = list(visitors.map(lambda _: ask(site, "POST", "/deposit/1"), range(count)))
     assert {status for status, _ in answers} == {200}, answers
@@ -62,41 +65,78 @@ def deposit(site: str, count: int) -> list[int]:
 @pytest.mark.parametrize(
     ("package", "command"),
     [
-        ("waitress", ["-m", "waitress", "--listen=HOST:PORT", "site_for_all:app"]),
-        ("gevent", ["serve_pywsgi.py"]),
-        ("fastapi", ["-m", "uvicorn", "--host", "HOST", "--port", "PORT", "site_async:app"]),
-        ("fastapi", ["-m", "uvicorn", "--host", "HOST", "--port", "PORT", "--workers", "2", "site_async:app"]),
-        ("pyuwsgi", [*UWSGI, "-p", "3", "--lazy-apps"]),
-        ("pyuwsgi", [*UWSGI, "-p", "2", "--lazy-apps", "--threads", "4"]),
-        ("pyuwsgi", [*UWSGI, "-p", "2", "--py-call-uwsgi-fork-hooks"]),
+        pytest.param("waitress", ["-m", "waitress", "--listen=HOST:PORT", "site_for_all:app"], marks=pytest.mark.long),
+        pytest.param("gevent", ["serve_pywsgi.py"], marks=pytest.mark.long),
+        pytest.param("fastapi", UVICORN, marks=pytest.mark.long),
+        pytest.param("fastapi", [*UVICORN, "--workers", "2"], marks=pytest.mark.long),
+        pytest.param("pyuwsgi", [*UWSGI, "-p", "3", "--lazy-apps"], marks=FOR_EACH_PYTHON),
+        pytest.param("pyuwsgi", [*UWSGI, "-p", "2", "--lazy-apps", "--threads", "4"], marks=pytest.mark.long),
+        pytest.param("pyuwsgi", [*UWSGI, "-p", "2", "--py-call-uwsgi-fork-hooks"], marks=pytest.mark.long),
     ],
     ids=["waitress", "pywsgi", "uvicorn", "uvicorn-workers", "uwsgi", "uwsgi-threads", "uwsgi-told-forks"],
 )
-def test_a_site_keeps_its_state_under_each_server(
+def test_site_keeps_its_state_with_each_web_server(
     tmp_path: Path, node_address: str, package: str, command: list[str]
 ) -> None:
     pytest.importorskip(package)
     script = tmp_path / "serve_pywsgi.py"
     text = script.read_text()
-    for turn in range(2):  # the second time over what the first one left
+    for turn in range(2):  # the second run continues with the data of the first
         (site,) = free_addresses(1)
         host, port = site.split(":")
         script.write_text(text.replace('"127.0.0.1", 8000', f'"{host}", {port}'))
         with running(tmp_path, *(part.replace("HOST", host).replace("PORT", port) for part in command)) as log:
             wait_until_it_serves(site, log, "/balance")
             assert deposit(site, 50) == list(range(50 * turn + 1, 50 * turn + 51)), "each deposit was made once"
-            if "--lazy-apps" in command:  # a worker that is ended while it imports the site says so with a traceback
+            if "--lazy-apps" in command:  # a worker that is killed during the import of the site logs a traceback
                 up = rf"(?s)(\) ready in.*){{{command[command.index('-p') + 1]}}}"
                 wait_until("each worker is up", lambda log=log, up=up: re.search(up, log.read_text()), 60.0)
-        assert "Traceback" not in log.read_text()
+        assert not re.search("Traceback|Segmentation Fault", log.read_text())
 
 
+SITE_THAT_WRITES = """
+import threading
+import geraft
+from geraft.structures import Structures
+
+store = geraft.open("n1", Structures, id="n1", members={{"n1": "{address}"}})
+
+def write():
+    while True:
+        try:
+            store.counter("writes").add(1)
+        except geraft.errors.GeraftError:
+            return
+
+threading.Thread(target=write, daemon=True).start()
+store.counter("writes").add(1)
+print("it writes", flush=True)
+
+def app(environ, start_response):
+    start_response("200 OK", [])
+    return [b"works"]
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.interpreter
+def test_uwsgi_worker_stops_its_node_when_it_exits(tmp_path: Path) -> None:
+    """uWSGI calls exit() in a signal handler, after which no greenlet may run in the main thread."""
+    pytest.importorskip("pyuwsgi")
+    (tmp_path / "site_that_writes.py").write_text(SITE_THAT_WRITES.format(address=free_addresses(1)[0]))
+    command = [*UWSGI[:2], "--http-socket", "127.0.0.1:0", "--die-on-term", "--master", "--enable-threads"]
+    for _ in range(3):  # a crash would need a busy node
+        with running(tmp_path, *command, "--lazy-apps", "-w", "site_that_writes:app") as log:
+            wait_until("the site writes", lambda log=log: "it writes" in log.read_text(), 60.0)
+            time.sleep(0.5)  # uWSGI loses signals during its start
+        assert not re.search("Traceback|Segmentation Fault", log.read_text())
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     "kind", [["-k", "sync"], ["--threads", "4"], ["-k", "gevent"]], ids=["sync", "gthread", "gevent"]
 )
-def test_workers_that_end_after_some_requests_hand_the_node_on(
-    tmp_path: Path, node_address: str, kind: list[str]
-) -> None:
+def test_recycled_workers_pass_the_node_to_another_worker(tmp_path: Path, node_address: str, kind: list[str]) -> None:
     limits = ["--max-requests", "40", "--max-requests-jitter", "20"]
     with (
         serving(tmp_path, [*GUNICORN, "-w", "3", *kind, *limits, "site_for_all:app"]) as (site, _),
@@ -111,10 +151,11 @@ def test_workers_that_end_after_some_requests_hand_the_node_on(
         assert len(owners) > 1, "another worker has taken the node over"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "kind", [["-k", "sync"], ["--threads", "4"], ["-k", "gevent"]], ids=["sync", "gthread", "gevent"]
 )
-def test_a_hup_replaces_the_workers_under_requests(tmp_path: Path, node_address: str, kind: list[str]) -> None:
+def test_sighup_replaces_the_workers_under_load(tmp_path: Path, node_address: str, kind: list[str]) -> None:
     pid_file = tmp_path / "gunicorn.pid"
     with (
         serving(tmp_path, [*GUNICORN, "-w", "3", "-p", str(pid_file), *kind, "site_for_all:app"]) as (site, _),
@@ -145,6 +186,8 @@ def test_a_hup_replaces_the_workers_under_requests(tmp_path: Path, node_address:
         assert depositing.result(60) > 0
 
 
+@pytest.mark.slow
+@pytest.mark.interpreter
 def test_celery_children_reach_the_node_of_their_parent(tmp_path: Path, node_address: str) -> None:
     pytest.importorskip("celery")
     tasks = tmp_path / "tasks.py"

@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 
 
 def add(address: str, number: int) -> int:
-    """Again if it could not be done, and surely was not."""
+    """Repeat the call if it failed and certainly had no effect."""
     deadline = time.monotonic() + 60
     with grpc.insecure_channel(address) as channel:
         while True:
@@ -56,7 +56,7 @@ def test_three_processes_one_of_them_patched(tmp_path: Path) -> None:
             assert ending.stdin is not None
             ending.stdin.write("\n")
             ending.stdin.flush()
-            assert ending.wait(30) == 0, f"{id} ends by itself"
+            assert ending.wait(30) == 0, f"{id} exits without a kill"
     finally:
         for process in processes.values():
             end_program(process)

@@ -1,4 +1,4 @@
-"""A site of three hosts with four workers each, whose workers, owners and whole hosts are killed under load."""
+"""A site on three hosts with four workers each, whose workers, owners and hosts are killed under load."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ LOAD_SECONDS = 20.0
 KILL_EVERY_SECONDS = 2.0
 HOST_DOWN_SECONDS = 1.0
 PAUSE_SECONDS = 0.5
-"""Between two requests of a visitor: people, not a benchmark."""
+"""Pause between two requests of a visitor."""
 
 
 class Host:
-    """One machine of the site: a gunicorn with its workers, and one directory for all of them."""
+    """One machine of the site: a gunicorn with its workers, which share one directory."""
 
     def __init__(self, directory: Path, site: str, id: str, members: dict[str, str], kind: list[str]) -> None:
         self.site = site
@@ -64,7 +64,7 @@ class Host:
             )
 
     def kill(self) -> None:
-        """All of its processes at once, as if the machine lost power."""
+        """Kill all processes at once, as a power failure does."""
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait(30)
@@ -74,7 +74,7 @@ class Host:
         return [int(pid) for pid in Path(f"/proc/{master}/task/{master}/children").read_text().split()]
 
     def owner(self, client: Client) -> int:
-        """The process that runs the node; 0 if nobody does just now."""
+        """Return the process that runs the node, 0 if there is none at present."""
         try:
             return client.status(self.node, 1.0).process_id
         except GeraftError:
@@ -82,10 +82,10 @@ class Host:
 
 
 class Visitor:
-    """Adds a number and reads, in turn, each time at any of the hosts: the next one if nobody listens at the first.
+    """Adds a number and reads, alternately, each time at a random host, or at the next one if the host does not listen.
 
-    sites: those that the load balancer sends requests to. It changes.
-    answers: when which one came, its status, 0 for a connection that broke.
+    sites: hosts that get requests from the load balancer; changes during the test. answers: time and status of each
+    answer, 0 for a broken connection.
     """
 
     def __init__(self, name: str, sites: list[str], seed: int) -> None:
@@ -138,10 +138,10 @@ class Visitor:
 @pytest.mark.parametrize(
     "kind", [["-k", "sync"], ["-k", "gthread", "--threads", "8"], ["-k", "gevent"]], ids=["sync", "gthread", "gevent"]
 )
-def test_nothing_is_lost_while_workers_owners_and_hosts_are_killed(
+def test_site_loses_no_write_while_workers_owners_and_hosts_are_killed(
     tmp_path: Path, kind: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """No acknowledged write is lost, and nobody reads less than he has written himself, whichever host answers."""
+    """No acknowledged write is lost, and visitors always see their own writes, whichever host answers."""
     ports = [address.partition(":")[2] for address in free_addresses(2 * len(HOSTS))]
     members = {f"n{place + 1}": f"{host}:{ports[place]}" for place, host in enumerate(HOSTS)}
     sites = [f"{host}:{port}" for host, port in zip(HOSTS, ports[len(HOSTS) :], strict=True)]
@@ -160,7 +160,7 @@ def test_nothing_is_lost_while_workers_owners_and_hosts_are_killed(
         checks: list[threading.Thread] = []
 
         def check_health(site: str) -> None:
-            """Gunicorn listens long before its workers serve, so a load balancer asks first."""
+            """Gunicorn listens long before its workers serve, so the load balancer checks their health first."""
             probe = Visitor("first", [site], 0)
             while not ended.is_set() and probe.ask("GET", "/first")[0] != 200:
                 time.sleep(0.2)
@@ -180,11 +180,11 @@ def test_nothing_is_lost_while_workers_owners_and_hosts_are_killed(
                 time.sleep(KILL_EVERY_SECONDS)
                 host = choose.choice(hosts)
                 if what == "host":
-                    # Two hosts of three that are down at once are no majority: that tells nothing of the site.
+                    # With two of three hosts down there is no quorum, so this is not tested.
                     wait_until("each host runs its node", lambda: all(each.owner(client) for each in hosts), 60.0)
                     host.kill()
                     time.sleep(HOST_DOWN_SECONDS)
-                    if host.site in balanced:  # or it is killed before it was up again
+                    if host.site in balanced:  # otherwise it would be killed before it has restarted
                         balanced.remove(host.site)
                         checks.append(threading.Thread(target=check_health, args=(host.site,)))
                         checks[-1].start()

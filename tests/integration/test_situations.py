@@ -1,6 +1,6 @@
-"""The situations that the original's integration tests play, as far as no other story here plays them.
+"""Scenarios from the integration tests of the original, as far as no other test here covers them.
 
-docs/parity.md lists all of them, each with the test that plays it.
+docs/parity.md lists all of them with their tests.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from cluster_stories import SLOW_TO_ELECT, Writers, assert_nothing_lost, held, tune
+from cluster_stories import NEVER_ELECTS_SECONDS, SLOW_TO_ELECT, Writers, assert_nothing_lost, tune, values_on
 
 from geraft import Config
 from geraft.client import Client
@@ -23,9 +23,9 @@ pytestmark = pytest.mark.slow  # real processes, started and ended for each stor
 
 LARGE = os.urandom(1000) * 100_000  # 100 MB
 HAND_OVER_SECONDS = 0.1
-"""On a machine with nothing else to do, so a long test: those run alone."""
-WITHOUT_WAITING_SECONDS = 4.0
-"""Nothing in it waited for an election timeout, which is SLOW_TO_ELECT, or for somebody to be suspected."""
+"""On an idle machine, so the test has the marker for tests that run alone."""
+WITHOUT_WAITING_SECONDS = NEVER_ELECTS_SECONDS / 2
+"""The limit for steps that wait neither for an election timeout nor for the failure detector."""
 
 
 @pytest.mark.timeout(300)
@@ -36,14 +36,14 @@ def test_one_node_is_started_and_stopped_ten_times(tmp_path: Path) -> None:
             for turn in range(10):
                 cluster.start()
                 write_surely(client, f"turn/{turn}", b"%d" % turn)
-                assert len(held(cluster, "n1", "turn/")) == turn + 1
+                assert len(values_on(cluster, "n1", "turn/")) == turn + 1
                 cluster.nodes["n1"].terminate()
                 assert cluster.nodes["n1"].wait_until_ended() == 0
         finally:
             cluster.stop()
 
 
-def test_a_node_that_is_paused_is_silent_and_answers_again_afterwards(tmp_path: Path) -> None:
+def test_suspended_node_answers_again_when_it_continues(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1) as cluster, cluster.client() as client:
         address = cluster.address("n1")
         write_surely(client, "a", b"before")
@@ -55,18 +55,18 @@ def test_a_node_that_is_paused_is_silent_and_answers_again_afterwards(tmp_path: 
             client.status(address, timeout_seconds=0.5)
         with pytest.raises((OutcomeUnknown, Unreachable)):
             client.apply(put("a", b"meanwhile"), timeout_seconds=0.5)
-        assert time.monotonic() - began < 15.0, "each in its time"
+        assert time.monotonic() - began < 15.0, "each call ends within its timeout"
         cluster.resume("n1")
         assert decode_value(client.read(get("a"), timeout_seconds=20)) in (b"before", b"meanwhile")
         write_surely(client, "a", b"after")
         assert decode_value(client.read(get("a"))) == b"after"
-        wait_until("it says so to this client", lambda: client.status(address).role == "leader")
+        wait_until("this client gets the error", lambda: client.status(address).role == "leader")
 
 
-def told_that_nobody_leads(ask: Callable[[int], object]) -> int:
-    """Asks with 1, 2 and so on until that is the answer; gives the number that was refused so.
+def write_until_there_is_no_leader(ask: Callable[[int], object]) -> int:
+    """Write 1, 2 and so on until the answer is NoLeader, and return the number that failed so.
 
-    On a slow machine silence may end an attempt before: then nobody knows what comes of it.
+    On a slow machine an earlier attempt may end with an unknown outcome.
     """
     for attempt in range(1, 9):
         try:
@@ -77,10 +77,10 @@ def told_that_nobody_leads(ask: Callable[[int], object]) -> int:
         except (Unreachable, ReadTimeout, OutcomeUnknown):
             continue
         pytest.fail(f"answered without a leader: {answer!r}")
-    pytest.fail("never told that there is no leader")
+    pytest.fail("no call ended with NoLeader")
 
 
-def test_with_two_of_three_down_nothing_is_committed_and_once_they_are_back_nothing_is_lost(tmp_path: Path) -> None:
+def test_without_a_quorum_nothing_is_committed_and_nothing_is_lost(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster, cluster.client() as client:
         for number in range(50):
             write_surely(client, f"kept/{number}", b"%d" % number)
@@ -89,22 +89,22 @@ def test_with_two_of_three_down_nothing_is_committed_and_once_they_are_back_noth
         down = [node for node in cluster.members if node != leader]
         for node in down:
             cluster.kill(node)
-        wait_until("it says why nothing goes on", lambda: "1 of 3 voters answers" in cluster.status(leader).explanation)
+        wait_until("the status has the reason", lambda: "1 of 3 voters answers" in cluster.status(leader).explanation)
         committed = cluster.status(leader).commit_index
-        refused = told_that_nobody_leads(lambda attempt: client.apply(put(f"never/{attempt}", b"1"), 5.0))
+        refused = write_until_there_is_no_leader(lambda attempt: client.apply(put(f"never/{attempt}", b"1"), 5.0))
         with Client(cluster.address(leader)) as alone:
-            told_that_nobody_leads(lambda _: alone.read(get("kept/1"), timeout_seconds=5.0))
+            write_until_there_is_no_leader(lambda _: alone.read(get("kept/1"), timeout_seconds=5.0))
         assert cluster.status(leader).commit_index == committed
         cluster.start(*down)
         write_surely(client, "again", b"1")
         cluster.wait_until_even()
         for node in cluster.members:
-            assert held(cluster, node, "kept/") == {f"kept/{number}": b"%d" % number for number in range(50)}
-            assert held(cluster, node, f"never/{refused}") == {}, "it was told to have failed"
+            assert values_on(cluster, node, "kept/") == {f"kept/{number}": b"%d" % number for number in range(50)}
+            assert values_on(cluster, node, f"never/{refused}") == {}, "the caller was told that this write failed"
 
 
 @pytest.mark.parametrize("seconds", [2.0, pytest.param(5.0, marks=pytest.mark.long)])
-def test_a_slow_node_that_is_paused_four_times_under_2000_writes_catches_up(tmp_path: Path, seconds: float) -> None:
+def test_follower_suspended_four_times_under_2000_writes_catches_up(tmp_path: Path, seconds: float) -> None:
     with Cluster(tmp_path, options=PATIENT) as cluster:
         leader = cluster.leader()
         slow = next(node for node in cluster.members if node != leader)
@@ -113,22 +113,22 @@ def test_a_slow_node_that_is_paused_four_times_under_2000_writes_catches_up(tmp_
         with Writers(cluster, "slow", pause_seconds=0.01) as writers:
             for _ in range(4):
                 cluster.pause(slow)
-                time.sleep(seconds)  # longer than it takes to suspect a leader: this is what the story is about
+                time.sleep(seconds)  # longer than it takes to suspect a leader, which is the subject of the test
                 cluster.resume(slow)
                 writers.wait_for_more(100)
             writers.wait_for_more(max(2000 - len(writers.acknowledged), 0))
         assert_nothing_lost(cluster, writers)
         assert len(writers.acknowledged) >= 2000
-        assert (cluster.leader(), cluster.status(leader).term) == (leader, term), "its return unseats nobody"
+        assert (cluster.leader(), cluster.status(leader).term) == (leader, term), "its return causes no election"
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("size", [1, 3])
-def test_a_value_of_100_mb_goes_through_replication_and_through_a_snapshot(tmp_path: Path, size: int) -> None:
+def test_value_of_100_mb_is_replicated_and_survives_a_snapshot(tmp_path: Path, size: int) -> None:
     with Cluster(tmp_path, size, options=("--trailing-entries", "0")) as cluster, cluster.client(90) as client:
 
         def write_large(key: str) -> None:
-            """Again if its outcome is unknown: on a busy machine the leader may step down meanwhile."""
+            """Repeat a write with an unknown outcome, as on a busy machine the leader may step down."""
 
             def written() -> bool:
                 client.apply(put(key, LARGE))
@@ -146,8 +146,12 @@ def test_a_value_of_100_mb_goes_through_replication_and_through_a_snapshot(tmp_p
             index = client.take_snapshot(cluster.address(node), timeout_seconds=90)
             client.apply(put("small", b""))
             cluster.wait_until_even()
-            client.take_snapshot(cluster.address(node), timeout_seconds=90)  # the log is cut up to the older of two
-            wait_until("the log is cut", lambda node=node, index=index: cluster.status(node).log_base_index >= index)
+            client.take_snapshot(
+                cluster.address(node), timeout_seconds=90
+            )  # the log is compacted up to the older of two snapshots
+            wait_until(
+                "the log is compacted", lambda node=node, index=index: cluster.status(node).log_base_index >= index
+            )
         cluster.restart("n1")
         cluster.leader()
         assert_held("n1", "first")
@@ -162,7 +166,7 @@ def test_a_value_of_100_mb_goes_through_replication_and_through_a_snapshot(tmp_p
 
 
 @pytest.mark.long
-def test_eight_nodes_elect_another_leader_and_again_another(tmp_path: Path) -> None:
+def test_eight_nodes_elect_a_new_leader_twice(tmp_path: Path) -> None:
     with Cluster(tmp_path, 8) as cluster:
         dead: list[str] = []
         with Writers(cluster, "eight") as writers:
@@ -184,14 +188,17 @@ def test_eight_nodes_elect_another_leader_and_again_another(tmp_path: Path) -> N
         pytest.param(HAND_OVER_SECONDS, id="100 ms", marks=pytest.mark.long),
     ],
 )
-def test_the_leader_is_removed_and_leadership_moves_on_again_within_100_ms(tmp_path: Path, seconds: float) -> None:
-    """From the answer to the removal to that of a transfer, which finds the heir by itself, with writes going on.
+def test_removal_of_the_leader_and_another_transfer_take_less_than_100_ms(tmp_path: Path, seconds: float) -> None:
+    """Measures from the answer to the removal to the answer to a transfer without a named target, while writes
+    continue.
 
-    A machine that has other things to do may take longer once, but not each time. Beside other tests it is only seen
-    that no timeout had to pass.
+    A busy machine may take longer once, but not each time. Beside other tests it is only checked that no timeout had to
+    pass.
     """
     took: list[float] = []
     with Cluster(tmp_path, 5, options=SLOW_TO_ELECT) as cluster, cluster.client(30) as client:
+        cluster.leader()
+        tune(map(cluster.address, cluster.members), election_timeout_seconds=NEVER_ELECTS_SECONDS)
         with Writers(cluster, "removed", callers=2) as writers:
             for _ in range(3):
                 writers.wait_for_more()
@@ -202,7 +209,7 @@ def test_the_leader_is_removed_and_leadership_moves_on_again_within_100_ms(tmp_p
                 client.transfer_leadership()
                 took.append(time.monotonic() - began)
                 successor = cluster.leader(other_than=leader)
-                # One election for the heir and one for the transfer, which is repeated if its answer was lost.
+                # One election for the new_leader and one for the transfer, which is repeated if its answer was lost.
                 assert cluster.status(successor).term >= term + 2
                 assert cluster.status(leader).membership == "removed"
                 cluster.forget(leader)
@@ -210,4 +217,4 @@ def test_the_leader_is_removed_and_leadership_moves_on_again_within_100_ms(tmp_p
         shown = ", ".join(f"{each * 1000:.0f}" for each in took)
         print(f"removed, and leadership moved on again, within {shown} ms")
         assert min(took) < seconds, shown
-        assert max(took) < WITHOUT_WAITING_SECONDS, "nobody waits for an election timeout"
+        assert max(took) < WITHOUT_WAITING_SECONDS, "no step waits for an election timeout"

@@ -1,22 +1,35 @@
-"""What is too large is refused at every door, before anything is appended, and nobody else notices."""
+"""Every interface rejects too large messages before anything is appended, and other callers are not affected."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
 
-from geraft import Client, Config, MemoryRepository, MemoryStorage, RaftNode, SimpleRaftApp, to_raft_app
+from geraft import (
+    Client,
+    Config,
+    FileRepository,
+    FileStorage,
+    MemoryRepository,
+    MemoryStorage,
+    RaftNode,
+    SimpleRaftApp,
+    to_raft_app,
+)
 from geraft.config import ENVELOPE_BYTES, MIB
 from geraft.core.entries import EntryBatch, EntryKind
 from geraft.errors import AnswerLost, CommandTooLarge, GeraftError, Rejected
+from geraft.kv import KeyValueApp, decode_value, get, put
 from geraft.names import ID_CHARACTERS_MAX
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import encode_batch, encode_session_write
-from geraft.testing.cluster import free_addresses
+from geraft.testing.cluster import free_addresses, wait_until
 
 MESSAGE_BYTES = 2 * MIB
 COMMAND_BYTES = MESSAGE_BYTES - ENVELOPE_BYTES
@@ -24,7 +37,7 @@ IDS = ("n1", "n2", "n3")
 
 
 class Sizes(SimpleRaftApp):
-    """Answers a number with so many bytes, and everything else with how many it has."""
+    """An app that answers a number n with n bytes, and any other command with its length."""
 
     def process_write(self, request: bytes, entry_index: int) -> bytes:
         return self.process_read(request)
@@ -63,7 +76,7 @@ def nodes() -> Iterator[dict[str, RaftNode]]:
 
 
 def by_rpc(address: str, message: bytes, mutation: bool) -> Any:
-    """As a caller without geraft asks."""
+    """Call the RPC directly, as a client without geraft does."""
     options = [("grpc.max_send_message_length", -1), ("grpc.max_receive_message_length", -1)]
     with grpc.insecure_channel(address, options) as channel:
         request = pb.ApplyReq(message=message, mutation=mutation, timeout_ms=20_000, wait_for_leader=True)
@@ -71,8 +84,9 @@ def by_rpc(address: str, message: bytes, mutation: bool) -> Any:
         return pb.ApplyRep.FromString(reply).message
 
 
+@pytest.mark.essential
 @pytest.mark.slow
-def test_the_largest_command_is_taken_at_every_door_and_a_larger_one_at_none(nodes: dict[str, RaftNode]) -> None:
+def test_every_interface_accepts_the_largest_command_and_rejects_a_larger_one(nodes: dict[str, RaftNode]) -> None:
     leader_id = nodes["n1"].wait_for_leader(20)
     leader, follower = nodes[leader_id], next(node for id, node in nodes.items() if id != leader_id)
     seeds = [node.address for node in nodes.values()]
@@ -99,11 +113,14 @@ def test_the_largest_command_is_taken_at_every_door_and_a_larger_one_at_none(nod
 
 @pytest.mark.slow
 @pytest.mark.parametrize("exactly_once", [False, True])
-def test_others_of_a_client_do_not_notice(nodes: dict[str, RaftNode], exactly_once: bool) -> None:
-    """Neither what is larger than the servers take, nor an answer that is, ends the stream which all calls share."""
+def test_too_large_messages_do_not_affect_other_calls_of_the_client(
+    nodes: dict[str, RaftNode], exactly_once: bool
+) -> None:
+    """Neither too large requests nor too large answers end the stream that all calls share."""
     outcomes: list[object] = []
     over = threading.Event()
-    with Client([node.address for node in nodes.values()], 20, exactly_once=exactly_once) as client:
+    seeds = [node.address for node in nodes.values()]
+    with Client(seeds, 20, exactly_once=exactly_once, message_bytes_max=MESSAGE_BYTES) as client:
 
         def write() -> None:
             while not over.is_set():
@@ -130,15 +147,15 @@ def test_others_of_a_client_do_not_notice(nodes: dict[str, RaftNode], exactly_on
     assert len(outcomes) > 4 and set(outcomes) == {b"1"}
 
 
-def test_what_the_caller_can_not_take_is_refused_by_the_server(nodes: dict[str, RaftNode]) -> None:
+def test_server_rejects_answers_too_large_for_the_caller(nodes: dict[str, RaftNode]) -> None:
     with Client([node.address for node in nodes.values()], 20, message_bytes_max=MIB) as client:
         with pytest.raises(Rejected, match="the answer has"):
             client.read(b"%d" % (MIB + 1))
         assert len(client.read(b"%d" % (MIB // 2))) == MIB // 2
 
 
-def test_no_command_is_taken_that_one_of_the_members_can_not_take() -> None:
-    """As while the setting is raised on one server after the other: it would stop all writes behind it."""
+def test_command_too_large_for_one_member_is_rejected() -> None:
+    """As while the setting is raised on one server after the other. The command would block all later writes."""
     members = dict(zip(IDS[:2], free_addresses(2), strict=True))
     nodes = start(members, {"n1": 3 * MESSAGE_BYTES, "n2": MESSAGE_BYTES})
     try:
@@ -153,8 +170,49 @@ def test_no_command_is_taken_that_one_of_the_members_can_not_take() -> None:
             node.stop(5)
 
 
-def test_what_stands_around_a_command_fits_into_the_margin() -> None:
-    """With the longest names and numbers, in every message that carries one."""
+@pytest.mark.slow
+def test_entries_larger_than_the_present_limit_reach_followers_and_callers(tmp_path: Path) -> None:
+    """As commit 32fb3bf took commands of 100 MiB, and message_bytes_max is 16 MiB by default."""
+    members = dict(zip((*IDS, "n4"), free_addresses(4), strict=True))
+    founders = {id: members[id] for id in IDS}
+    large = put("large", bytes(SIZE := 20 * MIB))
+
+    def node(id: str, config: Config, **options: Any) -> RaftNode:
+        app = to_raft_app(KeyValueApp(), FileRepository(tmp_path / f"{id}-snapshots"))
+        return RaftNode(app, FileStorage(tmp_path / id), id=id, config=config, **options)
+
+    earlier = Config(message_bytes_max=64 * MIB, acceptable_pause_seconds=3)
+    with node("n1", earlier, bootstrap=founders) as first, node("n2", earlier, bootstrap=founders):
+        first.apply(large, 60)
+        first.apply(put("last", b"1"), 20)
+
+    with ExitStack() as stack:
+        config = Config(trailing_entries=0, acceptable_pause_seconds=3)
+        nodes = {id: stack.enter_context(node(id, config, bootstrap=founders)) for id in IDS}
+        client = stack.enter_context(Client([*founders.values()], 60))
+        index = client.commit(put("last", b"2"))
+        for each in nodes.values():  # n3 gets the entries
+            wait_until("the log", lambda each=each: each.status().last_applied >= index)
+            assert len(decode_value(each.read(get("large"), "stale", 60)) or b"") == SIZE
+        assert len(decode_value(client.read(get("large"))) or b"") == SIZE
+        with nodes["n3"].make_client() as own:
+            assert len(decode_value(own.read(get("large"), timeout_seconds=60)) or b"") == SIZE
+        with pytest.raises(CommandTooLarge):
+            client.apply(large)
+        for feed in (client.feed(after=0, timeout_seconds=20), nodes["n3"].feed(after=0, timeout_seconds=20)):
+            with feed:
+                assert next(item.command for item in feed if len(item.command) > SIZE) == large
+
+        for each in nodes.values():  # n4 gets a snapshot
+            each.take_snapshot(60)
+            wait_until("a shorter log", lambda each=each: each.status().log_base_index > 3)
+        fourth = stack.enter_context(node("n4", Config(), listen=members["n4"], join=members["n1"]))
+        wait_until("the snapshot", lambda: fourth.status().last_applied >= index)
+        assert len(decode_value(fourth.read(get("large"), "stale", 60)) or b"") == SIZE
+
+
+def test_message_overhead_of_a_command_fits_into_the_reserved_size() -> None:
+    """Checks every message that carries a command, with the longest names and numbers."""
     name, number = "x" * ID_CHARACTERS_MAX, 2**63 - 1
     command = bytes(MIB)
     header = pb.Header(cluster_id=name, sender=name, receiver=name, sender_store=name, term=number, group=name)

@@ -1,4 +1,4 @@
-"""Snapshots between real processes: made, sent, interrupted, installed, and what a restart makes of them."""
+"""Snapshots of real processes: created, sent, interrupted, installed, and used at a restart."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from cluster_stories import Writers, assert_nothing_lost, held
+from cluster_stories import Writers, assert_nothing_lost, values_on
 
 from geraft.client import Client
 from geraft.kv import decode_value, get
 from geraft.testing.cluster import PATIENT, Cluster, LinkedCluster, wait_until, write_surely
 
-pytestmark = pytest.mark.slow  # real processes, started and ended for each story
+pytestmark = [pytest.mark.slow, pytest.mark.essential]  # real processes, started and ended for each test
 
 COPIES = ("--snapshot-every", "100", "--trailing-entries", "20")
 
 
 def write(client: Client, count: int, prefix: str, value: bytes = b"v") -> dict[str, bytes]:
-    """So many keys, several at a time; what was written."""
+    """Write this number of keys, several at a time. Returns the values by key."""
     keys = {f"{prefix}/{number}": value + b"%d" % number for number in range(count)}
     with ThreadPoolExecutor(8) as callers:
         list(callers.map(lambda pair: write_surely(client, *pair), keys.items()))
@@ -41,13 +41,14 @@ def snapshot_files(cluster: Cluster, node: str) -> list[str]:
 
 
 def same_snapshot_twice(client: Client, cluster: Cluster, node: str) -> int:
-    """The index of the snapshot that it takes, if it is asked again and takes no other; 0 if the log grew meanwhile."""
+    """Return the index of a requested snapshot if a second request returns the same one; 0 if the log grew
+    meanwhile."""
     index = client.take_snapshot(cluster.address(node))
     return index if index == client.take_snapshot(cluster.address(node)) else 0
 
 
 @pytest.mark.parametrize("patched", [0, pytest.param(3, marks=pytest.mark.long)])
-def test_a_node_that_starts_after_1000_writes_and_compaction_catches_up(tmp_path: Path, patched: int) -> None:
+def test_new_node_catches_up_by_a_snapshot_after_log_compaction(tmp_path: Path, patched: int) -> None:
     cluster = Cluster(tmp_path, options=COPIES, patched=patched)
     with cluster.client() as client:
         try:
@@ -59,19 +60,19 @@ def test_a_node_that_starts_after_1000_writes_and_compaction_catches_up(tmp_path
             late = write(client, 50, "late")
             cluster.wait_until_even()
             status = cluster.status("n3")
-            assert status.log_base_index >= 900, "it came by a snapshot, and not by the log"
-            assert held(cluster, "n3", "early") == written
-            assert held(cluster, "n3", "late") == late
+            assert status.log_base_index >= 900, "the state came by a snapshot, not by log entries"
+            assert values_on(cluster, "n3", "early") == written
+            assert values_on(cluster, "n3", "late") == late
             assert "installed snapshot" in cluster.nodes["n3"].said()
-            cluster.add("n4")  # one that is not among the founders
+            cluster.add("n4")  # a node that is not in the bootstrap list
             cluster.wait_until_even()
-            assert held(cluster, "n4", "early") == written
+            assert values_on(cluster, "n4", "early") == written
             assert "installed snapshot" in cluster.nodes["n4"].said()
         finally:
             cluster.stop()
 
 
-def test_a_snapshot_made_while_a_node_is_paused_reaches_it_and_it_forms_a_quorum(tmp_path: Path) -> None:
+def test_suspended_node_gets_a_snapshot_and_completes_a_quorum(tmp_path: Path) -> None:
     with Cluster(tmp_path, options=(*COPIES, *PATIENT)) as cluster, cluster.client() as client:
         write(client, 10, "before")
         leader = cluster.leader()
@@ -81,17 +82,17 @@ def test_a_snapshot_made_while_a_node_is_paused_reaches_it_and_it_forms_a_quorum
         wait_until_cut(cluster, leader, 200)
         cluster.resume(paused)
         wait_until_applied(cluster, paused, 400)
-        cluster.kill(other)  # now nothing is committed without the node that was paused
+        cluster.kill(other)  # from here on no write is committed without the node that was suspended
         write_surely(client, "quorum", b"of two")
         cluster.wait_until_even(leader, paused)
-        assert held(cluster, paused, "meanwhile") == written
+        assert values_on(cluster, paused, "meanwhile") == written
         cluster.kill(leader)
         cluster.start(other)
         assert cluster.leader(other_than=leader)
         assert decode_value(client.read(get("quorum"), timeout_seconds=20)) == b"of two"
 
 
-def test_copies_on_every_write_and_a_restart_of_all(tmp_path: Path) -> None:
+def test_snapshots_at_every_write_survive_a_restart_of_all_nodes(tmp_path: Path) -> None:
     options = ("--snapshot-every", "1", "--trailing-entries", "0")
     with Cluster(tmp_path, options=options) as cluster, cluster.client() as client:
         written = write(client, 150, "copied")
@@ -106,17 +107,17 @@ def test_copies_on_every_write_and_a_restart_of_all(tmp_path: Path) -> None:
         write_surely(client, "after", b"the restart")
         cluster.wait_until_even()
         for node in cluster.members:
-            assert held(cluster, node, "copied") == written
+            assert values_on(cluster, node, "copied") == written
             wait_until(f"{node} to copy all", lambda node=node: cluster.status(node).snapshot_index >= 150)
 
 
-def test_a_damaged_snapshot_gives_way_to_the_one_before(tmp_path: Path) -> None:
+def test_damaged_snapshot_is_replaced_by_the_previous_one(tmp_path: Path) -> None:
     options = ("--snapshot-every", "100", "--trailing-entries", "150")
     with Cluster(tmp_path, 1, options=options) as cluster, cluster.client() as client:
         written = write(client, 450, "kept")
         wait_until("the fourth snapshot", lambda: cluster.status("n1").snapshot_index >= 400)
         wait_until_cut(cluster, "n1", 200)
-        wait_until("two of them to be kept", lambda: len(snapshot_files(cluster, "n1")) == 2)
+        wait_until("two of them to remain", lambda: len(snapshot_files(cluster, "n1")) == 2)
         cluster.kill("n1")
         older, newest = snapshot_files(cluster, "n1")
         with (cluster.data("n1") / "snapshots" / newest).open("r+b") as file:
@@ -125,12 +126,12 @@ def test_a_damaged_snapshot_gives_way_to_the_one_before(tmp_path: Path) -> None:
         cluster.start("n1")
         cluster.leader()
         wait_until_applied(cluster, "n1", 450)
-        assert held(cluster, "n1", "kept") == written
+        assert values_on(cluster, "n1", "kept") == written
         assert "can't be read" in cluster.nodes["n1"].said()
         assert older in snapshot_files(cluster, "n1")
 
 
-def test_a_snapshot_is_taken_when_asked_for_and_a_killed_node_starts_from_it(tmp_path: Path) -> None:
+def test_killed_node_restarts_from_a_requested_snapshot(tmp_path: Path) -> None:
     options = ("--trailing-entries", "5")
     with Cluster(tmp_path, options=options) as cluster, cluster.client() as client:
         write(client, 60, "folded")
@@ -142,7 +143,7 @@ def test_a_snapshot_is_taken_when_asked_for_and_a_killed_node_starts_from_it(tmp
                 "nothing new: the same snapshot again", lambda node=node: same_snapshot_twice(client, cluster, node)
             )
             assert index >= 120
-            wait_until_cut(cluster, node, first[node] - 20)  # whole batches go
+            wait_until_cut(cluster, node, first[node] - 20)  # only whole batches are deleted
         with Writers(cluster, "beside") as writers:
             writers.wait_for_more(20)
             assert client.take_snapshot(cluster.address(cluster.leader())) > 120
@@ -150,12 +151,12 @@ def test_a_snapshot_is_taken_when_asked_for_and_a_killed_node_starts_from_it(tmp
                 cluster.restart(node)
                 writers.wait_for_more(20)
         assert_nothing_lost(cluster, writers)
-        assert held(cluster, "n1", "folded") == written
+        assert values_on(cluster, "n1", "folded") == written
 
 
-def test_a_transfer_survives_the_death_of_either_side_and_of_the_stream(tmp_path: Path) -> None:
-    """20 MB over a slow link: the stream is broken, the receiver killed, then the leader; the third goes on."""
-    # All of it is read at once in the end, which is more than an answer holds by default.
+def test_snapshot_transfer_survives_kills_of_both_nodes_and_a_broken_stream(tmp_path: Path) -> None:
+    """20 MB over a slow link: the stream is broken, the receiver killed, then the leader; the third node continues."""
+    # The final read returns everything at once, which exceeds the default size of an answer.
     options = ("--trailing-entries", "0", "--set", "message_bytes_max=67108864", *PATIENT)
     cluster = LinkedCluster(tmp_path, options=options)
     with cluster.client(timeout_seconds=60) as client:
@@ -182,9 +183,9 @@ def test_a_transfer_survives_the_death_of_either_side_and_of_the_stream(tmp_path
                 cluster.links.reset(leader, "n3")
                 wait_until("the stream to break", lambda: "broke after" in cluster.nodes["n3"].said())
                 before = cluster.status("n3").fetched_bytes
-                wait_until("the fetch to go on", lambda: cluster.status("n3").fetched_bytes > before + (1 << 20))
+                wait_until("the transfer to continue", lambda: cluster.status("n3").fetched_bytes > before + (1 << 20))
                 said = cluster.nodes["n3"].said()
-                assert said.count("fetching snapshot") == 1, "it went on where it was"
+                assert said.count("fetching snapshot") == 1, "the transfer continued where it was interrupted"
                 cluster.restart("n3")
                 wait_until("some of it to be there again", lambda: cluster.status("n3").fetched_bytes > 1 << 20)
                 cluster.kill(leader)
@@ -192,7 +193,10 @@ def test_a_transfer_survives_the_death_of_either_side_and_of_the_stream(tmp_path
             wait_until_applied(cluster, "n3", 20, timeout_seconds=40)
             write_surely(client, "quorum", b"of the other two")
             cluster.wait_until_even(*(set(cluster.members) - {leader}))
-            assert len(held(cluster, "n3", "big/")) == 20
-            wait_until("it to clear up", lambda: not any("temporary" in name for name in snapshot_files(cluster, "n3")))
+            assert len(values_on(cluster, "n3", "big/")) == 20
+            wait_until(
+                "it to delete the partial snapshot",
+                lambda: not any("temporary" in name for name in snapshot_files(cluster, "n3")),
+            )
         finally:
             cluster.stop()

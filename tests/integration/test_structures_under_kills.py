@@ -1,4 +1,4 @@
-"""Structures of processes that share nodes by geraft.open, while those that run the nodes are killed one by one."""
+"""Structures stay linearizable while processes that share nodes by geraft.open are killed one after the other."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ MODELS = {
 
 
 def calls_in(said: Path) -> Iterator[tuple[str, Operation]]:
-    """The calls of one process, with the kind of each, but for those of which it knows that nothing happened."""
+    """Return the calls of one process with their kinds, without those that certainly had no effect."""
     calls: dict[int, tuple[str, Operation]] = {}
     for line in said.read_text().splitlines(keepends=True):
         if not line.endswith("\n"):
-            break  # it was killed in the midst of a word
+            break  # the process was killed while it printed the line
         number, moment, *words = json.loads(line)
         if moment == "nothing":
             del calls[number]
@@ -57,7 +57,8 @@ def meant(words: str) -> Any:
 
 
 def with_leases_that_end(calls: list[Operation]) -> list[Operation]:
-    """Of a lock that was lost, or whose holder died, nobody says when it was free: at any time after it was taken."""
+    """Add the end of lost locks and of locks of killed holders, which is unknown: at any time after the lock was
+    taken."""
     released = {call.input.owner: call for call in calls if isinstance(call.input, Release) and call.returned}
     holds = [call for call in calls if isinstance(call.input, Hold)]
     for hold in holds:
@@ -74,7 +75,7 @@ def with_leases_that_end(calls: list[Operation]) -> list[Operation]:
         pytest.param(60, marks=[pytest.mark.long, pytest.mark.timeout(900)], id="many"),
     ],
 )
-def test_callers_see_nothing_worse_than_a_pause(tmp_path: Path, kills: int) -> None:
+def test_structures_stay_correct_while_owners_are_killed(tmp_path: Path, kills: int) -> None:
     members = dict(zip(IDS, free_addresses(3), strict=True))
     processes: list[Any] = []
     with ExitStack() as stack:
@@ -99,7 +100,7 @@ def test_callers_see_nothing_worse_than_a_pause(tmp_path: Path, kills: int) -> N
             try:
                 pid = client.status(members[leader], 1.0).process_id
             except (GeraftError, KeyError):
-                continue  # nobody leads just now
+                continue  # there is no leader at present
             (owner,) = (one for one in processes if one.pid == pid)
             owner.kill()
             owner.wait(30)

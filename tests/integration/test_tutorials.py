@@ -1,4 +1,4 @@
-"""Every command of the tutorials, in one shell, with the output that stands there. Each starts some servers."""
+"""Every command of the tutorials prints the documented output, in one shell. Each tutorial starts some servers."""
 
 from __future__ import annotations
 
@@ -39,21 +39,20 @@ python() { case "$*" in *" geraft "*) again python "$@";; *) command python "$@"
 feeds() { for turn in {1..60}; do all=$(command geraft feed list) && [ "$all" ] && break; sleep 1; done; echo "$all"; }
 geraft() { case "$*" in "feed list") feeds;; *) again geraft "$@";; esac; }
 """
-"""A reader looks whether a server is up, whether a program has begun its work, and whether it has ended;
-the shell has to be told."""
+"""Readers see when a server is ready, and when a program has started or ended. The shell needs explicit waits."""
 
 PATIENT = {
     "GERAFT_EXACTLY_ONCE": "true",
     "GERAFT_TIMEOUT_SECONDS": "60",
     "GERAFT_CONFIG": "acceptable_pause_seconds=3",
 }
-"""On a busy machine an election may come between, and a call may take its time; a reader sees neither."""
+"""On a busy machine there may be elections and slow calls, which readers do not see."""
 PATIENT_SCRIPT = "exactly_once=True, timeout_seconds=60"
 PATIENT_DJANGO = '"EXACTLY_ONCE": True, "TIMEOUT_SECONDS": 60, "CONFIG": {"acceptable_pause_seconds": 3}'
 
 
 def commands_of(page: str) -> list[tuple[str, str]]:
-    """Each command, and what it prints."""
+    """Return each command with its output."""
     found: list[tuple[str, str]] = []
     for block in re.findall(r"```console\n(.*?)```", page, re.DOTALL):
         for part in block.split("$ ", 1)[1].split("\n$ "):
@@ -63,7 +62,7 @@ def commands_of(page: str) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_every_command_of_the_page_does_what_stands_there(tmp_path: Path, name: str) -> None:
+def test_tutorial_commands_print_the_documented_output(tmp_path: Path, name: str) -> None:
     framework = name.removeprefix("tutorial-")
     if framework in ("flask", "django"):
         pytest.importorskip(f"geraft_{framework}", reason="make .venv/dev installs it")
@@ -72,7 +71,7 @@ def test_every_command_of_the_page_does_what_stands_there(tmp_path: Path, name: 
     free = dict(zip(places, free_addresses(len(places)), strict=True))
     page = re.sub(r"127\.0\.0\.\d:\d+", lambda place: free[place[0]], page)
     if framework == "flask":
-        page = page.replace("--port 5000", f"--port {free['127.0.0.1:5000'].partition(':')[2]}")
+        page = page.replace("--port 8000", f"--port {free['127.0.0.1:8000'].partition(':')[2]}")
     page = page.replace('"ID": NODE', f'"ID": NODE, {PATIENT_DJANGO}')
     page = page.replace("exactly_once=True)", f"{PATIENT_SCRIPT})")
     for file, code in re.findall(r"```\w+\n# (\S+)\n(.*?)```", page, re.DOTALL):

@@ -1,4 +1,4 @@
-"""The sites of docs/web.md under the servers that it names: real gunicorn, real Django, real forks and reloaders."""
+"""The sites of docs/web.md with their documented servers: real gunicorn, Django, forks and reloaders."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ DJANGO = ["-m", "django"]
 
 @pytest.fixture
 def node_address(tmp_path: Path) -> str:
-    """Of the node; the files of the page lie in tmp_path."""
+    """Return a free address for the node. The files of the page are in tmp_path."""
     return write_files_of_the_page(tmp_path)
 
 
@@ -45,8 +45,8 @@ def write_and_read(site: str) -> None:
 @pytest.mark.parametrize(
     ("module", "workers"),
     [
-        ("site_with_node:app", ["--threads", "8"]),
-        ("site_with_node:app", ["-k", "gevent"]),
+        pytest.param("site_with_node:app", ["--threads", "8"], marks=pytest.mark.interpreter),
+        pytest.param("site_with_node:app", ["-k", "gevent"], marks=pytest.mark.interpreter),
         ("site_with_node:app", ["--threads", "8", "--preload"]),
         ("site_with_node:app", ["-k", "gevent", "--preload"]),
         ("shop_wsgi:application", ["--threads", "8"]),
@@ -61,14 +61,14 @@ def write_and_read(site: str) -> None:
         "django-gevent",
     ],
 )
-def test_a_node_lives_in_the_only_worker(tmp_path: Path, node_address: str, module: str, workers: list[str]) -> None:
+def test_node_runs_in_the_only_worker(tmp_path: Path, node_address: str, module: str, workers: list[str]) -> None:
     (site,) = free_addresses(1)
     command = ["-m", "gunicorn", "-w", "1", "-b", site, *workers, module]
     with running(tmp_path, *command, loaded="shop" in module) as log:
         wait_until_it_serves(site, log, "/key")
         write_and_read(site)
     assert "Traceback" not in log.read_text()
-    with running(tmp_path, *command, loaded=True) as log:  # over what it left
+    with running(tmp_path, *command, loaded=True) as log:  # with the data of the first run
         wait_until_it_serves(site, log, "/key")
         assert ask(site, "GET", "/key3") == (200, b"3-2")
 
@@ -104,7 +104,7 @@ site_with_node.node.get()  # at import, in the greenlet that will serve the site
 """
 
 
-def test_a_gevent_worker_whose_views_app_and_receivers_log_and_share_a_lock(tmp_path: Path, node_address: str) -> None:
+def test_gevent_worker_can_log_and_share_a_lock_with_app_and_receivers(tmp_path: Path, node_address: str) -> None:
     (site,) = free_addresses(1)
     (tmp_path / "loud_site.py").write_text(LOUD_SITE)
     with running(tmp_path, "-m", "gunicorn", "-w", "1", "-k", "gevent", "-b", site, "loud_site:app") as log:
@@ -115,7 +115,7 @@ def test_a_gevent_worker_whose_views_app_and_receivers_log_and_share_a_lock(tmp_
     assert "committed up to" in (tmp_path / "loud.log").read_text()
 
 
-def test_a_site_of_fastapi_tells_errors_as_the_page_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fastapi_site_answers_errors_as_documented(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     testclient = pytest.importorskip("fastapi.testclient")
     write_files_of_the_page(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
@@ -130,7 +130,7 @@ def test_a_site_of_fastapi_tells_errors_as_the_page_says(tmp_path: Path, monkeyp
             assert answer.json()["status"] == status and "10.0.0.1" not in answer.text
 
 
-def test_a_second_worker_is_refused_and_says_why(tmp_path: Path, node_address: str) -> None:
+def test_second_worker_fails_with_the_reason(tmp_path: Path, node_address: str) -> None:
     (site,) = free_addresses(1)
     command = ["-m", "gunicorn", "-w", "2", "--threads", "4", "-b", site, "site_with_node:app"]
     with running(tmp_path, *command, loaded=True) as log:
@@ -142,7 +142,7 @@ def test_a_second_worker_is_refused_and_says_why(tmp_path: Path, node_address: s
                 return False
             return "StorageLocked" in log.read_text()
 
-        wait_until("a worker finds the store locked", one_refused, 60.0)
+        wait_until("a worker reports that the store is locked", one_refused, 60.0)
         assert "is in use by process" in log.read_text()
 
 
@@ -159,7 +159,7 @@ def test_djangos_reloader_starts_one_node_and_another_after_a_change(tmp_path: P
     assert "StorageLocked" not in log.read_text()
 
 
-def test_a_management_command_starts_no_node(tmp_path: Path, node_address: str) -> None:
+def test_django_management_command_starts_no_node(tmp_path: Path, node_address: str) -> None:
     done = subprocess.run(
         [sys.executable, *DJANGO, "check"],
         cwd=tmp_path,
@@ -174,7 +174,7 @@ def test_a_management_command_starts_no_node(tmp_path: Path, node_address: str) 
     assert not (tmp_path / "n1").exists()
 
 
-def test_four_workers_share_a_node_beside_them(tmp_path: Path, node_address: str) -> None:
+def test_four_workers_share_a_node_in_another_process(tmp_path: Path, node_address: str) -> None:
     (site,) = free_addresses(1)
     command = ["-m", "gunicorn", "-w", "4", "--threads", "4", "-b", site, "site_with_client:app"]
     serve = ["-m", "geraft", "serve", "--id", "n1", "--bootstrap", f"n1={node_address}", "--data-dir", "n1"]
@@ -197,6 +197,8 @@ def test_four_workers_share_a_node_beside_them(tmp_path: Path, node_address: str
     assert "Traceback" not in log.read_text()
 
 
+@pytest.mark.essential
+@pytest.mark.interpreter
 def test_four_workers_of_one_file_share_a_node_and_one_takes_over(tmp_path: Path, node_address: str) -> None:
     (site,) = free_addresses(1)
 
@@ -224,13 +226,16 @@ def test_four_workers_of_one_file_share_a_node_and_one_takes_over(tmp_path: Path
         ["-m", "flask", "--app", "site_of_notes", "run", "--debug", "--host", "HOST", "--port", "PORT"],
         ["-m", "gunicorn", "-w", "1", "--threads", "4", "-b", "HOST:PORT", "--preload", "site_of_notes:app"],
         ["-m", "gunicorn", "-w", "3", "--threads", "4", "-b", "HOST:PORT", "--preload", "site_of_notes:app"],
-        ["-m", "gunicorn", "-w", "2", "-k", "gevent", "-b", "HOST:PORT", "--preload", "site_of_notes:app"],
+        pytest.param(
+            ["-m", "gunicorn", "-w", "2", "-k", "gevent", "-b", "HOST:PORT", "--preload", "site_of_notes:app"],
+            marks=pytest.mark.interpreter,
+        ),
         ["site_of_notes.py"],
     ],
     ids=["flask-debug", "preload", "preload-three-workers", "preload-gevent", "app-run-debug"],
 )
-def test_a_site_works_however_it_is_started(tmp_path: Path, node_address: str, command: list[str]) -> None:
-    """The node starts where the site is imported first: in a reloader's parent, or in a master that forks workers."""
+def test_site_works_with_every_documented_start_command(tmp_path: Path, node_address: str, command: list[str]) -> None:
+    """The node starts where the site is first imported: in a reloader's parent, or in a master that forks workers."""
     (site,) = free_addresses(1)
     host, port = site.split(":")
     with (tmp_path / "site_of_notes.py").open("a") as code:

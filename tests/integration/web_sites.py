@@ -22,7 +22,7 @@ SETTINGS = {"DJANGO_SETTINGS_MODULE": "shop_settings"}
 
 
 def write_files_of_the_page(directory: Path) -> str:
-    """The examples of docs/web.md, with a free address for the one in the text; gives that address of the node."""
+    """Write the examples of docs/web.md as files, with a free address for the node. Returns that address."""
     (address,) = free_addresses(1)
     page = (ROOT / "docs" / "web.md").read_text()
     for code in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
@@ -33,7 +33,7 @@ def write_files_of_the_page(directory: Path) -> str:
 
 
 SERVERS = ("gunicorn.arbiter", "gunicorn.workers.sync", "gunicorn.workers.gthread", "flask", "django.core.wsgi")
-"""What a site has loaded, apart from geraft. Not gunicorn.config, which notes the directory in which it is loaded."""
+"""Modules that a site needs apart from geraft. Without gunicorn.config, which stores the directory of its import."""
 
 
 def start(directory: Path, command: Sequence[str], log: IO[str], loaded: bool) -> subprocess.Popen[str] | ForkedProcess:
@@ -65,10 +65,10 @@ def start(directory: Path, command: Sequence[str], log: IO[str], loaded: bool) -
 
 @contextmanager
 def running(directory: Path, *command: str, loaded: bool = False) -> Iterator[Path]:
-    """The command, in a session of its own that ends with the block; gives the file of what it says.
+    """Run the command within the block, in a session of its own. Returns its log file.
 
-    loaded: its modules are loaded before it starts, which spares it some seconds. Not for what a reloader starts again,
-    and each way to start a site is seen without it somewhere.
+    loaded: whether its modules are loaded before a fork starts it, which saves some seconds. Not for programs that a
+    reloader restarts. Each way to start a site is also tested without it.
     """
     log = directory / "server.log"
     with log.open("w") as out:

@@ -1,11 +1,13 @@
-"""The key-value app: its answers, what it refuses, lists beside writes, and its snapshot."""
+"""The key-value app: answers, refused commands, lists during writes, and snapshots."""
 
 from __future__ import annotations
 
+import random
 import sys
 import threading
 
 import pytest
+from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -22,8 +24,10 @@ from geraft.kv import (
     list_pairs,
     put,
 )
-from geraft.kv.commands import in_words
+from geraft.kv.commands import describe_command
 from geraft.pb import kv_pb2 as pb
+from geraft.replicated.background_work import BackgroundWork
+from geraft.replicated.layered_dict import LayeredDict
 
 
 def write(app: KeyValueApp, command: bytes) -> CommandReply:
@@ -38,14 +42,14 @@ def pairs_of(app: KeyValueApp, prefix: str = "", limit: int = 0, after: str | No
     return decode_pairs(app.process_read(list_pairs(prefix, limit, after)))
 
 
-def test_a_put_tells_whether_a_value_was_there() -> None:
+def test_put_returns_whether_the_key_existed() -> None:
     app = KeyValueApp()
     assert write(app, put("a", b"1")) == CommandReply(done=False)
     assert write(app, put("a", b"2")) == CommandReply(done=True)
     assert value_of(app, "a") == b"2"
 
 
-def test_empty_keys_and_values_are_keys_and_values() -> None:
+def test_empty_keys_and_values_are_valid() -> None:
     app = KeyValueApp()
     write(app, put("", b""))
     assert value_of(app, "") == b""
@@ -53,7 +57,7 @@ def test_empty_keys_and_values_are_keys_and_values() -> None:
     assert write(app, delete("")) == CommandReply(done=True)
 
 
-def test_a_delete_tells_whether_the_key_existed() -> None:
+def test_delete_returns_whether_the_key_existed() -> None:
     app = KeyValueApp()
     write(app, put("a", b"1"))
     assert write(app, delete("a")) == CommandReply(done=True)
@@ -61,7 +65,7 @@ def test_a_delete_tells_whether_the_key_existed() -> None:
     assert value_of(app, "a") is None
 
 
-def test_compare_and_set_sets_only_what_is_as_expected() -> None:
+def test_compare_and_set_requires_the_expected_value() -> None:
     app = KeyValueApp()
     assert write(app, compare_and_set("a", b"", b"no")) == CommandReply(done=False)
     assert write(app, compare_and_set("a", None, b"1")) == CommandReply(done=True)
@@ -76,7 +80,7 @@ def test_compare_and_set_sets_only_what_is_as_expected() -> None:
     [b"", b"\xff\xff", b"\x0a\x05abc", b"\x0a\x03\x0a\x01\xff"],
     ids=["empty", "noise", "cut off", "not UTF-8"],
 )
-def test_what_is_no_command_is_refused_and_changes_nothing(command: bytes, caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_command_is_refused_and_changes_nothing(command: bytes, caplog: pytest.LogCaptureFixture) -> None:
     app = KeyValueApp()
     write(app, put("a", b"1"))
     assert not caplog.messages
@@ -94,7 +98,7 @@ def test_no_bytes_make_process_write_raise(command: bytes) -> None:
     write(KeyValueApp(), command)
 
 
-def test_what_is_no_query_raises() -> None:
+def test_invalid_query_raises() -> None:
     for query in (b"", b"\xff\xff"):
         with pytest.raises(ValueError, match="quer"):
             KeyValueApp().process_read(query)
@@ -106,9 +110,7 @@ def test_what_is_no_query_raises() -> None:
     limit=st.integers(0, 5),
     after=st.none() | st.text(alphabet="abé𝄞", max_size=3),
 )
-def test_a_list_holds_the_keys_with_the_prefix_in_order(
-    keys: set[str], prefix: str, limit: int, after: str | None
-) -> None:
+def test_list_returns_sorted_keys_with_the_prefix(keys: set[str], prefix: str, limit: int, after: str | None) -> None:
     app = KeyValueApp()
     for key in keys:
         write(app, put(key, key.encode()))
@@ -118,7 +120,7 @@ def test_a_list_holds_the_keys_with_the_prefix_in_order(
     ]
 
 
-def test_a_list_follows_keys_that_come_and_go() -> None:
+def test_list_reflects_added_and_deleted_keys() -> None:
     app = KeyValueApp()
     write(app, put("b", b""))
     assert pairs_of(app) == [("b", b"")]
@@ -131,8 +133,8 @@ def test_a_list_follows_keys_that_come_and_go() -> None:
 
 
 @pytest.mark.slow
-def test_a_list_beside_writes_shows_one_moment() -> None:
-    """One thread moves the same number through many keys, in order, and adds keys; no list may see it out of order."""
+def test_list_during_writes_is_consistent() -> None:
+    """One thread moves a number through many keys, in order, and adds keys. Every list must be consistent."""
     app = KeyValueApp()
     stop = threading.Event()
 
@@ -147,7 +149,7 @@ def test_a_list_beside_writes_shows_one_moment() -> None:
 
     thread = threading.Thread(target=write_on)
     usual = sys.getswitchinterval()
-    sys.setswitchinterval(1e-5)  # threads take turns often enough for a list without its lock to be caught
+    sys.setswitchinterval(1e-5)  # threads alternate so often that a list without its lock would fail
     thread.start()
     try:
         for _ in range(300):
@@ -159,7 +161,7 @@ def test_a_list_beside_writes_shows_one_moment() -> None:
         sys.setswitchinterval(usual)
 
 
-def test_a_snapshot_is_the_state_and_equal_for_equal_states() -> None:
+def test_equal_states_have_equal_snapshots() -> None:
     first, second = KeyValueApp(), KeyValueApp()
     write(first, put("a", b"1"))
     write(first, put("b", b"2"))
@@ -172,14 +174,14 @@ def test_a_snapshot_is_the_state_and_equal_for_equal_states() -> None:
     assert pairs_of(third) == [("a", b"1"), ("b", b"2")]
 
 
-def test_a_snapshot_is_of_the_moment_in_which_it_began(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So writes need not wait until a large state is encoded; and portions make the same bytes as the whole."""
+def test_snapshot_excludes_writes_after_its_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    """So writes need not wait until a large state is encoded. Portions must give the same bytes as the whole."""
     app = KeyValueApp()
     for number in range(25):
         app.process_write(put(f"k{number * 7 % 25:02}", b"%d" % number), number)
     before = app.snapshot()
-    monkeypatch.setattr("geraft.kv.app.ENCODED_AT_A_TIME", 4)
-    monkeypatch.setattr("geraft.kv.app.SORTED_AT_A_TIME", 3)
+    monkeypatch.setattr("geraft.kv.snapshots.ENCODED_AT_A_TIME", 4)
+    monkeypatch.setattr("geraft.kv.key_index.SORTED_AT_A_TIME", 3)
     make = app.begin_snapshot()
     app.process_write(put("k01", b"later"), 26)
     app.process_write(delete("k02"), 27)
@@ -187,8 +189,61 @@ def test_a_snapshot_is_of_the_moment_in_which_it_began(monkeypatch: pytest.Monke
     assert [pair.key for pair in pb.Snapshot.FromString(before).pairs] == [f"k{number:02}" for number in range(25)]
 
 
-def test_large_values_are_encoded_a_few_at_a_time() -> None:
-    """A thousand of 64 KiB at once would keep the interpreter from the node's own threads for most of a second."""
+def test_snapshots_equal_the_state_of_their_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whatever is written while they are made, in whichever order they are read, and if some never are."""
+    rng = random.Random(1)
+    app, same = KeyValueApp(), KeyValueApp()
+
+    def write_some() -> None:
+        for _ in range(rng.randrange(5)):
+            key, value = f"k{rng.randrange(30)}", b"%d" % rng.randrange(3)
+            command = rng.choice([put(key, value), put(key, value), delete(key), compare_and_set(key, b"1", value)])
+            assert write(app, command) == write(same, command)
+        assert pairs_of(app) == pairs_of(same)
+
+    class WritingWork(BackgroundWork):
+        def pause_if_due(self) -> None:
+            write_some()
+
+    monkeypatch.setattr("geraft.kv.key_index.SORTED_AT_A_TIME", 3)
+    monkeypatch.setattr("geraft.kv.snapshots.ENCODED_AT_A_TIME", 2)
+    monkeypatch.setattr("geraft.kv.app.CHANGES_MERGED_AT_ONCE", 2)
+    monkeypatch.setattr("geraft.kv.snapshots.BackgroundWork", WritingWork)
+    monkeypatch.setattr("geraft.kv.app.BackgroundWork", WritingWork)
+    for round in range(60):
+        write_some()
+        if round % 2:
+            assert app.state_hash(0, False) == same.state_hash(0, True)
+        begun = [(app.begin_snapshot(), dict(pairs_of(same)))]
+        if round % 5 == 0:
+            write_some()
+            begun.append((app.begin_snapshot(), dict(pairs_of(same))))
+        for make, expected in rng.sample(begun, rng.randint(1, len(begun))):
+            pieces = iter(make())
+            if round % 7 == 0:
+                next(pieces)
+                continue  # it can't be stored, for example
+            made = pb.Snapshot.FromString(b"".join(pieces))
+            assert {pair.key: pair.value for pair in made.pairs} == expected
+        assert app.state_hash(0, False) == same.state_hash(0, True)
+
+
+def test_snapshot_begins_without_a_copy() -> None:
+    """Writes wait for the beginning, so it must not take longer for a larger state."""
+    app = KeyValueApp()
+    for number in range(3000):
+        write(app, put(f"k{number}", b""))
+    values = app._values
+    make = app.begin_snapshot()
+    write(app, put("k1", b"later"))
+    assert isinstance(app._values, LayeredDict) and app._values.frozen is values
+    assert values["k1"] == b""
+    assert len(b"".join(make())) > 0
+    assert app._values is values and values["k1"] == b"later"
+
+
+def test_large_values_are_encoded_in_small_portions() -> None:
+    """Encoding a thousand values of 64 KiB at once would block the node's threads for most of a second."""
     app = KeyValueApp()
     for number in range(50):
         app.process_write(put(f"k{number:02}", bytes(64 * 1024)), number)
@@ -197,7 +252,7 @@ def test_large_values_are_encoded_a_few_at_a_time() -> None:
     assert sum(pieces) == len(app.snapshot())
 
 
-def test_a_class_on_top_saves_what_it_adds() -> None:
+def test_subclass_can_extend_the_snapshot() -> None:
     class Counting(KeyValueApp):
         def snapshot(self) -> bytes:
             return b"more" + super().snapshot()
@@ -211,8 +266,8 @@ def test_a_class_on_top_saves_what_it_adds() -> None:
     assert b"".join(adapted.open_snapshot(1)) == b"more" + KeyValueApp.snapshot(app)
 
 
-def test_a_snapshot_shows_a_value_that_has_changed_by_itself() -> None:
-    """The hash that is kept while keys are written would not: the next one is made of all of them."""
+def test_snapshot_detects_a_value_changed_outside_of_commands() -> None:
+    """The incremental hash does not include such a change, so the next hash is computed from all values."""
     app, sound = KeyValueApp(), KeyValueApp()
     for each in (app, sound):
         each.process_write(put("a", b"1"), 1)
@@ -246,5 +301,41 @@ def test_a_fold_replays_the_commands() -> None:
     ],
 )
 def test_commands_in_words(command: bytes, words: str | None) -> None:
-    """As one would type them; the commands of other apps are left as they are."""
-    assert in_words(command) == words
+    """Commands are described as a user would type them. Those of other apps stay unchanged."""
+    assert describe_command(command) == words
+
+
+def test_snapshot_is_decoded_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whatever the sizes of the values; a snapshot that is cut off is refused."""
+    app, same = KeyValueApp(), KeyValueApp()
+    sizes = [0, 1, 120, 127, 128, 300, 16_000, 16_383, 16_384, 3_000_000]
+    for number, size_bytes in enumerate(sizes * 3):
+        write(app, put(f"k{number}", b"\x0a" * size_bytes))
+    snapshot = app.snapshot()
+    for at_once in (1, 100, 20_000, 100_000_000):
+        monkeypatch.setattr("geraft.kv.snapshots.DECODED_BYTES", at_once)
+        same.restore(snapshot)
+        assert pairs_of(same) == pairs_of(app)
+        for missing in (1, 2, 3_000_001):
+            with pytest.raises(DecodeError):
+                same.restore(snapshot[:-missing])
+
+
+def test_hash_of_a_large_state_is_computed_beside_the_writes() -> None:
+    """At first, after a restored snapshot, and when it is wanted anew."""
+    app, same = KeyValueApp(), KeyValueApp()
+    for number in range(6000):
+        write(app, put(f"k{number}", b"%d" % number))
+    same.restore(app.snapshot())
+    for one in (app, same):
+        for anew in (False, True):
+            make = one.state_hash(1, anew)
+            assert callable(make), "writes wait for a hash that is returned at once"
+            write(one, put("k1", b"later"))
+            write(one, put("new", b"x"))
+            assert one.state_hash(2, False) is None
+            made = make()
+            write(one, put("k1", b"1"))
+            write(one, delete("new"))
+            assert one.state_hash(3, False) == made
+    assert app.state_hash(4, False) == same.state_hash(4, False)

@@ -1,4 +1,4 @@
-"""Who watches the key-value store learns what changes, also after he was away, and is told if too much has."""
+"""A watch of the key-value store returns changes, continues after an interruption, and reports when it fell behind."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from geraft.watches import changes
 
 
 class Store:
-    """An app as a client sees it."""
+    """An app behind the interface of a client."""
 
     def __init__(self) -> None:
         self.app = KeyValueApp()
@@ -23,7 +23,7 @@ class Store:
             self.app.process_write(command, self.index)
 
 
-def test_what_changes_under_a_prefix_comes() -> None:
+def test_watch_returns_changes_below_the_prefix() -> None:
     store = Store()
     store.write(put("eu/a", b"1"), put("eu/b", b"2"), put("us/a", b"3"))
     found = watch(store, "eu/", timeout_seconds=0.01)
@@ -34,7 +34,7 @@ def test_what_changes_under_a_prefix_comes() -> None:
     assert list(watch(store, "us/", initial=True, timeout_seconds=0.01)) == [("us/a", b"4", False)]
 
 
-def test_it_goes_on_after_an_entry_and_tells_if_it_fell_behind() -> None:
+def test_watch_continues_after_an_entry_or_reports_that_it_fell_behind() -> None:
     store = Store()
     store.write(put("a", b"1"))
     first = watch(store, timeout_seconds=0.01)
@@ -50,7 +50,7 @@ def test_it_goes_on_after_an_entry_and_tells_if_it_fell_behind() -> None:
     assert list(behind) == [("new", b"1", False)]
 
 
-def test_a_state_that_was_restored_remembers_nothing() -> None:
+def test_restored_state_has_no_recorded_changes() -> None:
     store = Store()
     store.write(put("a", b"1"))
     store.app.restore(store.app.snapshot())

@@ -1,4 +1,4 @@
-"""What commands use in place of clocks, random numbers and new ids: the same on every node, and after a restart."""
+"""Log time, random numbers and new ids for commands: the same on every node, and after a restart."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from geraft.objects.app import ObjectApp
 
 
 class Desk(geraft.ReplicatedObject):
-    """Places that are taken for a while, and a book of what happened."""
+    """Places that are reserved for a time, and a list of events."""
 
     def __init__(self) -> None:
         self.taken: dict[str, float] = {}
@@ -56,7 +56,7 @@ class Desk(geraft.ReplicatedObject):
 
 
 class Node:
-    """One node's app, and the part of the log that it was given."""
+    """The app of one node, with its part of the log."""
 
     def __init__(self, app: ObjectApp | None = None) -> None:
         self.app = app or ObjectApp(Desk)
@@ -81,7 +81,7 @@ class Node:
         return self.app.process_read(request)
 
     def replay(self, log: list[Any]) -> None:
-        """Apply what another one was given."""
+        """Return a node that has applied the log of another one."""
         for given in log:
             if isinstance(given, geraft.LogTime):
                 self.log.append(given)
@@ -94,7 +94,7 @@ class Node:
 
 
 def use(node: Node) -> Desk:
-    """A story in which all of the context is used, and commands fail in between."""
+    """Use the whole context, with commands that fail in between."""
     desk = Desk.over(node)
     for second in range(8):
         node.pass_time(second + 0.5)
@@ -106,7 +106,7 @@ def use(node: Node) -> Desk:
     return desk
 
 
-def test_all_nodes_and_a_node_that_starts_again_come_to_the_same() -> None:
+def test_context_values_are_equal_on_all_nodes_and_after_a_restart() -> None:
     first, second = Node(), Node()
     use(first)
     second.replay(first.log)
@@ -120,7 +120,7 @@ def test_all_nodes_and_a_node_that_starts_again_come_to_the_same() -> None:
         assert after.app.snapshot() == first.app.snapshot()
 
 
-def test_what_is_due_expires_before_the_commands_of_the_entry() -> None:
+def test_time_passed_runs_before_the_commands_of_the_entry() -> None:
     node = Node()
     desk = Desk.over(node)
     node.pass_time(1.0)
@@ -136,7 +136,7 @@ def test_what_is_due_expires_before_the_commands_of_the_entry() -> None:
         desk.left("a")
 
 
-def test_ids_differ_also_when_indexes_recur() -> None:
+def test_new_ids_are_unique_after_a_recovery() -> None:
     drawn = []
     for generation in (0, 7):
         node = Node()
@@ -145,11 +145,11 @@ def test_ids_differ_also_when_indexes_recur() -> None:
         drawn += [desk.take("a")[1], desk.take("a")[1], *(one[1] for one in desk.take.many([("a",), ("a",)]))]
     assert len(set(drawn)) == len(drawn) == 8
     assert {len(id) for id in drawn} == {32}
-    with pytest.raises(ReadFailed, match="a query changes nothing"):
+    with pytest.raises(ReadFailed, match="not available in a query"):
         desk.id_of_a_query()
 
 
-def test_time_goes_on_though_time_passed_fails(caplog: pytest.LogCaptureFixture) -> None:
+def test_log_time_advances_when_time_passed_raises(caplog: pytest.LogCaptureFixture) -> None:
     first, second = Node(), Node()
     desk = Desk.over(first)
     first.pass_time(1.0)
@@ -159,16 +159,16 @@ def test_time_goes_on_though_time_passed_fails(caplog: pytest.LogCaptureFixture)
     with caplog.at_level(logging.ERROR):
         first.pass_time(4.0)
     assert "time_passed raised KeyError('broken')" in caplog.text
-    assert desk.left("a") == -2.0  # undone as a whole
+    assert desk.left("a") == -2.0  # all changes of the call are undone
     assert desk.left("c") == 2.0
     with pytest.raises(CommandFailed):
-        desk.fail()  # and made again without it
+        desk.fail()  # the state is restored without this call
     assert desk.left("a") == -2.0
     second.replay(first.log)
     assert first.app.snapshot() == second.app.snapshot()
 
 
-def test_a_plain_object_has_a_time_that_tests_can_move() -> None:
+def test_pass_time_advances_the_time_of_a_plain_object() -> None:
     desk = Desk()
     first, second = desk.take("a", seconds=2.0), desk.take("b", seconds=9.0)
     assert second[0] == first[0] + 1
@@ -185,7 +185,7 @@ def test_a_plain_object_has_a_time_that_tests_can_move() -> None:
     other.context.pass_time(20.0)
     assert (len(other.taken), len(desk.taken)) == (0, 3)
     assert "context" not in " ".join(vars(desk))
-    with pytest.raises(ValueError, match="never goes back"):
+    with pytest.raises(ValueError, match="0 or more"):
         desk.context.pass_time(-1.0)
 
 
@@ -203,7 +203,7 @@ def test_a_log_without_times_begins_the_clock_at_zero() -> None:
     assert Desk.over(node).draw()[2] == datetime.fromtimestamp(0, UTC)
 
 
-def test_what_the_nodes_call_is_no_command() -> None:
+def test_node_hooks_can_not_be_commands() -> None:
     with pytest.raises(ConfigError, match="take its decorator away"):
 
         class Wrong(geraft.ReplicatedObject):

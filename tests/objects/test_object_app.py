@@ -1,4 +1,4 @@
-"""The state of a replicated object on one node: what commands leave behind, and what they do not."""
+"""The state of a replicated object on one node, after successful, refused and failed commands."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from geraft.errors import (
 )
 from geraft.objects import app as app_module
 from geraft.objects.app import ObjectApp
-from geraft.objects.calls import ask_what_is_used, pack_at_once, read_answer, seal_method
+from geraft.objects.calls import pack_batch, pack_version_query, read_answer, seal_method
 from geraft.objects.methods import on_caller
 from geraft.objects.snapshots import items_of, save
 from geraft.objects.values import DEPTH_MAX, ClassMismatch, pack
@@ -50,7 +50,7 @@ class Bank(geraft.ReplicatedObject):
 
     @geraft.command
     def transfer(self, giver: str, taker: str, cents: int) -> None:
-        """Not how it should be written: it changes something before it fails."""
+        """Written wrongly on purpose: it changes the state before it fails."""
         self.history.append(f"{giver} gives {taker} {cents}")
         self.balances[giver] -= cents
         self.balances[taker] += cents
@@ -118,8 +118,8 @@ def test_methods_work_as_on_a_plain_object(alone: Alone) -> None:
             same.deposit("ann", -1)
 
 
-def test_a_method_may_run_where_it_is_called(alone: Alone) -> None:
-    """Over commands and queries, with no state but what it keeps in its own process."""
+def test_on_caller_method_runs_in_the_callers_process(alone: Alone) -> None:
+    """Such a method may call commands and queries, and keeps its own state only in the caller's process."""
 
     class Purse(geraft.ReplicatedObject):
         def __init__(self) -> None:
@@ -149,6 +149,15 @@ def test_a_method_may_run_where_it_is_called(alone: Alone) -> None:
     assert (plain.put_all([1, 2]), plain.peek()) == (3, 3)
 
 
+def test_misspelt_method_gets_a_suggestion(bank: Bank) -> None:
+    with pytest.raises(AttributeError, match=r"^Bank\.depositt: did you mean deposit\?"):
+        bank.depositt("ann", 1)
+    with pytest.raises(AttributeError, match=r"^Bank\.with_option: did you mean with_options\?"):
+        bank.with_option(timeout_seconds=5.0)
+    with pytest.raises(AttributeError, match=r"^Bank\.colour: this object stands"):
+        _ = bank.colour
+
+
 def test_the_same_call_gives_the_same_bytes(alone: Alone, bank: Bank) -> None:
     bank.deposit("ann", 1)
     bank.deposit("ann")
@@ -157,7 +166,7 @@ def test_the_same_call_gives_the_same_bytes(alone: Alone, bank: Bank) -> None:
     assert len(set(alone.requests)) == 1
 
 
-def test_a_command_that_raises_leaves_nothing_behind(bank: Bank, caplog: pytest.LogCaptureFixture) -> None:
+def test_command_that_raises_is_undone(bank: Bank, caplog: pytest.LogCaptureFixture) -> None:
     for number in range(50):
         bank.deposit("ann", 10, note=str(number))
         before = bank.everything()
@@ -167,8 +176,8 @@ def test_a_command_that_raises_leaves_nothing_behind(bank: Bank, caplog: pytest.
     assert "raise geraft.Refused" in caplog.text
 
 
-def test_what_a_careless_refusal_left_behind_is_the_same_on_every_node() -> None:
-    """Also on one whose copy of the state is newer than the refusal, when a later command is undone."""
+def test_changes_before_a_refusal_are_equal_on_every_node() -> None:
+    """That includes a node whose copy of the state is newer than the refusal, when a later command is undone."""
     states = []
     for copies in (True, False):
         alone = Alone()
@@ -186,10 +195,10 @@ def test_what_a_careless_refusal_left_behind_is_the_same_on_every_node() -> None
 
 
 @pytest.mark.parametrize("error", ["disk", "memory"])
-def test_what_may_go_better_next_time_is_for_the_node_to_try_again(alone: Alone, bank: Bank, error: str) -> None:
+def test_local_errors_are_retried_by_the_node(alone: Alone, bank: Bank, error: str) -> None:
     bank.deposit("ann", 10)
     before = bank.everything()
-    for _ in range(3):  # as the node does, with pauses
+    for _ in range(3):  # like the node, which pauses in between
         with pytest.raises((OSError, MemoryError)):
             bank.run_into(error)
     assert bank.deposit("ann", 1) == 11
@@ -198,7 +207,7 @@ def test_what_may_go_better_next_time_is_for_the_node_to_try_again(alone: Alone,
     assert bank.everything() == ({"ann": 11}, before[1])
 
 
-def test_what_can_not_be_undone_now_is_undone_before_anything_else(
+def test_failed_undo_is_repeated_before_the_next_operation(
     alone: Alone, bank: Bank, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bank.deposit("ann", 10)
@@ -217,15 +226,15 @@ def test_what_can_not_be_undone_now_is_undone_before_anything_else(
     assert bank.everything()[1] == []
 
 
-def test_an_answer_that_can_not_be_sent_is_told_as_lost(bank: Bank) -> None:
+def test_unserializable_result_raises_answer_lost(bank: Bank) -> None:
     with pytest.raises(geraft.errors.AnswerLost, match="give_back was applied"):
         bank.give_back()
     assert bank.everything()[1] == ["x"]
 
 
 @pytest.mark.parametrize("plain", [True, False])
-def test_of_many_calls_each_has_its_outcome(bank: Bank, plain: bool) -> None:
-    if plain:  # a test of a user's comes to the same
+def test_many_returns_the_outcome_of_each_call(bank: Bank, plain: bool) -> None:
+    if plain:  # a plain object in a user's test gives the same result
         bank = Bank()
     with pytest.raises(PartlyApplied, match="1 of 3 calls") as raised:
         bank.deposit.many([("ann", 1), ("ann", -1), ("ann", 2)])
@@ -241,8 +250,8 @@ def test_of_many_calls_each_has_its_outcome(bank: Bank, plain: bool) -> None:
     assert bank.deposit.many([]) == []
 
 
-def test_the_end_of_a_with_block_waits_for_calls_for_later() -> None:
-    """Nobody has to ask what came of them: they were lost without a word when the node ended with the block."""
+def test_end_of_a_with_block_waits_for_background_calls() -> None:
+    """Their results need not be requested. Otherwise the calls would be lost when the block ends the node."""
     begins = threading.Event()
 
     class Slow(Alone):
@@ -257,7 +266,7 @@ def test_the_end_of_a_with_block_waits_for_calls_for_later() -> None:
     assert all(later.done for later in laters)
 
 
-def test_calls_for_later_do_not_fail_with_one_another(bank: Bank) -> None:
+def test_background_calls_fail_independently(bank: Bank) -> None:
     bank.deposit("ann", 100)
     laters = [bank.transfer.later("ann", "ann" if number % 3 else "nobody", 1) for number in range(30)]
     for number, later in enumerate(laters):
@@ -281,7 +290,7 @@ def test_calls_for_later_do_not_fail_with_one_another(bank: Bank) -> None:
         (lambda bank: bank.deposit(deep(100)), "stand within one another"),
     ],
 )
-def test_what_can_not_be_sent_is_refused_where_it_is_called(
+def test_unserializable_argument_is_refused_at_the_call(
     alone: Alone, bank: Bank, call: Callable[[Any], object], says: str
 ) -> None:
     with pytest.raises(ArgumentRefused, match=says) as raised:
@@ -297,7 +306,7 @@ def deep(depth: int) -> list[Any]:
     return value
 
 
-def test_the_object_in_hand_has_no_state(bank: Bank) -> None:
+def test_stand_in_has_no_state(bank: Bank) -> None:
     assert isinstance(bank, Bank)
     assert bank.LIMIT == 1000
     for wrong in (lambda: bank.balances, lambda: setattr(bank, "balances", {}), lambda: bank.unheard_of):
@@ -305,7 +314,7 @@ def test_the_object_in_hand_has_no_state(bank: Bank) -> None:
             wrong()
 
 
-def test_the_object_in_hand_can_be_printed_and_compared_though_the_class_does_it_by_the_state() -> None:
+def test_stand_in_has_its_own_repr_and_comparison() -> None:
     @dataclass
     class Shop(geraft.ReplicatedObject):
         items: dict[str, int] = field(default_factory=dict)
@@ -329,7 +338,7 @@ def test_the_object_in_hand_can_be_printed_and_compared_though_the_class_does_it
 
 
 def outcome(app: ObjectApp, request: bytes) -> str:
-    """Whatever it is, the entry must be done with it: an exception would hold up the node for good."""
+    """Return the result of applying these bytes. An exception would stop the node at this entry."""
     try:
         return app.process_write(request, 1).hex()
     except Refused as refused:
@@ -339,7 +348,7 @@ def outcome(app: ObjectApp, request: bytes) -> str:
 @pytest.mark.slow
 @given(st.lists(st.binary(max_size=60), max_size=5), st.data())
 @settings(max_examples=300)
-def test_no_entry_holds_up_the_node(garbage: list[bytes], data: st.DataObject) -> None:
+def test_invalid_entries_do_not_block_the_node(garbage: list[bytes], data: st.DataObject) -> None:
     alone = Alone()
     bank = Bank.over(alone)
     bank.deposit("ann", 500, note="a note")
@@ -351,13 +360,13 @@ def test_no_entry_holds_up_the_node(garbage: list[bytes], data: st.DataObject) -
         garbage.append(bytes(changed))
     one, other = ObjectApp(Bank), ObjectApp(Bank)
     for entry in garbage:
-        for request in (entry, pack_at_once([entry, entry])):
+        for request in (entry, pack_batch([entry, entry])):
             assert outcome(one, request) == outcome(other, request)
     assert one.snapshot() == other.snapshot()
 
 
-def test_what_no_state_could_hold_is_refused_on_the_nodes_as_well() -> None:
-    """Who writes bytes of his own is not stopped where he calls."""
+def test_nodes_refuse_arguments_nested_too_deeply() -> None:
+    """The caller's side checks this too, but a client may send bytes of its own."""
     deep: Any = "a note"
     for _ in range(DEPTH_MAX + 1):
         deep = [deep]
@@ -368,7 +377,7 @@ def test_what_no_state_could_hold_is_refused_on_the_nodes_as_well() -> None:
     assert app.snapshot() == before
 
 
-def test_a_call_for_another_class_is_refused(alone: Alone, caplog: pytest.LogCaptureFixture) -> None:
+def test_call_of_another_class_is_refused(alone: Alone, caplog: pytest.LogCaptureFixture) -> None:
     class Shop(geraft.ReplicatedObject):
         @geraft.command
         def sell(self, what: str) -> None: ...
@@ -386,7 +395,7 @@ def test_a_call_for_another_class_is_refused(alone: Alone, caplog: pytest.LogCap
 
     of_before = Alone(Shop)
     Shop.over(of_before).sell("bread")
-    for _ in range(2):  # it stands in the log, as the class had that name, or as this is another directory
+    for _ in range(2):  # the entry has an earlier name of the class, or the directory belongs to another app
         with pytest.raises(Refused, match="it is for a Shop"):
             alone.app.process_write(of_before.requests[0], 1)
     (told,) = caplog.messages
@@ -394,7 +403,7 @@ def test_a_call_for_another_class_is_refused(alone: Alone, caplog: pytest.LogCap
 
 
 @pytest.mark.parametrize("answer", [b"", b"5", b"\x00\x05", b"\x00\x90", b"\x07\x92\xa1a\x00"])
-def test_another_app_is_told_nothing(answer: bytes) -> None:
+def test_stand_in_refuses_a_cluster_with_another_app(answer: bytes) -> None:
     class Other(Alone):
         def read(self, request: bytes, consistency: str = "linearizable", timeout_seconds: float = 5.0) -> bytes:
             return answer
@@ -454,7 +463,7 @@ def test_attributes_come_and_go_with_the_class_and_with_commands() -> None:
         ObjectApp(Bank).restore(old.app.snapshot())
 
 
-def test_own_methods_make_the_snapshot_if_there_are_some() -> None:
+def test_class_can_define_its_own_snapshot_methods() -> None:
     class Own(geraft.ReplicatedObject):
         def __init__(self) -> None:
             self.lock = object()
@@ -485,7 +494,7 @@ def test_own_methods_make_the_snapshot_if_there_are_some() -> None:
 @pytest.mark.parametrize(
     ("value", "says"), [(object(), "attribute value: a value"), ({"x": [bytearray(b"x")]}, "would become bytes")]
 )
-def test_a_state_that_can_not_be_kept_is_told_at_the_start(value: Any, says: str) -> None:
+def test_unserializable_initial_state_is_refused(value: Any, says: str) -> None:
     class Wrong(geraft.ReplicatedObject):
         def __init__(self) -> None:
             self.value = value
@@ -494,7 +503,7 @@ def test_a_state_that_can_not_be_kept_is_told_at_the_start(value: Any, says: str
         ObjectApp(Wrong)
 
 
-def test_a_state_that_can_not_be_kept_any_more_is_told_at_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_unserializable_state_is_logged_at_once(caplog: pytest.LogCaptureFixture) -> None:
     class Later(geraft.ReplicatedObject):
         @geraft.command
         def begin(self) -> None:
@@ -505,7 +514,7 @@ def test_a_state_that_can_not_be_kept_any_more_is_told_at_once(caplog: pytest.Lo
     assert "the attribute thread: a value of the type object can't be sent or kept" in caplog.text
 
 
-def test_how_often_the_state_is_written_follows_its_size(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_is_copied_less_often_as_it_grows(monkeypatch: pytest.MonkeyPatch) -> None:
     written = []
 
     def counted(*arguments: Any) -> bytes:
@@ -519,7 +528,7 @@ def test_how_often_the_state_is_written_follows_its_size(monkeypatch: pytest.Mon
     assert sum(written) < 3 * 5000 * 300
 
 
-def test_a_parameter_that_came_with_a_default() -> None:
+def test_parameter_added_with_a_default_is_compatible() -> None:
     class Old(geraft.ReplicatedObject, name="Shop"):
         def __init__(self) -> None:
             self.sold: list[Any] = []
@@ -568,13 +577,13 @@ def test_a_parameter_that_came_with_a_default() -> None:
     with pytest.raises(ReadFailed, match="2 arguments, and the Shop of this node takes 1"):
         newer.count("bread", 2)
     assert len(old.requests) == written
-    for entry in (new.requests[1], pack_at_once([old.requests[0], new.requests[1]])):
-        with pytest.raises(ClassMismatch):  # of calls made at once all wait, or none
+    for entry in (new.requests[1], pack_batch([old.requests[0], new.requests[1]])):
+        with pytest.raises(ClassMismatch):  # calls sent together all wait, or none does
             old.apply(entry)
     assert vars(old.app._state) == {"sold": ["salt", *["bread"] * 5]}
 
 
-def test_the_newest_version_that_was_used_is_known_after_a_snapshot_and_after_a_failure() -> None:
+def test_newest_version_used_survives_snapshots_and_undone_commands() -> None:
     class Shop(geraft.ReplicatedObject):
         def __init__(self) -> None:
             self.sold: list[str] = []
@@ -588,7 +597,7 @@ def test_the_newest_version_that_was_used_is_known_after_a_snapshot_and_after_a_
             self.sold.append(what)
 
     def used(cluster: Alone) -> int:
-        found: int = read_answer(cluster.read(ask_what_is_used("sell")))
+        found: int = read_answer(cluster.read(pack_version_query("sell")))
         return found
 
     alone = Alone(Shop)
@@ -606,7 +615,7 @@ def test_the_newest_version_that_was_used_is_known_after_a_snapshot_and_after_a_
 # Classes -------------------------------------------------------------------------------------------------------------
 
 
-def test_classes_that_can_not_work_are_refused_where_they_are_declared() -> None:
+def test_invalid_classes_are_refused_at_their_definition() -> None:
     def declare(attributes: dict[str, Any], *bases: type) -> None:
         type("Wrong", bases or (geraft.ReplicatedObject,), attributes)
 
@@ -641,7 +650,7 @@ def test_classes_that_can_not_work_are_refused_where_they_are_declared() -> None
         Bank.over(7)  # type: ignore[arg-type]
 
 
-def test_a_class_may_build_on_another() -> None:
+def test_replicated_class_can_inherit_from_another() -> None:
     class Strict(Bank):
         @geraft.command
         def deposit(self, account: str, cents: int = 1, *, note: str = "") -> int:

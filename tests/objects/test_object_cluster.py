@@ -40,7 +40,7 @@ class Bank(geraft.ReplicatedObject):
     @geraft.command
     def transfer(self, giver: str, taker: str, cents: int) -> None:
         self.balances[giver] -= cents
-        time.sleep(0)  # others get their turn
+        time.sleep(0)  # other greenlets run
         self.balances[taker] += cents
 
     @geraft.query
@@ -52,7 +52,7 @@ class Bank(geraft.ReplicatedObject):
         return self.balances
 
 
-def test_what_belongs_to_this_process_says_how_another_one_and_its_end_are_had(tmp_path: Path) -> None:
+def test_stand_in_explains_copying_and_closing(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     with geraft.open(tmp_path, Bank, id="n1", members={"n1": address}) as bank, Client(address) as client:
         for held in (bank, bank.node, bank.node.raft_node, client, Bank.over(client)):
@@ -63,7 +63,7 @@ def test_what_belongs_to_this_process_says_how_another_one_and_its_end_are_had(t
             bank.close()  # type: ignore[attr-defined]
 
 
-def test_of_many_first_calls_at_once_one_asks_the_members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_first_calls_ask_the_members_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[bytes] = []
     ask = geraft.RaftNode.read_everywhere
 
@@ -108,8 +108,9 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.essential
 @pytest.mark.slow
-def test_all_ways_to_the_object_are_alike(cluster: Cluster) -> None:
+def test_object_behaves_alike_through_node_and_client(cluster: Cluster) -> None:
     leader = cluster.leader
     follower = next(id for id in IDS if id != leader)
     with Client(list(cluster.members.values()), timeout_seconds=30.0) as client:
@@ -154,7 +155,7 @@ def test_all_ways_to_the_object_are_alike(cluster: Cluster) -> None:
         ]
 
 
-def test_the_object_goes_on_from_its_snapshot(tmp_path: Path) -> None:
+def test_object_is_restored_from_its_snapshot(tmp_path: Path) -> None:
     members = {"n1": free_addresses(1)[0]}
     expected = {}
     with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:
@@ -174,7 +175,7 @@ def test_the_object_goes_on_from_its_snapshot(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_threads_need_no_locks(tmp_path: Path) -> None:
-    """Nobody sees a transfer half done."""
+    """No caller sees an incomplete transfer."""
     with geraft.open(tmp_path, Bank, id="n1", members={"n1": free_addresses(1)[0]}) as opened:
         bank = opened.with_options(timeout_seconds=30.0)
         bank.deposit.many([(f"account {number}", 100) for number in range(500)])
@@ -193,7 +194,7 @@ def test_threads_need_no_locks(tmp_path: Path) -> None:
 
 
 class NewBank(Bank, name="Bank"):
-    """The next release: a deposit tells its currency. What was written before is still understood."""
+    """The next version: a deposit has a currency. Earlier entries are still understood."""
 
     @geraft.command(version=2)
     def deposit(self, account: str, cents: int, currency: str = "EUR") -> int:
@@ -225,7 +226,7 @@ def lead(node: geraft.RaftNode, id: str) -> None:
 
 @contextmanager
 def deposits_all_the_time(cluster: Cluster) -> Iterator[None]:
-    """By a caller with the older class, who must not notice that the nodes get a newer one."""
+    """Deposit continuously with the older class, which must not fail while the nodes get a newer one."""
     ending = threading.Event()
     made: list[int] = []
 
@@ -244,10 +245,9 @@ def deposits_all_the_time(cluster: Cluster) -> Iterator[None]:
     assert made == list(range(1, len(made) + 1)) and len(made) > 10
 
 
+@pytest.mark.essential
 @pytest.mark.slow
-def test_the_nodes_get_a_newer_class_one_after_the_other_under_load(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rolling_upgrade_to_a_newer_class_under_load(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     with deposits_all_the_time(cluster):
         get_a_newer_class(cluster, monkeypatch)
 
@@ -273,7 +273,8 @@ def get_a_newer_class(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None
     index = newer.deposit.commit("ann", 0)
     assert cluster.banks[old].wait_until_applied(index) >= index, "who lacks a parameter that nobody gives goes on"
 
-    # A new command has no older version, so only the leader is asked: a node that lacks it waits for the newer class.
+    # A new command has no older version, so only the leader is used: a node without the command waits for the newer
+    # class.
     lead(newer.node, old)
     with pytest.raises(Refused, match=r"nothing was written: .*'close_account' .* the Bank of this node has none"):
         newer.close_account("ann")
@@ -297,7 +298,7 @@ def get_a_newer_class(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None
         assert NewBank.over(client).deposit("bob", 3) == 3, "once it was used nobody goes back, whoever is down"
 
 
-def test_a_node_of_ones_own_making_takes_the_object_too(tmp_path: Path) -> None:
+def test_raft_node_runs_a_replicated_object(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     with geraft.RaftHost(address) as host:
         app = geraft.to_raft_app(ObjectApp(Bank))
@@ -307,12 +308,12 @@ def test_a_node_of_ones_own_making_takes_the_object_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_later_ends_also_without_a_cluster(tmp_path: Path) -> None:
+def test_background_call_ends_without_a_cluster(tmp_path: Path) -> None:
     members = dict(zip(IDS, free_addresses(3), strict=True))
     with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:
         hurried = bank.with_options(timeout_seconds=0.5)
         laters = [hurried.deposit.later("ann", 1) for _ in range(3)]
-        with pytest.raises(OutcomeUnknown, match="ask again"):
+        with pytest.raises(OutcomeUnknown, match="call get"):
             laters[0].get(0.01)
         for later in laters:
             with pytest.raises(geraft.errors.GeraftError):
@@ -351,7 +352,7 @@ with geraft.open(tempfile.mkdtemp(), Slow, id="n1", members={"n1": free_addresse
 
 
 @pytest.mark.slow
-def test_in_a_patched_process_methods_may_switch() -> None:
+def test_methods_may_switch_greenlets_in_a_patched_process() -> None:
     done = subprocess.run(
         [sys.executable, "-c", PATCHED],
         env={"PYTHONPATH": str(ROOT)},

@@ -1,4 +1,4 @@
-"""mypy --strict sees the methods of a user's class as they are declared, whatever way leads to the object."""
+"""mypy --strict knows the methods of a user's class with their signatures, for every way to open the object."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ NAMES = [*geraft.__all__, "errors.NotLeader", "signals.leader_changed", "kv.put"
 
 @pytest.fixture(scope="module")
 def told(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """What mypy says of a user's files, of all at once, as it reads all of geraft for them."""
+    """Output of mypy for the files of a user, checked together because mypy reads all of geraft for them."""
     directory = tmp_path_factory.mktemp("project")
     (directory / "bank.py").write_text(USER)
     (directory / "names.py").write_text("import geraft\n" + "".join(f"reveal_type(geraft.{name})\n" for name in NAMES))
@@ -137,7 +137,7 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.mark.slow
-def test_a_type_checker_knows_each_name_and_no_other(told: str) -> None:
+def test_type_checker_knows_exactly_the_existing_names(told: str) -> None:
     lines = [line.partition("names.py:")[2] for line in told.splitlines() if line.startswith("names.py:")]
     assert len([line for line in lines if "Revealed type" in line and line.split('"')[1] != "Any"]) == len(NAMES) - 1
     (error,) = [line for line in lines if ": error: " in line]
@@ -145,11 +145,11 @@ def test_a_type_checker_knows_each_name_and_no_other(told: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_users_project_is_checked_with_the_methods_own_signatures(told: str) -> None:
+def test_type_checker_uses_the_signatures_of_the_methods(told: str) -> None:
     said: dict[int, str] = {}
     for line in told.splitlines():
         found = re.match(r"bank\.py:(\d+): (?:error|note): (.*)", line)
-        if found:  # of geraft itself mypy says more here than to a user, who has it installed
+        if found:  # messages about geraft itself, which mypy does not show for an installed package
             said[int(found[1])] = said.get(int(found[1]), "") + found[2]
     for number, line in enumerate(USER.splitlines(), start=1):
         code, _, expected = line.partition("  # ")

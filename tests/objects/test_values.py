@@ -1,4 +1,4 @@
-"""Values of replicated objects as bytes: they come back as they were, the same everywhere, and no bytes do harm."""
+"""Encoding of the values of replicated objects: values are restored unchanged, and no bytes do harm."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from geraft.objects import registry, values
 from geraft.objects.values import (
     ClassMismatch,
     Malformed,
-    Unfit,
+    Unserializable,
     is_too_deep,
     may_be_deep,
     pack,
@@ -112,7 +112,7 @@ anything = st.recursive(
 
 
 def types_in(value: Any) -> Any:
-    """The value with the types of all its parts: 1 and True and 1.0 are equal, and not the same."""
+    """Return the value with the types of all its parts, as 1, True and 1.0 are equal."""
     parts = value.items() if isinstance(value, dict) else values.parts_of(value)
     inner = [types_in(part) for part in parts]
     return type(value), sorted(inner, key=repr) if isinstance(value, set | frozenset) else inner
@@ -120,7 +120,7 @@ def types_in(value: Any) -> Any:
 
 @given(anything)
 @pytest.mark.slow
-def test_values_come_back_as_they_were(value: Any) -> None:
+def test_values_are_restored_unchanged(value: Any) -> None:
     packed = pack(value)
     again = unpack(packed)
     assert again == value
@@ -128,7 +128,7 @@ def test_values_come_back_as_they_were(value: Any) -> None:
     assert pack(again) == packed
 
 
-def test_a_moment_keeps_its_distance_to_utc_and_not_the_name_of_its_zone() -> None:
+def test_datetime_keeps_its_utc_offset_without_the_zone_name() -> None:
     moment = datetime(2026, 7, 1, 12, tzinfo=ZoneInfo("Europe/Berlin"))
     again = unpack(pack(moment))
     assert again == moment
@@ -139,12 +139,13 @@ def test_a_moment_keeps_its_distance_to_utc_and_not_the_name_of_its_zone() -> No
 
 @pytest.mark.slow
 @given(st.lists(st.one_of(st.none(), st.booleans(), st.integers(), st.floats(), st.text(), st.binary())))
-def test_the_short_way_for_plain_values_gives_the_same_bytes(plain: list[Any]) -> None:
+def test_pack_plain_gives_the_same_bytes_as_pack(plain: list[Any]) -> None:
     assert pack_plain(plain) == pack(plain)
 
 
-def test_who_packs_is_not_disturbed_by_what_runs_meanwhile() -> None:
-    """What can't be written raises in the midst of it, and with the exception Python may look for garbage."""
+def test_packing_is_safe_during_garbage_collection() -> None:
+    """A value without an encoding raises in the middle of the packing, and the exception may start a garbage
+    collection."""
     packed: list[bytes] = []
 
     class Garbage:
@@ -229,9 +230,9 @@ HIMSELF.append(HIMSELF)
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_what_does_not_fit_is_refused_with_what_to_do(value: Any, says: str) -> None:
+def test_unserializable_value_is_refused_with_advice(value: Any, says: str) -> None:
     for whole in (value, [value], {"key": (1, value)}):
-        with pytest.raises(Unfit, match=says):
+        with pytest.raises(Unserializable, match=says):
             pack(whole)
     assert unpack(pack({"still": "well"})) == {"still": "well"}
 
@@ -244,22 +245,22 @@ def nested(depth: int, around: Any) -> Any:
 
 
 @pytest.mark.parametrize("around", [lambda v: [v], lambda v: {1: v}, lambda v: (v,)], ids=["list", "dict", "tuple"])
-def test_how_deep_a_value_is_does_not_depend_on_its_size(around: Any) -> None:
+def test_nesting_depth_is_independent_of_size(around: Any) -> None:
     flat = [[number] for number in range(500)]
     assert may_be_deep(pack(flat)) and not is_too_deep(flat)
     shallow = nested(30, around)
     assert not may_be_deep(pack(shallow)) and not is_too_deep(shallow)
-    with pytest.raises(Unfit):
+    with pytest.raises(Unserializable):
         deep = nested(values.DEPTH_MAX + 5, around)
         if may_be_deep(pack(deep)) and is_too_deep(deep):
-            raise Unfit
+            raise Unserializable
 
 
 # Hostile bytes -------------------------------------------------------------------------------------------------------
 
 
 def reads_or_refuses(packed: bytes) -> None:
-    """Nothing but a value or Malformed; and a value that can be kept."""
+    """Check that the result is a value that can be stored, or the error Malformed."""
     try:
         value = unpack(packed)
     except Malformed:
@@ -267,7 +268,7 @@ def reads_or_refuses(packed: bytes) -> None:
     if not (may_be_deep(packed) and is_too_deep(value)):
         try:
             pack(value)
-        except Unfit as error:
+        except Unserializable as error:
             assert "surrogates" not in str(error)
 
 
@@ -275,21 +276,21 @@ def reads_or_refuses(packed: bytes) -> None:
 @example(b"\x91" * 2000 + b"\x01")
 @example(b"\xdd\xff\xff\xff\xff")
 @example(b"\xc9\xff\xff\xff\xff\x10")
-@example(b"\xd6\xff\x00\x00\x00\x01")  # a timestamp of MessagePack's own
+@example(b"\xd6\xff\x00\x00\x00\x01")  # a timestamp type of MessagePack itself
 @example(b"\x81\x90\x01")  # a list as a key
 @example(b"\xc7\x03\x06nan")
 @example(b"\xc7\x04\x061_00")
 @settings(max_examples=500)
 @pytest.mark.slow
-def test_no_bytes_do_harm(packed: bytes) -> None:
+def test_random_bytes_are_decoded_or_refused(packed: bytes) -> None:
     reads_or_refuses(packed)
 
 
 @pytest.mark.slow
 @given(anything, st.data())
 @settings(max_examples=500)
-def test_almost_right_bytes_do_no_harm(value: Any, data: st.DataObject) -> None:
-    """Never ClassMismatch either, for which a node would wait: names carry a checksum."""
+def test_mutated_bytes_are_decoded_or_refused(value: Any, data: st.DataObject) -> None:
+    """ClassMismatch is not allowed either, as a node would wait for a newer class: names have a checksum."""
     packed = bytearray(pack(value))
     for _ in range(data.draw(st.integers(1, 3))):
         packed[data.draw(st.integers(0, len(packed) - 1))] = data.draw(st.integers(0, 255))
@@ -297,7 +298,7 @@ def test_almost_right_bytes_do_no_harm(value: Any, data: st.DataObject) -> None:
     reads_or_refuses(bytes(packed[: data.draw(st.integers(0, len(packed)))]))
 
 
-def test_extensions_within_one_another_end_somewhere() -> None:
+def test_nesting_of_extensions_is_limited() -> None:
     packed = b"\x01"
     for _ in range(500):
         packed = b"\xc9" + (len(packed) + 1).to_bytes(4, "big") + b"\x10\x91" + packed
@@ -309,14 +310,14 @@ def test_extensions_within_one_another_end_somewhere() -> None:
 
 
 def forget(name: str) -> None:
-    """As in a process that never loaded the module."""
+    """Remove the class, as in a process that has not loaded its module."""
     kind = registry.by_name.pop(name).kind
     registry.by_kind.pop(kind)
     values._members.clear()
     values._makers.clear()
 
 
-def test_a_class_that_is_not_registered_here_is_told_from_bytes_that_mean_nothing() -> None:
+def test_unregistered_class_is_distinguished_from_corrupt_bytes() -> None:
     @register_type(name="passing")
     class Passing(Enum):
         ONE = 1
@@ -334,7 +335,7 @@ def test_a_class_that_is_not_registered_here_is_told_from_bytes_that_mean_nothin
             unpack(packed)
 
 
-def test_fields_that_came_and_went() -> None:
+def test_dataclass_fields_can_be_added_and_removed() -> None:
     @register_type(name="person")
     @dataclass
     class Person:
@@ -368,7 +369,7 @@ def test_fields_that_came_and_went() -> None:
         unpack(old)
 
 
-def test_a_name_is_for_one_class() -> None:
+def test_registered_name_belongs_to_one_class() -> None:
     @dataclass
     class Another:
         x: int

@@ -1,4 +1,4 @@
-"""A numbered write is applied once and keeps its first answer; what is kept and what expires, the log alone decides."""
+"""SessionTable: a numbered write is applied once and keeps its first answer. The log alone decides what expires."""
 
 from __future__ import annotations
 
@@ -20,16 +20,31 @@ from geraft.errors import (
 )
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import BadRecord, encode_session_write
-from geraft.replicated.sessions import Answer, Limits, SessionTable, closing, commands_applied, expiring_all, opening
+from geraft.replicated.sessions import (
+    SessionAnswer,
+    SessionLimits,
+    SessionTable,
+    close_session_command,
+    commands_for_app,
+    expire_sessions_command,
+    feed_mark_command,
+    open_session_command,
+)
 
-DEFAULT = Limits()
+DEFAULT = SessionLimits()
+
+
+def new_table(feature_level: int = 1) -> SessionTable:
+    table = SessionTable()
+    table.feature_level = feature_level
+    return table
 
 
 class Log:
-    """A table with its app, which answers each command with how many it was given before."""
+    """A table with its app, which answers each command with the number of times it was given before."""
 
-    def __init__(self, limits: Limits = DEFAULT) -> None:
-        self.table = SessionTable()
+    def __init__(self, limits: SessionLimits = DEFAULT) -> None:
+        self.table = new_table()
         self.limits = limits
         self.index = 10
         self.given: list[tuple[bytes, int]] = []
@@ -38,50 +53,52 @@ class Log:
         self.given.append((command, index))
         return b"%s %d" % (command, len(self.given))
 
-    def put(self, command: bytes) -> Answer | GeraftError:
+    def put(self, command: bytes) -> SessionAnswer | GeraftError:
         self.index += 1
         return self.table.apply(self.index, command, self.write_app)
 
     def open(self) -> int:
-        answer = self.put(opening(self.limits))
-        assert isinstance(answer, Answer)
+        answer = self.put(open_session_command(self.limits))
+        assert isinstance(answer, SessionAnswer)
         return answer.index
 
-    def write(self, session: int, number: int, answered_below: int = 1, command: bytes = b"c") -> Answer | GeraftError:
+    def write(
+        self, session: int, number: int, answered_below: int = 1, command: bytes = b"c"
+    ) -> SessionAnswer | GeraftError:
         return self.put(encode_session_write(session, number, answered_below, command))
 
 
-def test_a_session_has_the_name_that_the_entry_gives_it_and_no_other_can_take_it() -> None:
+def test_session_name_comes_from_its_entry_and_is_unique() -> None:
     log = Log()
-    opened = log.put(opening(DEFAULT, name=2**64 - 1))
-    assert isinstance(opened, Answer) and opened.reply is not None
+    opened = log.put(open_session_command(DEFAULT, name=2**64 - 1))
+    assert isinstance(opened, SessionAnswer) and opened.reply is not None
     assert pb.OpenSessionRep.FromString(opened.reply) == pb.OpenSessionRep(session=2**64 - 1, index=11)
     log.write(2**64 - 1, 1)
-    assert isinstance(log.put(opening(DEFAULT, name=2**64 - 1)), ProposalDropped)
-    assert log.write(2**64 - 1, 1) == Answer(12, b"c 1"), "what is known of its writes stays"
+    assert isinstance(log.put(open_session_command(DEFAULT, name=2**64 - 1)), ProposalDropped)
+    assert log.write(2**64 - 1, 1) == SessionAnswer(12, b"c 1"), "what is known of its writes stays"
     assert len(log.table) == 1 and len(log.given) == 1
 
 
-def test_an_entry_without_a_name_names_the_session_by_its_index() -> None:
+def test_session_without_a_name_is_named_by_its_index() -> None:
     log = Log()
     assert [log.open(), log.open()] == [11, 12]
 
 
-def test_every_session_expires_where_another_cluster_begins() -> None:
+def test_all_sessions_expire_when_a_new_cluster_begins() -> None:
     log = Log()
     old = [log.open(), log.open()]
-    log.put(expiring_all())
+    log.put(expire_sessions_command())
     assert all(isinstance(log.write(session, 1), SessionExpired) for session in old)
-    assert isinstance(log.write(log.open(), 1), Answer)
+    assert isinstance(log.write(log.open(), 1), SessionAnswer)
 
 
-def test_a_repeated_write_is_not_applied_again_and_gets_its_first_answer() -> None:
+def test_repeated_write_is_applied_once_and_gets_its_first_answer() -> None:
     log = Log()
     session, other = log.open(), log.open()
     first = log.write(session, 1, command=b"a")
-    assert first == Answer(13, b"a 1")
-    assert log.write(other, 1, command=b"b") == Answer(14, b"b 2")  # numbers are those of a session
-    assert log.write(session, 2, command=b"c") == Answer(15, b"c 3")
+    assert first == SessionAnswer(13, b"a 1")
+    assert log.write(other, 1, command=b"b") == SessionAnswer(14, b"b 2")  # write numbers count within a session
+    assert log.write(session, 2, command=b"c") == SessionAnswer(15, b"c 3")
     assert [log.write(session, 1, command=b"a") for _ in range(3)] == [first] * 3
     assert log.given == [(b"a", 13), (b"b", 14), (b"c", 15)]
 
@@ -94,90 +111,93 @@ def test_writes_of_one_session_may_arrive_in_any_order() -> None:
     assert len(log.given) == 4
 
 
-def test_acknowledged_answers_are_forgotten_and_their_writes_never_applied_again() -> None:
+def test_acknowledged_answers_are_deleted_and_their_writes_never_applied_again() -> None:
     log = Log()
     session = log.open()
     kept = [log.write(session, number) for number in range(1, 6)]
-    assert log.write(session, 6, answered_below=4) == Answer(17, b"c 6")
+    assert log.write(session, 6, answered_below=4) == SessionAnswer(17, b"c 6")
     for number in (1, 2, 3):
         assert isinstance(log.write(session, number), Rejected)
     assert [log.write(session, number) for number in (4, 5)] == kept[3:]
-    assert isinstance(log.write(session, 10**15, answered_below=10**15), Answer)  # far ahead, in no time
+    assert isinstance(log.write(session, 10**15, answered_below=10**15), SessionAnswer)  # far ahead, and yet fast
     assert isinstance(log.write(session, 5), Rejected)
     assert len(log.given) == 7
     assert len(log.table.encode()) < 100
 
 
-def test_an_acknowledgement_never_goes_back() -> None:
+def test_acknowledged_number_never_decreases() -> None:
     log = Log()
     session = log.open()
     log.write(session, 5, answered_below=5)
     assert isinstance(log.write(session, 4, answered_below=1), Rejected)
 
 
-def test_writes_too_far_ahead_of_the_lowest_unanswered_one_are_refused_and_taken_later() -> None:
-    log = Log(Limits(writes_max=3))
+def test_writes_too_far_ahead_are_rejected_and_accepted_later() -> None:
+    log = Log(SessionLimits(writes_max=3))
     session = log.open()
     for number in (1, 2, 3):
-        assert isinstance(log.write(session, number), Answer)
+        assert isinstance(log.write(session, number), SessionAnswer)
     assert isinstance(log.write(session, 4), ProposalDropped)
-    assert isinstance(log.write(session, 4, answered_below=2), Answer)
+    assert isinstance(log.write(session, 4, answered_below=2), SessionAnswer)
     assert len(log.given) == 4
 
 
-def test_an_answer_without_room_is_not_kept_but_its_write_stays_known() -> None:
-    log = Log(Limits(answer_bytes_max=7))
+def test_answer_beyond_the_limit_is_not_stored_but_its_write_is_recorded() -> None:
+    log = Log(SessionLimits(answer_bytes_max=7))
     session = log.open()
-    assert log.write(session, 1) == Answer(12, b"c 1")  # three bytes
-    assert log.write(session, 2, command=b"large") == Answer(13, b"large 2")  # seven more
-    assert log.write(session, 3) == Answer(14, b"c 3")
-    assert log.write(session, 2, command=b"large") == Answer(13, None)
-    assert log.write(session, 3) == Answer(14, b"c 3")
-    assert log.write(session, 4, answered_below=4, command=b"la 4 b") == Answer(17, b"la 4 b 4")  # more than all
-    assert log.write(session, 5, answered_below=5, command=b"cde") == Answer(18, b"cde 5")  # what was kept made room
-    assert log.write(session, 5, answered_below=5) == Answer(18, b"cde 5")
+    assert log.write(session, 1) == SessionAnswer(12, b"c 1")  # three bytes
+    assert log.write(session, 2, command=b"large") == SessionAnswer(13, b"large 2")  # seven more
+    assert log.write(session, 3) == SessionAnswer(14, b"c 3")
+    assert log.write(session, 2, command=b"large") == SessionAnswer(13, None)
+    assert log.write(session, 3) == SessionAnswer(14, b"c 3")
+    # More than the limit.
+    assert log.write(session, 4, answered_below=4, command=b"la 4 b") == SessionAnswer(17, b"la 4 b 4")
+    assert log.write(session, 5, answered_below=5, command=b"cde") == SessionAnswer(
+        18, b"cde 5"
+    )  # the earlier answers made room
+    assert log.write(session, 5, answered_below=5) == SessionAnswer(18, b"cde 5")
     assert len(log.given) == 5
 
 
-def test_an_answer_that_is_lost_stays_lost_and_its_write_is_not_applied_again() -> None:
+def test_lost_answer_stays_lost_and_its_write_is_not_repeated() -> None:
     log = Log()
     session = log.open()
     write = encode_session_write(session, 1, 1, b"c")
-    assert log.table.apply(50, write, lambda command, index: AnswerLost("no bytes")) == Answer(50, None)
-    assert log.put(write) == Answer(50, None)
+    assert log.table.apply(50, write, lambda command, index: AnswerLost("no bytes")) == SessionAnswer(50, None)
+    assert log.put(write) == SessionAnswer(50, None)
     assert not log.given
 
 
-def test_a_refusal_is_remembered_like_an_answer() -> None:
-    log = Log(Limits(answer_bytes_max=10))
+def test_refusal_is_stored_like_an_answer() -> None:
+    log = Log(SessionLimits(answer_bytes_max=10))
     session = log.open()
     write = encode_session_write(session, 1, 1, b"c")
-    refused = Answer(50, None, "too poor")
+    refused = SessionAnswer(50, None, "too poor")
     assert log.table.apply(50, write, lambda command, index: Refused("too poor")) == refused
     assert log.put(write) == refused
     log.table = SessionTable.decode(log.table.encode())
     assert log.put(write) == refused
-    assert log.write(session, 2) == Answer(14, b"c 1")
-    assert log.write(session, 2) == Answer(14, None), "the refusal takes room like an answer"
+    assert log.write(session, 2) == SessionAnswer(14, b"c 1")
+    assert log.write(session, 2) == SessionAnswer(14, None), "the refusal takes room like an answer"
     assert len(log.given) == 1
 
 
-def test_the_session_used_longest_ago_expires_when_there_are_too_many() -> None:
-    log = Log(Limits(sessions_max=3))
+def test_least_recently_used_session_expires_beyond_the_limit() -> None:
+    log = Log(SessionLimits(sessions_max=3))
     first, second, third = log.open(), log.open(), log.open()
-    assert all(isinstance(log.write(session, 1), Answer) for session in (second, first, third))
-    assert isinstance(log.write(second, 1), Answer)  # a repeated write is a use like any other
+    assert all(isinstance(log.write(session, 1), SessionAnswer) for session in (second, first, third))
+    assert isinstance(log.write(second, 1), SessionAnswer)  # a repeated write also counts as use
     fourth = log.open()
     expired = log.write(first, 2)
     assert isinstance(expired, SessionExpired) and f"session {first} has expired" in str(expired)
-    assert all(isinstance(log.write(session, 2), Answer) for session in (second, third, fourth))
+    assert all(isinstance(log.write(session, 2), SessionAnswer) for session in (second, third, fourth))
     assert len(log.table) == 3
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("writes", [0, 1])
-def test_who_opens_sessions_in_a_loop_expires_his_own_and_not_those_of_others_who_write(writes: int) -> None:
-    log = Log(Limits(sessions_max=100))
+def test_client_that_opens_sessions_in_a_loop_expires_only_its_own(writes: int) -> None:
+    log = Log(SessionLimits(sessions_max=100))
     others = [log.open() for _ in range(50)]
     for number in range(1, writes + 2):
         for session in others:
@@ -185,39 +205,50 @@ def test_who_opens_sessions_in_a_loop_expires_his_own_and_not_those_of_others_wh
     for _ in range(2000):
         session = log.open()
         for number in range(1, writes + 1):
-            assert isinstance(log.write(session, number), Answer), "who opened one gets to use it"
-    assert all(isinstance(log.write(session, writes + 2), Answer) for session in others)
+            assert isinstance(log.write(session, number), SessionAnswer), "who opened one gets to use it"
+    assert all(isinstance(log.write(session, writes + 2), SessionAnswer) for session in others)
     assert len(log.table) == 100
 
 
-def test_who_writes_for_the_first_time_finds_a_place_among_many_who_have_written_for_long() -> None:
-    log = Log(Limits(sessions_max=100))
-    for session in [log.open() for _ in range(100)]:  # whose clients are gone, perhaps
+def test_at_feature_level_0_the_least_recently_used_session_expires() -> None:
+    log = Log(SessionLimits(sessions_max=3, table_bytes_max=400))
+    log.table = new_table(feature_level=0)
+    first, second, third = (log.open() for _ in range(3))
+    for session in (third, first, second):
+        assert isinstance(log.write(session, 1), SessionAnswer)
+    opened = log.open()
+    assert isinstance(log.write(third, 2), SessionExpired)
+    assert all(isinstance(log.write(session, 2), SessionAnswer) for session in (first, second, opened))
+
+
+def test_new_session_finds_a_place_among_many_old_ones() -> None:
+    log = Log(SessionLimits(sessions_max=100))
+    for session in [log.open() for _ in range(100)]:  # their clients may be gone
         for number in (1, 2, 3):
             log.write(session, number)
     new = [log.open() for _ in range(20)]
-    assert all(isinstance(log.write(session, number), Answer) for number in (1, 2, 3) for session in new)
+    assert all(isinstance(log.write(session, number), SessionAnswer) for number in (1, 2, 3) for session in new)
 
 
-def test_all_sessions_together_have_a_bound_and_who_takes_the_most_loses_answers_first() -> None:
-    log = Log(Limits(table_bytes_max=100_000))
+def test_session_table_is_bounded_and_the_largest_session_loses_answers_first() -> None:
+    log = Log(SessionLimits(table_bytes_max=100_000))
     modest = [log.open() for _ in range(20)]
     kept = [log.write(session, 1, command=b"small") for session in modest]
     greedy = [log.open() for _ in range(20)]
     for number in range(1, 10):
         for session in greedy:
-            assert isinstance(log.write(session, number, command=bytes(5000)), Answer)
+            assert isinstance(log.write(session, number, command=bytes(5000)), SessionAnswer)
             assert len(log.table.encode()) <= 100_000
     assert [log.write(session, 1, command=b"small") for session in modest] == kept
     again = [log.write(session, number) for session in greedy for number in range(1, 10)]
-    assert all(isinstance(answer, Answer) for answer in again), "each write stays known"
+    assert all(isinstance(answer, SessionAnswer) for answer in again), "each write stays known"
     assert len(log.given) == 20 + 9 * 20, "and none is applied again"
-    assert any(isinstance(answer, Answer) and answer.reply is None for answer in again)
+    assert any(isinstance(answer, SessionAnswer) and answer.reply is None for answer in again)
 
 
 @pytest.mark.slow
-def test_sessions_with_very_many_unacknowledged_writes_expire_before_the_table_grows_too_large() -> None:
-    log = Log(Limits(table_bytes_max=100_000))
+def test_sessions_with_too_many_unacknowledged_writes_expire() -> None:
+    log = Log(SessionLimits(table_bytes_max=100_000))
     modest = log.open()
     log.write(modest, 1)
     greedy = [log.open() for _ in range(10)]
@@ -226,29 +257,31 @@ def test_sessions_with_very_many_unacknowledged_writes_expire_before_the_table_g
             log.write(session, number, command=b"")
         assert len(log.table.encode()) <= 100_000
     assert len(log.table) < 11
-    assert isinstance(log.write(modest, 2), Answer)
+    assert isinstance(log.write(modest, 2), SessionAnswer)
 
 
-def test_the_limits_are_those_of_the_entry_that_opens() -> None:
-    log = Log(Limits(sessions_max=10))
+def test_limits_come_from_the_entry_that_opens_the_session() -> None:
+    log = Log(SessionLimits(sessions_max=10))
     old = [log.open() for _ in range(10)]
-    log.limits = Limits(sessions_max=2, writes_max=1)
+    log.limits = SessionLimits(sessions_max=2, writes_max=1)
     new = log.open()
     assert len(log.table) == 2
     assert isinstance(log.write(new, 2), ProposalDropped)
-    assert isinstance(log.write(old[-1], 2), Answer)
+    assert isinstance(log.write(old[-1], 2), SessionAnswer)
 
 
-def test_a_closed_session_is_gone_and_closing_again_is_no_error() -> None:
+def test_closing_a_session_twice_is_no_error() -> None:
     log = Log()
     session = log.open()
     log.write(session, 1)
-    assert isinstance(log.put(closing(session)), Answer) and isinstance(log.put(closing(session)), Answer)
+    assert isinstance(log.put(close_session_command(session)), SessionAnswer) and isinstance(
+        log.put(close_session_command(session)), SessionAnswer
+    )
     assert isinstance(log.write(session, 1), SessionExpired)
     assert len(log.table) == 0 and len(log.given) == 1
 
 
-def test_an_exception_of_the_app_leaves_the_write_to_be_tried_again() -> None:
+def test_write_can_be_repeated_after_an_exception_of_the_app() -> None:
     log = Log()
     session = log.open()
 
@@ -257,17 +290,26 @@ def test_an_exception_of_the_app_leaves_the_write_to_be_tried_again() -> None:
 
     with pytest.raises(OSError, match="database is down"):
         log.table.apply(50, encode_session_write(session, 1, 1, b"c"), fail)
-    assert log.table.apply(50, encode_session_write(session, 1, 1, b"c"), log.write_app) == Answer(50, b"c 1")
+    assert log.table.apply(50, encode_session_write(session, 1, 1, b"c"), log.write_app) == SessionAnswer(50, b"c 1")
 
 
-def test_bytes_that_are_no_table_are_told() -> None:
+@pytest.mark.parametrize(("feature_level", "index"), [(1, 10**15), (2, 7)])
+def test_position_of_a_feed_is_limited_to_the_log(feature_level: int, index: int) -> None:
+    """Otherwise its consumer would never receive later entries. Below level 2 members apply the mark as it is."""
+    table = new_table(feature_level)
+    mark = pb.FeedMark(name="search", reader=1, index=10**15, opens=True)
+    table.apply(7, feed_mark_command(mark.SerializeToString()), lambda command, index: b"")
+    assert [one.index for one in table.feeds.records] == [index]
+
+
+def test_invalid_session_table_raises_an_error() -> None:
     with pytest.raises(BadRecord, match="not a table of sessions"):
         SessionTable.decode(b"\xff\xff\xff")
     assert len(SessionTable.decode(b"")) == 0
     assert issubclass(AnswerForgotten, GeraftError)
 
 
-# For any log
+# Any log
 
 steps = st.one_of(
     st.tuples(
@@ -285,7 +327,7 @@ steps = st.one_of(
 
 
 def batches_of(story: list[tuple[Any, ...]]) -> list[EntryBatch]:
-    """The story as a log; a step names the sessions in the order in which they were opened."""
+    """Return the entries of a story. Its steps refer to sessions by the order in which they were opened."""
     opened: list[int] = []
     batches = []
     for index, step in enumerate(story, 1):
@@ -293,12 +335,12 @@ def batches_of(story: list[tuple[Any, ...]]) -> list[EntryBatch]:
         session = opened[step[1] % len(opened)] if len(step) > 1 and opened else 999
         match step:
             case "open", *limits:
-                command = opening(Limits(*limits))
+                command = open_session_command(SessionLimits(*limits))
                 opened.append(index)
             case "write", _, number, answered_below:
                 command = encode_session_write(session, number, answered_below, b"%d %d" % (session, number))
             case "close", _:
-                command = closing(session)
+                command = close_session_command(session)
             case _:
                 kind, command = EntryKind.COMMAND, b"plain %d" % index
         batches.append(EntryBatch(term=1, first_index=index, kind=kind, commands=(command,)))
@@ -307,9 +349,9 @@ def batches_of(story: list[tuple[Any, ...]]) -> list[EntryBatch]:
 
 def play(
     table: SessionTable, batches: list[EntryBatch]
-) -> tuple[list[Answer | tuple[type[GeraftError], str]], list[bytes], list[bytes]]:
-    """Outcomes, what the app was given, and the table after each entry."""
-    outcomes: list[Answer | tuple[type[GeraftError], str]] = []
+) -> tuple[list[SessionAnswer | tuple[type[GeraftError], str]], list[bytes], list[bytes]]:
+    """Return the outcomes, the commands that the app was given, and the table after each entry."""
+    outcomes: list[SessionAnswer | tuple[type[GeraftError], str]] = []
     given: list[bytes] = []
     tables = []
 
@@ -329,22 +371,20 @@ def play(
 
 @given(st.lists(steps, max_size=60))
 @pytest.mark.slow
-def test_no_number_of_a_session_is_ever_applied_twice(story: list[tuple[Any, ...]]) -> None:
-    _, given, _ = play(SessionTable(), batches_of(story))
+def test_no_write_number_is_applied_twice(story: list[tuple[Any, ...]]) -> None:
+    _, given, _ = play(new_table(), batches_of(story))
     numbered = [command for command in given if not command.startswith(b"plain")]
     assert len(set(numbered)) == len(numbered)
 
 
 @given(st.lists(steps, max_size=60), st.data())
 @pytest.mark.slow
-def test_a_table_restored_at_any_index_goes_on_as_the_one_that_never_stopped(
-    story: list[tuple[Any, ...]], data: st.DataObject
-) -> None:
+def test_table_restored_at_any_index_equals_the_original(story: list[tuple[Any, ...]], data: st.DataObject) -> None:
     batches = batches_of(story)
-    outcomes, given, tables = play(SessionTable(), batches)
+    outcomes, given, tables = play(new_table(), batches)
     cut = data.draw(st.integers(0, len(batches)))
-    head_outcomes, head_given, head_tables = play(SessionTable(), batches[:cut])
-    restored = SessionTable.decode(head_tables[-1] if head_tables else b"")
+    head_outcomes, head_given, head_tables = play(new_table(), batches[:cut])
+    restored = SessionTable.decode(head_tables[-1] if head_tables else new_table().encode())
     rest_outcomes, rest_given, rest_tables = play(restored, batches[cut:])
     assert head_outcomes + rest_outcomes == outcomes
     assert head_given + rest_given == given
@@ -353,18 +393,20 @@ def test_a_table_restored_at_any_index_goes_on_as_the_one_that_never_stopped(
 
 @given(st.lists(steps, max_size=60), st.data())
 @pytest.mark.slow
-def test_folding_gives_the_app_what_applying_gave_it(story: list[tuple[Any, ...]], data: st.DataObject) -> None:
+def test_folding_passes_the_same_commands_to_the_app_as_applying(
+    story: list[tuple[Any, ...]], data: st.DataObject
+) -> None:
     batches = batches_of(story)
-    _, given, tables = play(SessionTable(), batches)
+    _, given, tables = play(new_table(), batches)
     cut = data.draw(st.integers(0, len(batches)))
-    _, head, _ = play(SessionTable(), batches[:cut])
-    folded = commands_applied(SessionTable.decode(tables[cut - 1] if cut else b""), batches[cut:])
+    _, head, _ = play(new_table(), batches[:cut])
+    folded = commands_for_app(SessionTable.decode(tables[cut - 1]) if cut else new_table(), batches[cut:])
     assert head + folded == given
 
 
 def test_which_sessions_expire_does_not_depend_on_replies() -> None:
-    """Who folds the log knows none, and must give the app the same commands."""
-    commands = [opening(Limits(table_bytes_max=2000)) for _ in range(3)]
+    """A replay of the log knows no replies, and must give the app the same commands."""
+    commands = [open_session_command(SessionLimits(table_bytes_max=2000)) for _ in range(3)]
     for number in range(1, 10):
         commands += [encode_session_write(session, number, 1, b"%d" % number) for session in (1, 2, 3)]
     given: list[bytes] = []
@@ -373,17 +415,17 @@ def test_which_sessions_expire_does_not_depend_on_replies() -> None:
         given.append(command)
         return bytes(100)
 
-    table = SessionTable()
+    table = new_table()
     outcomes = [table.apply(index, command, write) for index, command in enumerate(commands, 1)]
     assert any(isinstance(outcome, SessionExpired) for outcome in outcomes)
     log = [EntryBatch(term=1, first_index=1, kind=EntryKind.SESSION, commands=tuple(commands))]
-    assert commands_applied(SessionTable(), log) == given
+    assert commands_for_app(new_table(), log) == given
 
 
 @given(st.lists(steps, max_size=60))
 @pytest.mark.slow
-def test_what_is_kept_stays_within_the_limits(story: list[tuple[Any, ...]]) -> None:
-    table = SessionTable()
+def test_session_table_stays_within_its_limits(story: list[tuple[Any, ...]]) -> None:
+    table = new_table()
     play(table, batches_of(story))
     for session in table._sessions.values():
         assert len(session.answers) <= session.writes_max

@@ -35,11 +35,11 @@ class Shop(geraft.ReplicatedObject):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wrong", [KeyValueApp, Shop, Structures, Database])
-def test_the_log_is_kept_until_the_right_app_comes(tmp_path: Path, wrong: Any) -> None:
+def test_log_is_kept_until_the_right_app_is_opened(tmp_path: Path, wrong: Any) -> None:
     members = {"n1": free_addresses(1)[0]}
     with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:
         bank.deposit("ann", 5)
-    for _ in range(2):  # one that has a disk of its own does not see the log again
+    for _ in range(2):  # an app with a disk of its own does not read the log again
         opened = geraft.open(tmp_path, wrong, id="n1", members=members)
         with opened if isinstance(opened, geraft.OpenedNode) else opened.node as node:
             node.wait_until_applied(node.read_index())
@@ -49,7 +49,7 @@ def test_the_log_is_kept_until_the_right_app_comes(tmp_path: Path, wrong: Any) -
         assert bank.balance("ann") == 5
 
 
-def test_a_database_that_has_tables_makes_snapshots_whatever_comes(tmp_path: Path) -> None:
+def test_database_with_tables_makes_snapshots_despite_unknown_commands(tmp_path: Path) -> None:
     members = {"n1": free_addresses(1)[0]}
     with geraft.open(tmp_path, Database, id="n1", members=members) as db:
         db.execute("CREATE TABLE accounts (name)")

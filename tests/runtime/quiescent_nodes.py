@@ -1,8 +1,8 @@
-"""Three nodes of one group, each in a process of its own, on virtual time: real cores, node loops, quiescence and
+"""Three nodes of one group, each as if in its own process, on virtual time: real cores, node loops, quiescence and
 keep-alives.
 
-The network, the disks and the processes' beats are the test's: nothing moves unless it says so, and all that leaves a
-node is noted, in order.
+The test controls network, disks and keep-alives: nothing moves by itself. Everything that a node sends is recorded in
+order.
 """
 
 from __future__ import annotations
@@ -22,26 +22,26 @@ from geraft.core.log import Log
 from geraft.core.messages import Heartbeat, PeerMessage
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
-from geraft.runtime.apply_work import ApplyWork
-from geraft.runtime.news import TICK_DUE, WOKEN
+from geraft.runtime.applier import ApplyWork
 from geraft.runtime.node_loop import NodeLoop
-from geraft.runtime.quiescence import Quiescence, State
-from geraft.runtime.stalls import Stalls
+from geraft.runtime.quiescence import Quiescence, QuiescenceState
+from geraft.runtime.ticker import TICK_DUE, WAKE_UP
+from geraft.runtime.watchdog import StallHistory
 from geraft.testing.virtual import bootstrap_batch, configuration_of
-from geraft.transport.keepalive import KeepAlive, QuiesceAnswer, QuiesceOffer
+from geraft.transport.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
 
 IDS = ("1", "2", "3")
 IDLE_SECONDS = 0.3
 BEAT_SECONDS = 0.1
 STEP_SECONDS = 0.05
-"""Between two ticks."""
+"""Interval of the ticks."""
 SETTINGS = Settings()
 PATIENCE_SECONDS = 0.75
-"""That of the rules: three quarters of the election timeout of 1 s."""
+"""As in the implementation: three quarters of the election timeout of 1 s."""
 
 
 class Offered(NamedTuple):
-    """What a leader told a follower of its quiescence; number 0: it is quiescent no more."""
+    """A leader's offer to quiesce; number 0 withdraws it or ends quiescence."""
 
     to: str
     term: int
@@ -57,14 +57,14 @@ class Answered(NamedTuple):
 
 
 class Told(NamedTuple):
-    """An event that a core was told, at the time that it knew then."""
+    """An event that a core got, with the core's time."""
 
     now: float
     event: Event
 
 
 class NothingMore(Exception):
-    """The loop would wait for news now."""
+    """The loop would wait for events now."""
 
 
 class HandInbox:
@@ -74,7 +74,7 @@ class HandInbox:
     def put(self, item: Any) -> None:
         self.items.append(item)
 
-    put_quietly = put
+    put_without_waking = put
 
     def wake(self) -> None:
         pass
@@ -85,7 +85,7 @@ class HandInbox:
 
 
 class NotingRaft(Raft):
-    """told: every event, in order."""
+    """told: every event in order."""
 
     told: list[Told]
 
@@ -101,10 +101,10 @@ class Queue:
 
 
 class Node:
-    """sent: what left it, in order: messages as (peer, message), and notes of its quiescence. disk_works: else writes
-    wait, and so does what is to leave behind them. ticking: whether the ticks come to it."""
+    """One node. sent: its messages as (peer, message) and notes of its quiescence, in order. disk_works: whether writes
+    complete; messages that depend on them wait. ticking: whether it gets ticks."""
 
-    lacks_newest = False  # of its snapshots, as the snapshot manager says
+    lacks_newest = False  # of its snapshots, as reported by the snapshot manager
 
     def __init__(self, world: World, id: str, settings: Settings, idle_seconds: float) -> None:
         self.world = world
@@ -123,13 +123,13 @@ class Node:
         )
         self.raft.told = []
         if id != "1":
-            self.raft.campaign_at_seconds = None  # the first shall lead
+            self.raft.campaign_at_seconds = None  # so that the first one leads
         self.sent: list[Any] = []
         self.ticking = True
         self.wake_at = math.inf
         self.disk_works = True
         self._for_disk: list[Persist] = []
-        self.keepalives: dict[str, KeepAlive] = {}  # of streams that it dialled
+        self.keepalives: dict[str, ProcessKeepalive] = {}  # of streams that it opened
         self.inbox = HandInbox()
         self.position = 0
         self.queue = Queue(self._take_work)
@@ -137,14 +137,14 @@ class Node:
         self.loop: NodeLoop = loop(
             self.raft,
             self.inbox,
-            mail=self,
+            transport=self,
             log_writer=self,
             applier=self,
             readers=self,
             snapshot_manager=self,
             dispatcher=self,
             log_reader=self,
-            stalls=Stalls(),
+            stalls=StallHistory(),
             append_bytes_max=1 << 20,
             why_no_leader=lambda: "no leader is known",
             clock=world.clock,
@@ -161,7 +161,7 @@ class Node:
         )
 
     def take(self, *items: Any) -> None:
-        """These come in as one batch; what they lead to is carried out, but the network stands still."""
+        """Handle these items as one batch and carry out the effects. Messages stay in the network."""
         self.inbox.items.extend(items)
         try:
             self.loop.run()
@@ -169,7 +169,7 @@ class Node:
             pass
 
     def notes(self) -> list[Any]:
-        """Of what was sent: that which is about quiescence."""
+        """The sent notes of quiescence."""
         return [each for each in self.sent if isinstance(each, Offered | Answered)]
 
     def messages(self, kind: type[Any]) -> list[Any]:
@@ -179,7 +179,7 @@ class Node:
         return [told for told in self.raft.told if isinstance(told.event, kind)]
 
     def forget(self) -> None:
-        """What it was told and has sent up to now."""
+        """Everything that it has got and sent so far."""
         self.raft.told.clear()
         self.sent.clear()
 
@@ -195,18 +195,18 @@ class Node:
     def _wake_in(self, seconds: float) -> None:
         self.wake_at = self.world.now + seconds
 
-    # Receivers of signals. works: whether one of them works for the only leader; telling: whether one is at work
+    # Receivers of signals. works: whether one needs the lease; running: whether one is being called
 
     works = False
-    telling = False
+    running = False
 
-    def listened(self, *signals: object) -> bool:
+    def has_receivers(self, *signals: object) -> bool:
         return self.works
 
-    def look_after(self) -> None:
+    def replace_blocked_thread(self) -> None:
         pass
 
-    # Disk and app, which work at once
+    # Disk and app, which complete at once
 
     apply_error = state_error = ""
 
@@ -226,7 +226,7 @@ class Node:
                 raise AssertionError(f"{work} is none of a test of quiescence")
 
     def write(self) -> None:
-        """The disk does what waits for it."""
+        """Complete all waiting writes."""
         waiting, self._for_disk = self._for_disk, []
         for persist in waiting:
             last_entry = persist.batches[-1].last_entry if persist.batches else None
@@ -235,26 +235,26 @@ class Node:
                 self._out(send.to, send.message)
 
     def read(self, calls: Sequence[Call]) -> None:
-        """Of the app."""
+        """Position of the app."""
 
-    # The loop's mail, and that of quiescence
+    # Transport of the loop and of quiescence
 
     command_bytes_max = 1 << 20
 
     def _out(self, to: str, message: PeerMessage) -> None:
         if isinstance(message, Heartbeat):
-            message = replace(message, promise_seconds=None)
+            message = replace(message, lease_seconds=None)
         self.sent.append((to, message))
         self.world.post(self.id, to, message)
 
     def send(self, to: str, message: Any = None, **fields: Any) -> None:
-        if isinstance(to, str):  # else a signal
+        if isinstance(to, str):  # otherwise a signal
             self._out(to, message)
 
     def set_peers(self, peers: dict[str, str]) -> None:
         pass
 
-    def keepalive_of(self, peer: str) -> KeepAlive | None:
+    def keepalive_of(self, peer: str) -> ProcessKeepalive | None:
         return self.keepalives.get(peer)
 
     def offer_quiesce(self, peer: str, term: int, last_entry: EntryId, number: int) -> None:
@@ -270,11 +270,11 @@ class Node:
 
 
 class World:
-    """Begins with node 1 as the leader of all, and nothing under way. Its followers always promise their silence, as
-    for a leader of an earlier release: so there are leases while it may quiesce.
+    """Begins with node 1 as the leader of all, and nothing in progress. Followers always grant leases, as to a leader
+    of an earlier release, so there are leases while the group may quiesce.
 
-    streams: the keep-alive that the listener feels, by (dialler, listener). network: whether anything arrives, else it
-    is lost, as are the kinds of `loses`. halted: processes that stand still, and do not beat.
+    streams: the keep-alive at the listening side, by (dialler, listener). network: whether messages arrive; otherwise
+    they are lost, as are the kinds in `loses`. halted: processes that are paused and send no keep-alives.
     """
 
     def __init__(
@@ -290,7 +290,7 @@ class World:
         self.loses: tuple[type[Any], ...] = ()
         self.halted: set[str] = set()
         self.on_its_way: deque[tuple[str, str, Any]] = deque()
-        self.streams: dict[tuple[str, str], KeepAlive] = {}
+        self.streams: dict[tuple[str, str], ProcessKeepalive] = {}
         self._posted: deque[Callable[[], None]] = deque()
         self.nodes = {id: Node(self, id, (settings or {}).get(id, SETTINGS), idle_seconds) for id in ids}
         for dialler in ids:
@@ -299,7 +299,7 @@ class World:
                     self.connect(dialler, listener)
         self._beat_at = self.now
         self.pass_until(lambda: self.leader.raft.role is Role.LEADER)
-        # Each has its no-op, and knows that it is committed.
+        # All nodes have the leader's first entry and know that it is committed.
         self.pass_until(lambda: all(node.raft.last_applied == 2 for node in self.nodes.values()))
         for node in self.nodes.values():
             node.forget()
@@ -320,12 +320,12 @@ class World:
         return {id for id, node in self.nodes.items() if node.quiescence.quiescent}
 
     def connect(self, dialler: str, listener: str) -> None:
-        self.nodes[dialler].keepalives[listener] = KeepAlive(self._posted.append, self.clock)
-        self.streams[dialler, listener] = KeepAlive(self._posted.append, self.clock)
+        self.nodes[dialler].keepalives[listener] = ProcessKeepalive(self._posted.append, self.clock)
+        self.streams[dialler, listener] = ProcessKeepalive(self._posted.append, self.clock)
         self.nodes[dialler].take(PeerConnected(peer=listener))
 
     def cut(self, dialler: str, listener: str) -> None:
-        """The stream is gone, and both ends see it."""
+        """Break the stream on both sides."""
         self.nodes[dialler].keepalives.pop(listener).end()
         self.streams.pop((dialler, listener)).end()
         self._run_posted()
@@ -336,7 +336,7 @@ class World:
             self.on_its_way.append((sender, to, item))
 
     def settle(self) -> None:
-        """All that is on its way arrives, and what comes of it."""
+        """Deliver all messages, and those that result."""
         for _ in range(10_000):
             self._run_posted()
             for id, node in self.nodes.items():
@@ -362,7 +362,7 @@ class World:
             self._posted.popleft()()
 
     def pass_seconds(self, seconds: float) -> None:
-        """With all beats, ticks and messages."""
+        """Let time pass, with all keep-alives, ticks and messages."""
         for _ in range(round(seconds / STEP_SECONDS)):
             self.now += STEP_SECONDS
             if self.now >= self._beat_at - STEP_SECONDS / 10:
@@ -372,7 +372,7 @@ class World:
                 if node.ticking and id not in self.halted:
                     node.take(TICK_DUE)
                 elif self.now >= node.wake_at:
-                    node.take(WOKEN)
+                    node.take(WAKE_UP)
             self.settle()
 
     def _beat(self) -> None:
@@ -389,7 +389,7 @@ class World:
                 keepalive.check(self.now)
 
     def pass_until(self, condition: Callable[[], Any]) -> None:
-        """In steps; for 50 s at most."""
+        """Let time pass in steps until the condition holds, 50 s at most."""
         for _ in range(1000):
             if condition():
                 return
@@ -397,7 +397,7 @@ class World:
         raise AssertionError("the condition did not come true in 50 s")
 
     def fall_asleep(self) -> World:
-        """Until all are quiescent who can."""
+        """Let time pass until all nodes are quiescent that can be."""
         self.pass_until(lambda: self.quiescent >= set(self.ids) - self.halted)
         self.settle()
         for node in self.nodes.values():
@@ -405,14 +405,14 @@ class World:
         return self
 
     def until_offered(self) -> Offered:
-        """Until the leader offers to quiesce, of which nobody hears; what it offered to the first follower."""
+        """Let time pass until the leader makes an offer, which gets lost. Returns the one to the first follower."""
         self.loses = (QuiesceOffer,)
-        self.pass_until(lambda: self.leader.quiescence.state is State.OFFERING)
+        self.pass_until(lambda: self.leader.quiescence.state is QuiescenceState.OFFERING)
         self.loses = ()
         return next(note for note in reversed(self.leader.notes()) if note.to == self.followers[0].id)
 
     def offer(self, **changes: Any) -> QuiesceOffer:
-        """As the leader would make it to node 2; or another one."""
+        """The offer that the leader would make to node 2, with changes."""
         raft = self.leader.raft
         keepalive = self.streams["1", "2"]
         offer = QuiesceOffer(sender="1", term=raft.term, last_entry=raft.log.last_entry, number=7, keepalive=keepalive)
@@ -420,7 +420,7 @@ class World:
 
 
 def write(world: World) -> RemoteCall:
-    """A write of a caller elsewhere."""
+    """A write that another node has forwarded."""
     return RemoteCall(CallKind.COMMIT, b"x", deadline=world.now + 10.0, number=1, sink=lambda calls: None)
 
 

@@ -1,4 +1,4 @@
-"""What the tests of the runtime are made of: an app and a store that do what a test tells them, and single nodes."""
+"""Helpers of the runtime tests: an app and a store that tests control, and single nodes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ QUICK = Config(
     apply_retry_max_seconds=0.1,
 )
 PATIENT = dataclasses.replace(QUICK, acceptable_pause_seconds=2.0)
-"""For clusters in which nobody is to campaign because a busy machine has let a thread stall."""
+"""For clusters without elections, though a busy machine may stall a thread."""
+ALONE = dataclasses.replace(QUICK, acceptable_pause_seconds=60.0, stop_timeout_seconds=60.0)
+"""For a single node that must log no warnings and complete all work on a busy machine."""
 
 
 def wait_until(condition: Callable[[], Any], timeout_seconds: float = 30.0) -> Any:
@@ -35,7 +37,7 @@ def wait_until(condition: Callable[[], Any], timeout_seconds: float = 30.0) -> A
 
 
 def wait_until_stopped(call: Callable[[], Any]) -> NodeStopped:
-    """Repeat a call to a node until that says that it has stopped, and give what it says."""
+    """Repeat a call to a node until it fails because the node has stopped; return that error."""
 
     def told() -> NodeStopped | None:
         try:
@@ -49,7 +51,7 @@ def wait_until_stopped(call: Callable[[], Any]) -> NodeStopped:
 
 
 class Journal(RaftApp):
-    """Notes every command; a reply tells its index. on_write, on_read: what a test puts in their place."""
+    """Records every command; a reply is its index. on_write, on_read: functions that a test may replace."""
 
     def __init__(self) -> None:
         self.applied: list[tuple[int, bytes]] = []
@@ -92,7 +94,7 @@ class Journal(RaftApp):
 
 
 class Gate:
-    """Open at first. Closed, it holds whoever passes; `held` tells that somebody is."""
+    """Open at first. While closed, it blocks each thread that passes; `held` is set when one is blocked."""
 
     def __init__(self) -> None:
         self._open = threading.Event()
@@ -113,14 +115,14 @@ class Gate:
 
 
 class TamedStorage(RaftStorage):
-    """A store around another one: hangs where a gate is closed, fails where it is told to, and notes every write."""
+    """Wraps a store: hangs at closed gates, fails on demand, and records every write."""
 
     def __init__(self, inner: RaftStorage | None = None) -> None:
         self.inner = inner or MemoryStorage()
         self.write_gate, self.open_gate = Gate(), Gate()
         self.fail_writes: BaseException | None = None
         self.fail_reads_below = 0
-        """Reads of entries before this index raise an error that is none of geraft's."""
+        """Reads of entries before this index raise an error that is no GeraftError."""
         self.on_write: Callable[[Sequence[EntryBatch]], None] | None = None
         self.writes: list[tuple[Ballot | None, list[EntryBatch]]] = []
         self.is_open = False
@@ -165,7 +167,7 @@ class TamedStorage(RaftStorage):
         self.is_open = False
 
     def commands(self) -> list[bytes]:
-        """Of the whole log; opens the store for it if the node has closed it."""
+        """The whole log. Opens the store if the node has closed it."""
         state = self.inner.open() if not self.is_open else None
         last_index = state.last_entry.index if state is not None else 2**40
         found = [
@@ -189,7 +191,7 @@ def lone_node(
 
 
 def in_thread(run: Callable[[], Any]) -> tuple[threading.Thread, list[Any]]:
-    """Run it in a thread; its result, or what it raised, is put into the list."""
+    """Run the function in a thread; its result or exception is appended to the list."""
     outcome: list[Any] = []
 
     def noted() -> None:
@@ -204,7 +206,7 @@ def in_thread(run: Callable[[], Any]) -> tuple[threading.Thread, list[Any]]:
 
 
 def run_script(script: str, timeout_seconds: float = 60.0) -> subprocess.CompletedProcess[str]:
-    """Run it in a process of its own, where `runtime_parts` can be imported."""
+    """Run the program in a new process, in which `runtime_parts` can be imported."""
     return fork_server.run_script(
         script,
         python_path=[ROOT, Path(__file__).parent],
@@ -214,5 +216,5 @@ def run_script(script: str, timeout_seconds: float = 60.0) -> subprocess.Complet
 
 
 def threads() -> int:
-    """Of the operating system's, in this process."""
+    """Native threads of this process, as the operating system counts them."""
     return len(os.listdir("/proc/self/task"))

@@ -1,4 +1,4 @@
-"""Which acknowledgements wake the node loop of a leader, and which can wait for other news."""
+"""Which acknowledgements wake the leader's node loop, and which can wait for other events."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from geraft.testing.simulation import Faults, Simulation
 
 @pytest.fixture(scope="module")
 def leader() -> Raft:
-    """Of three, with some entries, all of them committed and acknowledged by everyone."""
+    """The leader of three nodes, with some entries that are committed and acknowledged by all."""
     simulation = Simulation(1, faults=Faults(per_second=0))
     for server in simulation.servers.values():
         server.start(simulation.settings)
@@ -32,9 +32,11 @@ def leader() -> Raft:
 
 
 def arrival(raft: Raft, match_index: int) -> str:
-    """How an acknowledgement of one of its followers comes in."""
+    """Pass an acknowledgement of one of its followers to the node loop."""
     came: list[str] = []
-    inbox: Any = SimpleNamespace(put=lambda _: came.append("at once"), put_quietly=lambda _: came.append("quietly"))
+    inbox: Any = SimpleNamespace(
+        put=lambda _: came.append("at once"), put_without_waking=lambda _: came.append("quietly")
+    )
     sender = next(iter(raft.leadership.progress))
     reply = AppendEntriesReply(
         sender=sender, sender_store=f"store{sender}", term=raft.term, match_index=match_index, rejected=None
@@ -45,16 +47,16 @@ def arrival(raft: Raft, match_index: int) -> str:
 
 
 @pytest.mark.slow
-def test_of_what_is_committed_and_sent_to_all_it_can_wait(leader: Raft) -> None:
+def test_acknowledgement_of_committed_entries_does_not_wake_the_loop(leader: Raft) -> None:
     assert arrival(leader, leader.commit_index) == "quietly"
 
 
-def test_of_what_is_not_committed_yet_it_is_urgent(leader: Raft) -> None:
+def test_acknowledgement_of_uncommitted_entries_wakes_the_loop(leader: Raft) -> None:
     assert arrival(leader, leader.commit_index + 1) == "at once"
 
 
-def test_one_that_makes_room_for_more_is_urgent(leader: Raft) -> None:
-    """A follower that lags gets as much as the window holds with each of its acknowledgements, not with each tick."""
+def test_acknowledgement_that_permits_further_messages_wakes_the_loop(leader: Raft) -> None:
+    """A lagging follower then gets the next entries with each acknowledgement, not only with each tick."""
     progress = next(iter(leader.leadership.progress.values()))
     progress.next_index -= 2
     try:

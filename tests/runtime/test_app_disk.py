@@ -1,4 +1,4 @@
-"""An app that has its state on a disk of its own goes on from there, unless the log says otherwise."""
+"""An app with its own disk resumes from the state there, if the log continues it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from geraft.core.entries import EntryBatch, EntryId, EntryKind
 from geraft.errors import OutcomeUnknown, StorageCorrupt, StorageForeign
 from geraft.files import sync
 from geraft.replicated.encoding import encode_session_write
-from geraft.replicated.sessions import Limits, SessionTable, closing, opening
+from geraft.replicated.sessions import SessionLimits, SessionTable, close_session_command, open_session_command
 from geraft.runtime.app_disk import AppDisk
 from geraft.simple import FileRepository
 from geraft.storage.base import Identity, StoredState
@@ -28,7 +28,7 @@ from geraft.testing.virtual import bootstrap_batch, configuration_of
 
 
 class Journal(DiskRaftApp):
-    """Keeps what it was told in one file, which each commit replaces. applied: what this object was given."""
+    """Stores its commands in one file, which each commit replaces. applied: commands that this object got."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -84,7 +84,7 @@ class Journal(DiskRaftApp):
         copy = "\n".join(self.lines).encode()
 
         def store() -> None:
-            sync(self.directory)  # which state it has
+            sync(self.directory)  # the state that it has
             self.repository.save(snapshot_index, [copy])
 
         return store
@@ -116,7 +116,7 @@ def started(app: DiskRaftApp, path: Path, address: str) -> RaftNode:
     return RaftNode(app, SqliteStorage(path / "log.db"), id="n1", bootstrap={"n1": address}).start()
 
 
-def test_a_restart_goes_on_from_the_disk_of_the_app(tmp_path: Path, address: str) -> None:
+def test_restart_resumes_from_the_apps_own_disk(tmp_path: Path, address: str) -> None:
     first = Journal(tmp_path / "app")
     with started(first, tmp_path, address) as node:
         for word in (b"a", b"b", b"c"):
@@ -131,7 +131,7 @@ def test_a_restart_goes_on_from_the_disk_of_the_app(tmp_path: Path, address: str
     assert len(second.applied) == 1, "nothing is applied twice"
 
 
-def test_what_the_disk_did_not_take_is_applied_by_the_next_start(tmp_path: Path, address: str) -> None:
+def test_restart_applies_entries_that_the_app_could_not_commit(tmp_path: Path, address: str) -> None:
     first = Journal(tmp_path / "app")
     with started(first, tmp_path, address) as node:
         assert node.apply(b"a", 20) == b"1"
@@ -146,15 +146,47 @@ def test_what_the_disk_did_not_take_is_applied_by_the_next_start(tmp_path: Path,
     assert len(second.applied) == 2
 
 
-def test_parts_of_the_session_table_are_joined_to_the_table() -> None:
+class Greedy(Journal):
+    """Has memory for a large entry only while no other one waits for a commit."""
+
+    waiting = 0
+
+    def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
+        if request == b"large" and self.waiting:
+            raise MemoryError
+        self.waiting += 1
+        return super().process_write(request, entry_index)
+
+    def commit(self, records: Mapping[str, bytes | None], entry_index: int) -> None:
+        super().commit(records, entry_index)
+        self.waiting = 0
+
+
+def test_restart_applies_large_entries_that_fit_into_memory_only_alone(tmp_path: Path, address: str) -> None:
+    """Earlier entries are committed first, and the answers of sessions are kept."""
+    with started(Greedy(tmp_path / "first"), tmp_path, address) as node, node.session() as session:
+        for word in (b"a", b"large", b"b", b"large"):
+            node.apply(word, 20)
+            session.apply(word, 20)
+        replayed = Greedy(tmp_path / "second")
+        node.stop()
+    with started(replayed, tmp_path, address) as node:
+        words = node.read(b"", timeout_seconds=20).decode().split()[1::2]
+        assert words == ["a", "a", "large", "large", "b", "b", "large", "large"]
+        table = node._runtime.parts.applier.sessions
+    joined = b"".join(part for name, part in sorted(replayed.records.items()) if name.startswith("sessions/"))
+    assert SessionTable.decode(joined).encode() == table.encode()
+
+
+def test_session_table_is_joined_from_its_stored_parts() -> None:
     table = SessionTable()
-    table.note_changes()
+    table.track_changes()
     records: dict[str, bytes] = {}
 
     def keep() -> None:
         for name, part in table.changes().items():
             if part is None:
-                records.pop(name, None)  # it came and went in between
+                records.pop(name, None)  # added and removed since the last commit
             else:
                 records[name] = part
 
@@ -162,9 +194,13 @@ def test_parts_of_the_session_table_are_joined_to_the_table() -> None:
     for index in range(1, 200):
         open_ones = list(table._sessions)
         if rng.random() < 0.4 or not open_ones:
-            table.apply(index, opening(Limits(sessions_max=5, table_bytes_max=3000)), lambda command, at: b"")
+            table.apply(
+                index,
+                open_session_command(SessionLimits(sessions_max=5, table_bytes_max=3000)),
+                lambda command, at: b"",
+            )
         elif rng.random() < 0.1:
-            table.apply(index, closing(rng.choice(open_ones)), lambda command, at: b"")
+            table.apply(index, close_session_command(rng.choice(open_ones)), lambda command, at: b"")
         else:
             name = rng.choice(open_ones)
             number = table._sessions[name].writes + 1
@@ -174,14 +210,14 @@ def test_parts_of_the_session_table_are_joined_to_the_table() -> None:
             keep()
             joined = SessionTable.decode(b"".join(records[name] for name in sorted(records)))
             assert joined.encode() == table.encode()
-            if rng.random() < 0.3:  # a restart; what expires next must not come back with another one
+            if rng.random() < 0.3:  # a restart: items that expire next must not reappear with another one
                 table = joined
-                table.note_changes()
+                table.track_changes()
     assert len(records) > 2
 
 
 def stored(*, base: int = 0, last: int, term: int = 1, store_id: str = "s1", voters: str = "n1") -> StoredState:
-    """The state of a log that ends so."""
+    """What a log store holds whose log ends there."""
     storage = MemoryStorage()
     storage.open()
     configuration = configuration_of(dict.fromkeys(voters.split(), ""))
@@ -196,18 +232,18 @@ def stored(*, base: int = 0, last: int, term: int = 1, store_id: str = "s1", vot
 
 
 def app_at(index: int, directory: Path, store_id: str = "s1") -> AppDisk:
-    """An app that has applied so much of a log."""
+    """An app that has applied the log up to there."""
     app = Journal(directory)
     before = AppDisk(app, "n1")
     before.open(stored(last=1, store_id=store_id))
     app.install_snapshot(None)
     sessions = SessionTable()
-    sessions.note_changes()
+    sessions.track_changes()
     before.commit(EntryId(1, index), sessions)
     return AppDisk(Journal(directory), "n1")
 
 
-def test_the_state_counts_only_if_the_log_goes_on_from_it(tmp_path: Path) -> None:
+def test_apps_own_state_is_used_only_if_the_log_continues_it(tmp_path: Path) -> None:
     found = app_at(5, tmp_path / "a").open(stored(last=5))
     assert found is not None and found.last_entry == (1, 5)
     assert app_at(5, tmp_path / "b").open(stored(last=9)) is not None
@@ -215,23 +251,23 @@ def test_the_state_counts_only_if_the_log_goes_on_from_it(tmp_path: Path) -> Non
     assert app_at(5, tmp_path / "d").open(stored(last=4, voters="n1 n2 n3")) is None, "the others have the rest"
 
 
-def test_a_log_that_has_lost_what_the_app_has_is_refused(tmp_path: Path) -> None:
+def test_log_that_lost_entries_of_the_apps_state_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(StorageCorrupt, match=r"reaches entry 5, but the log ends at 4, and no other voter"):
         app_at(5, tmp_path / "a").open(stored(last=4))
     with pytest.raises(StorageForeign, match="comes from another log"):
         app_at(5, tmp_path / "b").open(stored(last=9, store_id="s2"))
 
 
-def test_an_app_that_keeps_the_rules_survives_crashes_at_any_point(tmp_path: Path) -> None:
+def test_correct_app_with_its_own_disk_survives_crashes_at_any_point(tmp_path: Path) -> None:
     commands = [b"%d" % number for number in range(12)]
     survived = assert_survives_crashes(Journal, tmp_path, commands, queries=[b""])
     assert survived.commits > 3 and survived.disks > 30 and survived.older > 10
 
 
-def test_one_that_does_not_is_found(tmp_path: Path) -> None:
+def test_faulty_app_with_its_own_disk_is_detected(tmp_path: Path) -> None:
     class Careless(Journal):
         def commit(self, records: Mapping[str, bytes | None], entry_index: int) -> None:
-            lines, self.lines = self.lines, self.lines[:-1]  # the last line comes with the next commit
+            lines, self.lines = self.lines, self.lines[:-1]  # the last line is stored only with the next commit
             super().commit(records, entry_index)
             self.lines = lines
 
@@ -247,7 +283,7 @@ def test_one_that_does_not_is_found(tmp_path: Path) -> None:
             assert_survives_crashes(kind, tmp_path / kind.__name__, commands, queries=[b""], disks_max=200)
 
 
-def test_the_app_of_the_documentation_survives_crashes(tmp_path: Path) -> None:
+def test_example_app_in_the_docs_survives_crashes(tmp_path: Path) -> None:
     page = (Path(__file__).parents[2] / "docs" / "snapshots.md").read_text()
     code = [block for block in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "Ledger" in block]
     names: dict[str, Any] = {}

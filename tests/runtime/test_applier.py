@@ -1,4 +1,4 @@
-"""Committed entries reach the app in order and once, their callers get the replies; one that raises is asked again."""
+"""Committed entries reach the app in order and once, and callers get the replies. An app that raises is retried."""
 
 from __future__ import annotations
 
@@ -30,10 +30,9 @@ from geraft.errors import (
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import sessions
 from geraft.replicated.encoding import encode_session_write
-from geraft.runtime.applier import Applier
-from geraft.runtime.apply_work import ApplyWork, FetchWork
-from geraft.runtime.pending import Proposal
-from geraft.runtime.read_workers import Readers
+from geraft.runtime.applier import Applier, ApplyWork, FetchWork
+from geraft.runtime.callers import Proposal
+from geraft.runtime.read_workers import ReadWorkers
 from geraft.runtime.snapshot_fetch import SnapshotFetch
 from geraft.storage.base import Identity
 from geraft.threads.native import monotonic
@@ -58,7 +57,7 @@ def work(first_index: int, *batches: EntryBatch, calls: list[Call] | None = None
 
 
 class Bench:
-    """An applier with its app and store; notes how far it says it is."""
+    """An applier with its app and store; records the indexes that it reports."""
 
     def __init__(self, retry_seconds: float = 0.01, retry_max_seconds: float = 0.04) -> None:
         self.app, self.storage = Journal(), TamedStorage()
@@ -86,16 +85,16 @@ class Bench:
     def copied(self, index: int, sessions: bytes, store: Callable[[], None] | None) -> None:
         self.told.append(("copied", index))
 
-    def not_copied(self, index: int, error: Exception) -> None:
+    def copy_failed(self, index: int, error: Exception) -> None:
         self.told.append(("not copied", index))
 
-    def fold_wanted(self) -> None:
+    def fold_requested(self) -> None:
         self.told.append(("fold wanted", 0))
 
     def arrives(self, index: int) -> None:
         self.told.append(("arrives", index))
 
-    def not_fetched(self, index: int) -> None:
+    def fetch_discarded(self, index: int) -> None:
         self.told.append(("not fetched", index))
 
     def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
@@ -121,8 +120,8 @@ def test_callers_get_the_replies_to_their_own_commands(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("in_session", [False, True], ids=["plain", "in a session"])
-def test_a_copy_that_fails_has_nothing_applied_again(bench: Bench, in_session: bool) -> None:
-    """The state has changed, and the answer is known: only what process_write raises is a reason to ask again."""
+def test_entry_is_not_applied_again_after_a_failed_copy(bench: Bench, in_session: bool) -> None:
+    """The state has changed and the answer is known. Only exceptions of process_write itself are retried."""
     bench.app.on_snapshot_request = lambda index: MakeSnapshot.COPY
 
     def copy(index: int) -> None:
@@ -130,7 +129,7 @@ def test_a_copy_that_fails_has_nothing_applied_again(bench: Bench, in_session: b
 
     bench.app.copy_snapshot = copy  # type: ignore[method-assign]
     if in_session:
-        opened = sessions.opening(sessions.Limits())
+        opened = sessions.open_session_command(sessions.SessionLimits())
         written = encode_session_write(1, 1, 1, b"a")
         batch = commands(1, opened, written, kind=EntryKind.SESSION)
         one = call()
@@ -145,14 +144,14 @@ def test_a_copy_that_fails_has_nothing_applied_again(bench: Bench, in_session: b
     assert not bench.failures and not bench.crashes
 
 
-def test_callers_of_commit_were_answered_before_and_are_left_alone(bench: Bench) -> None:
+def test_calls_that_the_commit_has_answered_get_no_second_answer(bench: Bench) -> None:
     calls = [call(), call(CallKind.COMMIT), call()]
     bench.applier.queue.put(work(5, commands(5, b"a", b"b", b"c"), calls=calls))
     assert [answer(calls[0]), answer(calls[2])] == [b"5", b"7"]
     assert calls[1].value is None and calls[1].error is None
 
 
-def test_entries_of_our_own_are_not_shown_to_the_app(bench: Bench) -> None:
+def test_app_does_not_get_entries_of_geraft_itself(bench: Bench) -> None:
     mine = call()
     given = ApplyWork(
         5, 7, [commands(5, b"", kind=EntryKind.NOOP), commands(6, b"a", b"b")], [Proposal(1, 7, [mine], False)]
@@ -170,7 +169,7 @@ def in_session(kind: CallKind = CallKind.APPLY) -> Call:
 
 
 def opening() -> bytes:
-    return sessions.opening(sessions.Limits())
+    return sessions.open_session_command(sessions.SessionLimits())
 
 
 def session_work(first_index: int, calls: list[Call], *given: bytes) -> ApplyWork:
@@ -178,9 +177,9 @@ def session_work(first_index: int, calls: list[Call], *given: bytes) -> ApplyWor
     return ApplyWork(first_index, batch.last_index, [batch], [Proposal(1, first_index, calls, False, True)])
 
 
-def test_rule_c1_a_repeated_write_of_a_session_is_shown_to_the_app_once(bench: Bench) -> None:
+def test_rule_c1_app_gets_a_repeated_session_write_once(bench: Bench) -> None:
     opened = in_session(CallKind.OPEN_SESSION)
-    bench.applier.queue.put(session_work(5, [opened], sessions.opening(sessions.Limits())))
+    bench.applier.queue.put(session_work(5, [opened], sessions.open_session_command(sessions.SessionLimits())))
     assert answer(opened) == OPENED_AT_5
     calls = [in_session(), in_session(), in_session(CallKind.COMMIT), in_session()]
     a, b = encode_session_write(5, 1, 1, b"a"), encode_session_write(5, 2, 1, b"b")
@@ -192,10 +191,10 @@ def test_rule_c1_a_repeated_write_of_a_session_is_shown_to_the_app_once(bench: B
     wait_until(lambda: bench.applied == [5, 9, 10])
 
 
-def test_an_applier_that_took_over_the_sessions_gives_the_answers_that_were_given(bench: Bench) -> None:
+def test_applier_with_a_restored_session_table_returns_the_first_answers(bench: Bench) -> None:
     calls = [in_session(CallKind.OPEN_SESSION), in_session()]
     write = encode_session_write(5, 1, 1, b"a")
-    bench.applier.queue.put(session_work(5, calls, sessions.opening(sessions.Limits()), write))
+    bench.applier.queue.put(session_work(5, calls, sessions.open_session_command(sessions.SessionLimits()), write))
     assert [answer(one) for one in calls] == [OPENED_AT_5, b"6"]
     other = Bench()
     other.applier._restore_sessions(bench.applier._session_state())
@@ -205,7 +204,7 @@ def test_an_applier_that_took_over_the_sessions_gives_the_answers_that_were_give
     assert other.applier.stop(20)
 
 
-def test_each_call_of_a_session_gets_its_own_refusal(bench: Bench) -> None:
+def test_each_session_call_gets_its_own_refusal(bench: Bench) -> None:
     calls = [in_session(), in_session(CallKind.OPEN_SESSION), in_session(), in_session(), in_session()]
     large = encode_session_write(6, 1, 1, b"large")
     bench.applier.queue.put(
@@ -213,7 +212,7 @@ def test_each_call_of_a_session_gets_its_own_refusal(bench: Bench) -> None:
             5,
             calls,
             encode_session_write(4, 1, 1, b"of nobody"),
-            sessions.opening(sessions.Limits(answer_bytes_max=0)),
+            sessions.open_session_command(sessions.SessionLimits(answer_bytes_max=0)),
             large,
             large,
             encode_session_write(6, 10_000, 1, b"far ahead"),
@@ -229,7 +228,7 @@ def test_each_call_of_a_session_gets_its_own_refusal(bench: Bench) -> None:
     assert bench.app.applied == [(7, b"large")]
 
 
-def test_a_write_of_a_session_that_raises_is_asked_again_and_counts_once(bench: Bench) -> None:
+def test_session_write_that_raises_is_retried_and_counts_once(bench: Bench) -> None:
     asked: list[bytes] = []
 
     def refuse(command: bytes, index: int) -> None:
@@ -240,7 +239,9 @@ def test_a_write_of_a_session_that_raises_is_asked_again_and_counts_once(bench: 
     bench.app.on_write = refuse
     calls = [in_session(CallKind.OPEN_SESSION), in_session(), in_session()]
     write = encode_session_write(5, 1, 1, b"a")
-    bench.applier.queue.put(session_work(5, calls, sessions.opening(sessions.Limits()), write, write))
+    bench.applier.queue.put(
+        session_work(5, calls, sessions.open_session_command(sessions.SessionLimits()), write, write)
+    )
     assert [answer(one) for one in calls] == [OPENED_AT_5, b"6", b"6"]
     assert asked == [b"a"] * 3 and bench.app.applied == [(6, b"a")]
 
@@ -249,8 +250,8 @@ def test_a_write_of_a_session_that_raises_is_asked_again_and_counts_once(bench: 
     "given", [5, "text", None, b"alone", (b"x",), (b"x", None), (5, MakeSnapshot.NONE), (b"x", MakeSnapshot.NONE, 1)]
 )
 @pytest.mark.parametrize("session", [False, True])
-def test_whatever_process_write_gives_its_command_is_applied_once(bench: Bench, given: Any, session: bool) -> None:
-    """The state has changed by then: to ask again would change it twice."""
+def test_command_is_applied_once_whatever_process_write_returns(bench: Bench, given: Any, session: bool) -> None:
+    """The state has changed by then, and a retry would change it twice."""
     asked: list[int] = []
 
     def wrong(command: bytes, index: int) -> Any:
@@ -274,18 +275,18 @@ def test_whatever_process_write_gives_its_command_is_applied_once(bench: Bench, 
     assert asked == [6] and bench.failures == []
 
 
-def test_bytes_of_any_kind_are_an_answer(bench: Bench) -> None:
+def test_any_bytes_like_object_is_a_valid_reply(bench: Bench) -> None:
     bench.app.process_write = lambda command, index: (bytearray(command), MakeSnapshot.NONE)  # type: ignore
     bench.applier.queue.put(work(5, commands(5, b"a"), calls=[mine := call()]))
     assert answer(mine) == b"a" and type(mine.value) is bytes
 
 
 class TooPoor(Refused):
-    """An app's own."""
+    """A subclass of Refused, as an app may define it."""
 
 
-def test_a_refusal_is_the_outcome_of_the_entry(bench: Bench) -> None:
-    """Its caller gets it, nobody is asked again, and the others of the batch have their replies."""
+def test_refusal_counts_as_the_result_of_the_entry(bench: Bench) -> None:
+    """Its caller gets the refusal, nothing is retried, and the other calls of the batch get their replies."""
     asked: list[bytes] = []
 
     def process(command: bytes, index: int) -> None:
@@ -308,7 +309,7 @@ def test_a_refusal_is_the_outcome_of_the_entry(bench: Bench) -> None:
     assert bench.applier.apply_error == ""
 
 
-def test_a_refusal_in_a_session_is_told_each_time_the_write_is_sent(bench: Bench) -> None:
+def test_refusal_in_a_session_is_repeated_for_each_retry(bench: Bench) -> None:
     bench.app.on_write = lambda command, index: (_ for _ in ()).throw(Refused("no"))
     bench.applier.queue.put(session_work(5, [opened := in_session(CallKind.OPEN_SESSION)], opening()))
     name = pb.OpenSessionRep.FromString(answer(opened)).session
@@ -320,7 +321,7 @@ def test_a_refusal_in_a_session_is_told_each_time_the_write_is_sent(bench: Bench
             answer(one)
 
 
-def test_what_is_not_in_memory_comes_from_the_store(bench: Bench) -> None:
+def test_entries_that_are_not_in_memory_are_read_from_the_store(bench: Bench) -> None:
     old = [commands(number, b"%d" % number) for number in range(1, 51)]
     bench.storage.initialise(Identity("c1", "n1", "s1"), old)
     mine = call()
@@ -330,7 +331,7 @@ def test_what_is_not_in_memory_comes_from_the_store(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_an_app_that_raises_is_asked_again_with_pauses_that_grow_up_to_a_limit() -> None:
+def test_app_that_raises_is_retried_with_growing_pauses_up_to_a_limit() -> None:
     bench = Bench(retry_seconds=0.05, retry_max_seconds=0.2)
     asked: list[float] = []
     told: list[str] = []
@@ -356,7 +357,7 @@ def test_an_app_that_raises_is_asked_again_with_pauses_that_grow_up_to_a_limit()
     assert bench.applier.stop(20)
 
 
-def test_the_entry_that_the_app_is_at_is_known_within_a_batch(bench: Bench) -> None:
+def test_position_of_the_app_is_known_within_a_batch(bench: Bench) -> None:
     seen: list[tuple[int, int]] = []
     bench.app.on_write = lambda command, index: seen.append((index, bench.applier.position))
     bench.applier.queue.put(work(5, commands(5, b"a", b"b"), commands(7, b"c", b"d", b"e")))
@@ -365,7 +366,7 @@ def test_the_entry_that_the_app_is_at_is_known_within_a_batch(bench: Bench) -> N
     assert bench.applier.position == 9
 
 
-def test_the_end_interrupts_a_pause_and_tells_those_who_wait() -> None:
+def test_stop_interrupts_a_retry_pause_and_answers_waiting_calls() -> None:
     bench = Bench(retry_seconds=1000, retry_max_seconds=1000)
 
     def refuse(command: bytes, index: int) -> None:
@@ -381,12 +382,12 @@ def test_the_end_interrupts_a_pause_and_tells_those_who_wait() -> None:
     assert bench.applier.stop(20)
     assert time.monotonic() - began < 10
     for one in calls:
-        with pytest.raises(OutcomeUnknown, match=r"committed, but this node ends.*database is down"):
+        with pytest.raises(OutcomeUnknown, match=r"committed, but this node stops.*database is down"):
             answer(one)
-    assert bench.app.applied == []  # nothing after the entry that was left out
+    assert bench.app.applied == []  # nothing after the missing entry
 
 
-def test_the_end_waits_for_an_app_that_works() -> None:
+def test_stop_waits_for_an_app_that_is_working() -> None:
     bench, gate = Bench(), Gate()
     gate.close()
     bench.app.on_write = lambda command, index: gate()
@@ -401,7 +402,7 @@ def test_the_end_waits_for_an_app_that_works() -> None:
     assert [answer(one) for one in calls] == [b"5", b"6", b"7", b"8", b"9"]
 
 
-def test_rule_11_a_committed_entry_that_is_gone_is_told_by_name_and_its_callers_are_answered(bench: Bench) -> None:
+def test_rule_11_missing_committed_entry_is_reported_and_its_callers_get_an_error(bench: Bench) -> None:
     calls = [call(), call()]
     bench.applier.queue.put(ApplyWork(1, 9, [], [Proposal(1, 9, [calls[0]], False)]))
     bench.applier.queue.put(work(10, commands(10, b"x"), calls=[calls[1]]))
@@ -417,15 +418,15 @@ def test_rule_11_a_committed_entry_that_is_gone_is_told_by_name_and_its_callers_
 
 
 @pytest.fixture
-def readers() -> Iterator[tuple[Journal, Readers]]:
+def readers() -> Iterator[tuple[Journal, ReadWorkers]]:
     app, crashes = Journal(), []
-    readers = Readers(app, 2, crashes.append)
+    readers = ReadWorkers(app, 2, crashes.append)
     readers.start()
     yield app, readers
     assert readers.stop(20) and crashes == []
 
 
-def test_what_process_read_does_wrong_stays_with_its_caller(readers: tuple[Journal, Readers]) -> None:
+def test_faults_of_process_read_affect_only_its_caller(readers: tuple[Journal, ReadWorkers]) -> None:
     app, running = readers
     errors = {b"raise": KeyError("no such table"), b"exit": SystemExit(1)}
 
@@ -443,7 +444,7 @@ def test_what_process_read_does_wrong_stays_with_its_caller(readers: tuple[Journ
             answer(one)
 
 
-def test_reads_that_nobody_waits_for_are_not_run(readers: tuple[Journal, Readers]) -> None:
+def test_reads_whose_callers_have_stopped_waiting_are_not_run(readers: tuple[Journal, ReadWorkers]) -> None:
     app, running = readers
     ran: list[bytes] = []
     app.on_read = lambda request: ran.append(request) or b""
@@ -454,12 +455,12 @@ def test_reads_that_nobody_waits_for_are_not_run(readers: tuple[Journal, Readers
         answer(late)
 
 
-def test_reads_behind_one_that_hangs_are_bounded_and_end_with_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Readers, "WAITING_MAX", 3)
+def test_reads_behind_a_hanging_one_are_bounded_and_end_with_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ReadWorkers, "WAITING_MAX", 3)
     app, gate = Journal(), Gate()
     gate.close()
     app.on_read = lambda request: gate() or b"done"
-    running = Readers(app, 1, lambda error: None)
+    running = ReadWorkers(app, 1, lambda error: None)
     running.start()
     held = call(CallKind.READ)
     running.read([held])
@@ -479,7 +480,7 @@ def test_reads_behind_one_that_hangs_are_bounded_and_end_with_the_node(monkeypat
     assert running.stop(20)
 
 
-def test_the_bytes_of_a_fetch_are_told_of_before_they_come_and_when_they_are_of_no_use(bench: Bench) -> None:
+def test_fetched_snapshot_is_announced_before_its_bytes_and_discarded_after_a_failure(bench: Bench) -> None:
     fetch = SnapshotFetch("n2", EntryId(1, 5))
     bench.applier.queue.put(FetchWork(fetch))
     wait_until(lambda: bench.told == [("arrives", 5)])

@@ -1,8 +1,7 @@
-"""A node whose app raises or hangs goes on voting, replicating and heartbeating, and does not go on leading."""
+"""A node with a raising or hanging app goes on voting, replicating and sending heartbeats, but does not stay leader."""
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 import time
 from collections.abc import Callable, Iterator
@@ -13,16 +12,15 @@ from runtime_parts import PATIENT, Gate, Journal, lone_node, wait_until
 from test_runtime_rules import Servers
 
 from geraft import Client, MemoryStorage, RaftNode, signals
-from geraft.errors import ProposalDropped
+from geraft.errors import GeraftError, ProposalDropped
 from geraft.testing.cluster import free_addresses
 
-STUCK = dataclasses.replace(PATIENT, apply_stuck_seconds=0.4)
 POISON = b"poison"
 
 
 @pytest.fixture
 def three() -> Iterator[Servers]:
-    servers = Servers(3, STUCK)
+    servers = Servers(3)
     for node in servers.nodes:
         node.start()
     yield servers
@@ -36,11 +34,13 @@ def refuse(command: bytes, index: int) -> None:
         raise OSError("the database is down")
 
 
-def commit_poison(servers: Servers) -> int:
-    """Commit what the leader's app can't take; the leader's number."""
+def begin(servers: Servers, apply_stuck_seconds: float = 0.4) -> int:
+    """Apply a first write on all nodes, and set apply_stuck_seconds everywhere. Returns the number of the leader."""
     number = servers.leader()
     servers.nodes[number].apply(b"before", timeout_seconds=20)
     wait_until(lambda: all(app.commands == [b"before"] for app in servers.apps))
+    for node in servers.nodes:
+        node.tune(apply_stuck_seconds=apply_stuck_seconds)
     return number
 
 
@@ -50,17 +50,17 @@ def hang(gate: Gate) -> Callable[[bytes, int], Any]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["raises", "hangs"])
-def test_a_leader_whose_app_is_stuck_hands_over_to_one_whose_app_is_not(three: Servers, how: str) -> None:
-    number, gate = commit_poison(three), Gate()
+def test_leader_with_a_stuck_app_transfers_leadership_to_a_node_with_a_working_one(three: Servers, how: str) -> None:
+    number, gate = begin(three), Gate()
     gate.close()
     three.apps[number].on_write = refuse if how == "raises" else hang(gate)
     try:
         three.nodes[number].commit(POISON, timeout_seconds=20)
         wait_until(lambda: three.role(number) == "follower", 20)
         leader = three.leader(*({0, 1, 2} - {number}))
-        with three.nodes[leader].session() as session:  # once, though an app that stalls is soon taken for stuck
+        with three.nodes[leader].session() as session:  # exactly once, though a slow app is soon taken for stuck
             assert session.apply(b"after", timeout_seconds=20)
-        # It follows the new leader: it has the write that its app has not come to.
+        # It follows the new leader, and has the write that its app has not applied.
         wait_until(lambda: three.nodes[number].status().commit_index >= three.nodes[leader].status().last_applied, 20)
         status = three.nodes[number].status()
         assert status.last_applied < status.commit_index
@@ -81,27 +81,27 @@ def says_that_the_database_is_down(node: RaftNode) -> bool:
 
 
 @pytest.mark.slow
-def test_if_no_app_takes_the_entry_leadership_stays_and_commits_go_on(
+def test_leader_stays_and_commits_if_no_app_can_apply_the_entry(
     three: Servers, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """To pass it around would help nobody."""
-    number = commit_poison(three)
+    """To transfer leadership again and again would not help."""
+    number = begin(three)
     for app in three.apps:
         app.on_write = refuse
-    with caplog.at_level(logging.WARNING, "geraft"):
+    with caplog.at_level(logging.INFO, "geraft"):
         three.nodes[number].commit(POISON, timeout_seconds=20)
-        wait_until(lambda: caplog.text.count("leadership stays here") >= 2, 20)
+        wait_until(lambda: caplog.text.count("leadership was not transferred") >= 2, 20)
     assert three.role(number) == "leader"
     assert three.nodes[number].commit(b"after", timeout_seconds=20)
 
 
 @pytest.mark.slow
-def test_with_zero_a_leader_never_hands_over_for_it() -> None:
-    servers = Servers(3, dataclasses.replace(STUCK, apply_stuck_seconds=0))
+def test_apply_stuck_seconds_of_zero_disables_the_transfer() -> None:
+    servers = Servers(3)
     try:
         for node in servers.nodes:
             node.start()
-        number = commit_poison(servers)
+        number = begin(servers, apply_stuck_seconds=0.0)
         servers.apps[number].on_write = refuse
         servers.nodes[number].commit(POISON, timeout_seconds=20)
         time.sleep(1.5)
@@ -111,10 +111,11 @@ def test_with_zero_a_leader_never_hands_over_for_it() -> None:
 
 
 @pytest.mark.slow
-def test_a_slow_app_that_gets_on_is_not_stuck(three: Servers) -> None:
-    """What counts is one entry, not how long the work before it takes."""
-    number = commit_poison(three)
-    three.nodes[number].tune(apply_stuck_seconds=3.0)  # less than all of it takes, and more than a stall of the machine
+def test_slow_app_that_makes_progress_is_not_stuck(three: Servers) -> None:
+    """The limit applies to a single entry, not to the work before it."""
+    number = begin(
+        three, apply_stuck_seconds=3.0
+    )  # less than all entries take together, and more than the machine stalls
     three.apps[number].on_write = lambda command, index: time.sleep(0.1)
     term = three.nodes[number].status().term
     for count in range(40):
@@ -123,7 +124,7 @@ def test_a_slow_app_that_gets_on_is_not_stuck(three: Servers) -> None:
     assert (three.role(number), three.nodes[number].status().term) == ("leader", term)
 
 
-def test_a_failure_is_a_log_line_a_signal_and_in_status_and_a_rejection_is_an_answer(
+def test_app_failure_appears_in_log_signal_and_status_but_a_refusal_is_an_answer(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     heard: list[tuple[int, int, str]] = []
@@ -146,8 +147,8 @@ def test_a_failure_is_a_log_line_a_signal_and_in_status_and_a_rejection_is_an_an
 
 
 @pytest.mark.slow
-def test_who_does_not_want_to_wait_learns_at_once_why_the_app_does_not_get_on() -> None:
-    """What needs no app goes on: a commit, and reads of the state as it is."""
+def test_caller_that_does_not_wait_for_a_leader_gets_the_error_of_a_stuck_app_at_once() -> None:
+    """Calls without the app succeed: commits, and reads of the state as it is."""
     app, (address,) = Journal(), free_addresses(1)
     with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": address}, config=PATIENT) as node:
         node.wait_for_leader(20)
@@ -160,8 +161,14 @@ def test_who_does_not_want_to_wait_learns_at_once_why_the_app_does_not_get_on() 
         ):
             with pytest.raises(ProposalDropped, match=r"the database is down"):
                 impatient()
-        with Client(node.address) as client, pytest.raises(ProposalDropped, match=r"the database is down"):
-            client.apply(b"x", 1.0)
+        with Client(node.address) as client:
+
+            def learns_why() -> bool:
+                with pytest.raises(GeraftError) as told:  # NoLeader, if the time was too short for an answer
+                    client.apply(b"x", 1.0)
+                return isinstance(told.value, ProposalDropped) and "the database is down" in str(told.value)
+
+            wait_until(learns_why)
         assert node.commit(b"y", 20, wait_for_leader=False)
         assert node.read(b"", "stale", 20, wait_for_leader=False) == b"0"
         app.on_write = None

@@ -1,4 +1,4 @@
-"""Everyone who waits at a node stands in one registry, and has one answer when the node ends."""
+"""All waiting calls of a node are in one registry, and each gets one answer when the node ends."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from geraft.errors import NodeStopped, OutcomeUnknown
 from geraft.runtime import admin_requests as administration
 from geraft.runtime import call_handler as calls
 from geraft.runtime import node_loop, watchdog
-from geraft.runtime.callers import Callers
-from geraft.runtime.news import TICK_DUE
+from geraft.runtime.callers import WaitingCallers
+from geraft.runtime.ticker import TICK_DUE
 from geraft.threads.waiters import Waiter
 
 UNKNOWN = OutcomeUnknown("it may still be committed")
@@ -34,19 +34,19 @@ class Counted(Call):
     def __init__(self) -> None:
         super().__init__(CallKind.APPLY, b"", deadline=0.0)
         self.answers = 0
-        self._home = self._answered
+        self._deliver_to = self._answered
 
     def _answered(self, group: list[Waiter]) -> None:
         self.answers += len(group)
 
 
-def put_into(callers: Callers, room: str, waiter: Call) -> None:
-    """As the parts of the node loop do it."""
+def put_into(callers: WaitingCallers, room: str, waiter: Call) -> None:
+    """Move calls between the lists as the components of the node loop do."""
     special: dict[str, Callable[[], Any]] = {
         "writes": lambda: callers.writes.add(1, 1, [waiter]),
         "reads": lambda: callers.reads.add([waiter]),
         "proposed": lambda: callers.proposed.update({1: [waiter]}),
-        "untaken": lambda: setattr(callers, "untaken", iter([TICK_DUE, waiter])),
+        "unprocessed": lambda: setattr(callers, "unprocessed", iter([TICK_DUE, waiter])),
     }
     if room in special:
         special[room]()
@@ -56,12 +56,12 @@ def put_into(callers: Callers, room: str, waiter: Call) -> None:
         found.append(waiter)
 
 
-@pytest.mark.parametrize("room", [each.name for each in fields(Callers)])
-def test_whoever_waits_in_any_room_is_told_once_when_the_node_ends(room: str) -> None:
-    callers, waiter = Callers(), Counted()
+@pytest.mark.parametrize("room", [each.name for each in fields(WaitingCallers)])
+def test_every_waiting_call_gets_one_answer_when_the_node_ends(room: str) -> None:
+    callers, waiter = WaitingCallers(), Counted()
     assert not callers.any_waiting
     put_into(callers, room, waiter)
-    assert callers.any_waiting == (room != "untaken")
+    assert callers.any_waiting == (room != "unprocessed")
     callers.end(UNKNOWN, NOTHING, [])
     callers.end(UNKNOWN, NOTHING, [])
     assert waiter.answers == 1
@@ -70,15 +70,17 @@ def test_whoever_waits_in_any_room_is_told_once_when_the_node_ends(room: str) ->
     assert not callers.any_waiting
 
 
-def test_what_is_left_in_the_inbox_is_told_too() -> None:
-    callers, waiter = Callers(), Counted()
+def test_calls_left_in_the_inbox_get_an_answer() -> None:
+    callers, waiter = WaitingCallers(), Counted()
     callers.end(UNKNOWN, NOTHING, [TICK_DUE, waiter])
     assert (waiter.answers, waiter.error) == (1, NOTHING)
 
 
-@pytest.mark.parametrize("part", [node_loop.NodeLoop, calls.Calls, administration.Administration, watchdog.Watchdog])
-def test_no_part_of_the_loop_keeps_callers_of_its_own(part: type) -> None:
-    """A container beside the registry would be forgotten when the node ends."""
+@pytest.mark.parametrize(
+    "part", [node_loop.NodeLoop, calls.CallHandler, administration.AdminRequestHandler, watchdog.Watchdog]
+)
+def test_no_component_of_the_loop_keeps_its_own_list_of_callers(part: type) -> None:
+    """Calls in a list outside the registry would get no answer when the node ends."""
     tree = ast.parse(textwrap.dedent(inspect.getsource(part.__init__)))  # type: ignore[misc]
     kept = {
         ast.unparse(node.target): ast.unparse(node.annotation)
@@ -94,5 +96,5 @@ def test_no_part_of_the_loop_keeps_callers_of_its_own(part: type) -> None:
     assert set(kept) <= {"self._quiesce_offers", "self._take"}, "have who waits in Callers"
 
 
-def test_each_kind_of_effect_is_carried_out() -> None:
-    assert set(World().leader.loop.engine.carry_out) == set(get_args(Effect))
+def test_each_kind_of_effect_has_a_handler() -> None:
+    assert set(World().leader.loop.driver.handlers) == set(get_args(Effect))

@@ -1,4 +1,4 @@
-"""The disk of a leader hangs for 5 s in the middle of writes: it stops leading, the others go on, nothing is lost."""
+"""The leader's disk hangs for 5 s during writes: it stops leading, the others continue, and no write is lost."""
 
 from __future__ import annotations
 
@@ -26,9 +26,12 @@ def make_file(directory: Path) -> RaftStorage:
     return FileStorage(directory / "log")
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [make_sqlite, make_file])
-def test_a_leader_whose_disk_hangs_stops_and_another_leads(tmp_path: Path, make: Callable[[Path], RaftStorage]) -> None:
+def test_leader_with_a_hanging_disk_stops_and_another_node_leads(
+    tmp_path: Path, make: Callable[[Path], RaftStorage]
+) -> None:
     ids = ["n1", "n2", "n3"]
     voters = dict(zip(ids, free_addresses(3), strict=True))
     stores = {id: TamedStorage(make(tmp_path / id)) for id in ids}
@@ -40,12 +43,12 @@ def test_a_leader_whose_disk_hangs_stops_and_another_leads(tmp_path: Path, make:
         others = [id for id in ids if id != leader]
         acknowledged = [b"before"]
         nodes[leader].apply(b"before", 30)
-        nodes[leader].tune(storage_stall_seconds=STALL_SECONDS)  # not of the others: their disks may be slow
+        nodes[leader].tune(storage_stall_seconds=STALL_SECONDS)  # not on the others: their disks may be slow
 
         hung_since = time.monotonic()
         stores[leader].write_gate.close()
         _, outcome = in_thread(lambda: nodes[leader].apply(b"meanwhile", 30))
-        assert stores[leader].write_gate.held.wait(10)
+        assert stores[leader].write_gate.held.wait(30)
 
         def another_leads() -> bool:
             try:
@@ -56,15 +59,15 @@ def test_a_leader_whose_disk_hangs_stops_and_another_leads(tmp_path: Path, make:
         wait_until(another_leads)
         wait_until(lambda: outcome)
         if not isinstance(outcome[0], BaseException):
-            acknowledged.append(b"meanwhile")  # the other two had it on disk
+            acknowledged.append(b"meanwhile")  # the other two had made it durable
         for number in range(20):
             nodes[others[number % 2]].apply(b"after %d" % number, 30)
             acknowledged.append(b"after %d" % number)
         stopped = wait_until_stopped(lambda: nodes[leader].apply(b"late", 30))
-        assert re.search(r"hung for \d\.\d s", str(stopped)) and isinstance(stopped.cause, StorageFailed)
+        assert re.search(r"hung for \d+\.\d s", str(stopped)) and isinstance(stopped.cause, StorageFailed)
 
         time.sleep(max(0.0, HANG_SECONDS - (time.monotonic() - hung_since)))
-        stores[leader].write_gate.open()  # what was under way goes through
+        stores[leader].write_gate.open()  # completes the write that was hanging
         nodes[leader].stop(10)
         wait_until(lambda: not stores[leader].is_open)
         nodes[leader] = RaftNode(Journal(), stores[leader], id=leader, bootstrap=voters, config=PATIENT).start()

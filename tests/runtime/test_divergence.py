@@ -1,4 +1,4 @@
-"""The memory of one node loses a bit: the nodes find out, answer nothing from that state, and mend it when asked."""
+"""A bit flips in the memory of one node: the nodes detect it, answer nothing from that state, and can repair it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ EVERY = 20
 
 
 class Three:
-    """Nodes in this process, whose apps hold `apps`."""
+    """Nodes in this process, whose apps are the elements of `apps`."""
 
     def __init__(self, make: Callable[[], SimpleRaftApp]) -> None:
         ids = ("n1", "n2", "n3")
@@ -56,9 +56,10 @@ def write(three: Three, count: int, keys: int = 7) -> None:
         node.apply(put(f"key {number % keys}", b"%d" % number), timeout_seconds=30)
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @pytest.mark.parametrize("which", ["leader", "follower"])
-def test_a_node_whose_state_differs_is_found_and_mended(three: Three, which: str) -> None:
+def test_node_with_a_diverged_state_is_detected_and_repaired(three: Three, which: str) -> None:
     told: list[tuple[str, str]] = []
 
     def tell(node: RaftNode, *, error: str, **_: object) -> None:
@@ -73,11 +74,11 @@ def test_a_node_whose_state_differs_is_found_and_mended(three: Three, which: str
     node = three.nodes[victim]
     leads = three.nodes[three.leader()]
     index = leads.status().last_applied
-    wait_until(lambda: node.status().last_applied >= index, 60)  # else a write that is still to come mends it
+    wait_until(lambda: node.status().last_applied >= index, 60)  # otherwise a later write would repair the state
     three.apps[victim]._values["key 3"] = b"turned"  # type: ignore[attr-defined]
     swap = compare_and_set("key 3", decode_value(leads.read(get("key 3"))), b"swapped")
-    leads.apply(swap, timeout_seconds=30)  # which finds another value on that node
-    with suppress(OutcomeUnknown):  # if it led and was found out meanwhile
+    leads.apply(swap, timeout_seconds=30)  # finds another value on the damaged node
+    with suppress(OutcomeUnknown):  # if that node led and was detected meanwhile
         write(three, EVERY, keys=3)
     wait_until(lambda: bool(node.status().state_error), 60)
     with pytest.raises(StateDiverged, match="geraft snapshot"):
@@ -86,14 +87,15 @@ def test_a_node_whose_state_differs_is_found_and_mended(three: Three, which: str
     assert new_leader
     node.apply(put("key 3", b"new"), timeout_seconds=60)
     assert decode_value(node.read(get("key 3"), timeout_seconds=60)) == b"new", "the leader answers in its place"
+    wait_until(lambda: told)
     assert [id for id, _ in told] == [victim]
     assert "state_error" in node.status().__slots__ and not any(three.nodes[id].status().state_error for id in others)
 
     asked = CliRunner().invoke(main, ["snapshot", three.members[victim]])
     assert asked.exit_code == 0, asked.output
     wait_until(lambda: not node.status().state_error, 60)
-    index = three.nodes[others[0]].status().commit_index
-    wait_until(lambda: node.status().last_applied >= index, 60)
+    index = max(one.status().commit_index for one in three.nodes.values())
+    wait_until(lambda: all(one.status().last_applied >= index for one in three.nodes.values()), 60)
     assert decode_value(node.read(get("key 3"), consistency="stale")) == b"new"
     states = {app.snapshot() for app in three.apps.values()}
     assert len(states) == 1

@@ -1,4 +1,4 @@
-"""A first start that fails leaves a store over which the corrected one works."""
+"""After a failed first start, the corrected one works with the same store."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def node(storage: RaftStorage, **arguments: Any) -> RaftNode:
         ("taken", AddressInUse, "is in use"),
     ],
 )
-def test_nothing_is_written_before_the_address_is_known_to_be_ours(
+def test_nothing_is_written_before_the_address_is_checked(
     tmp_path: Path, address: str, error: type[Exception], says: str
 ) -> None:
     path, (good,) = tmp_path / "log.db", free_addresses(1)
@@ -46,8 +46,10 @@ def test_nothing_is_written_before_the_address_is_known_to_be_ours(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [SqliteStorage, FileStorage, RocksdbStorage])
-def test_a_store_that_took_no_part_takes_a_corrected_list(tmp_path: Path, make: Callable[[Path], RaftStorage]) -> None:
-    """It was founded with others that were never there: nobody has voted, nothing was acknowledged."""
+def test_store_of_an_incomplete_first_start_accepts_a_corrected_list(
+    tmp_path: Path, make: Callable[[Path], RaftStorage]
+) -> None:
+    """The other founders were never reachable, so nobody has voted and nothing was acknowledged."""
     mine, wrong = free_addresses(2)
     path = tmp_path / "log"
     for mistaken in (
@@ -65,7 +67,7 @@ def test_a_store_that_took_no_part_takes_a_corrected_list(tmp_path: Path, make: 
         node(make(path), bootstrap={"n1": mine, "n2": wrong}).start()
 
 
-def test_a_store_that_heard_a_leader_takes_no_other_list(tmp_path: Path) -> None:
+def test_store_that_has_taken_part_accepts_no_other_list(tmp_path: Path) -> None:
     one, two, three = free_addresses(3)
     members = {"n1": one, "n2": two, "n3": three}
     with (
@@ -79,8 +81,8 @@ def test_a_store_that_heard_a_leader_takes_no_other_list(tmp_path: Path) -> None
             node(SqliteStorage(tmp_path / f"{id}.db"), id=id, bootstrap={id: address}).start()
 
 
-def test_a_node_that_moved_does_not_ask_for_its_first_address_again(tmp_path: Path) -> None:
-    """By then it may be another's. Where a node listens by itself is told by its log."""
+def test_moved_node_does_not_need_its_first_address(tmp_path: Path) -> None:
+    """Another process may use that address by now. The log has the node's own address."""
     first, now = free_addresses(2)
     storage, founders = SqliteStorage(tmp_path / "log.db"), {"n1": first}
     with node(storage, bootstrap=founders) as founder:

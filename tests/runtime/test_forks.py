@@ -1,4 +1,4 @@
-"""gRPC in forked children of a process that is busy with it."""
+"""gRPC in forked children of a process that is using it."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.interpreter
+
 HERE = Path(__file__).parent
-PATCH = "import geraft.testing.patched\n"  # patches all
+PATCH = "import geraft.testing.patched\n"  # patches the whole process
 BUSY_PARENT = """
 import os, sys, threading, time
 from geraft import Client
@@ -110,12 +112,12 @@ def test_many_threads_make_the_first_calls_of_a_child_at_once(patch: str, patch_
 
 FORKED_AT_THE_WORST_MOMENT = """
 import os
-from geraft.threads.user_hub import host_mailbox, natively
+from geraft.threads.user_hub import run_off_hub, user_hub_callbacks
 
-host_mailbox()._awake = True  # a thread of ours has an answer, and is about to wake this hub
+user_hub_callbacks()._awake = True  # a thread of ours has an answer, and is about to wake this hub
 child = os.fork()
 if child == 0:
-    os._exit(natively(lambda: 5))
+    os._exit(run_off_hub(lambda: 5))
 assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 5
 print("done", flush=True)
 os._exit(0)
@@ -123,12 +125,12 @@ os._exit(0)
 
 
 @pytest.mark.slow
-def test_a_child_is_woken_whatever_the_threads_of_its_parent_were_doing() -> None:
+def test_child_wakes_whatever_its_parents_threads_were_doing_at_the_fork() -> None:
     assert run(PATCH + FORKED_AT_THE_WORST_MOMENT, 100) == "done\n"
 
 
 def run(program: str, timeout_seconds: float) -> str:
-    """What it prints. If it hangs it is ended, and its children too."""
+    """Output of the program. If it hangs, it is killed with its children."""
     with subprocess.Popen(
         [sys.executable, "-c", program],
         env={**os.environ, "PYTHONPATH": f"{HERE.parent.parent}{os.pathsep}{HERE}"},
@@ -146,6 +148,7 @@ def run(program: str, timeout_seconds: float) -> str:
     return said
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("patch", ["", PATCH], ids=["unpatched", "patched"])

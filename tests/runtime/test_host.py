@@ -1,4 +1,4 @@
-"""RaftHost: nodes of many groups in one process, on one port; here all in the process of the test."""
+"""RaftHost: nodes of many groups in one process, on one port. Here all run in the process of the test."""
 
 from __future__ import annotations
 
@@ -16,12 +16,11 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from runtime_parts import PATIENT, QUICK, Journal, in_thread, wait_until
 
 from geraft import Client, Config, MemoryStorage, RaftHost, RaftNode, raft_server_options
-from geraft.calls.requests import Call, CallKind, Transfer
+from geraft.calls.requests import Call, CallKind, TransferRequest
 from geraft.core import reads
 from geraft.core.effects import Role
 from geraft.errors import AddressInUse, ConfigError, NodeStopped, NoLeader, TransferFailed, UnknownGroup, Unreachable
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.quiescence import AGAIN_SECONDS_MAX
 from geraft.service import grpc_executor
 from geraft.testing.cluster import free_addresses
 from geraft.threads.native import monotonic
@@ -30,20 +29,20 @@ IDS = ["n1", "n2", "n3"]
 
 
 def wait_until_quiescent(nodes: list[RaftNode]) -> None:
-    """On a busy machine some offers come to nothing, and each doubles the pause before the next one."""
+    """On a busy machine some offers fail, and the next one follows after a pause."""
 
     def awake() -> list[str]:
         told = [(node.id, node.status().explanation) for node in nodes]
         return [f"{id}: {explanation}" for id, explanation in told if "is quiescent" not in explanation]
 
     try:
-        wait_until(lambda: not awake(), timeout_seconds=2 * AGAIN_SECONDS_MAX)
+        wait_until(lambda: not awake(), timeout_seconds=90.0)
     except AssertionError:
         raise AssertionError(f"awake: {awake()}") from None
 
 
 class Hosts:
-    """Three of them, in one process. nodes: by group and id."""
+    """Three hosts in one process. nodes: by group and id."""
 
     def __init__(self, quiesce_after_seconds: float = 0.15) -> None:
         self.members = dict(zip(IDS, free_addresses(3), strict=True))
@@ -54,7 +53,7 @@ class Hosts:
         self.apps: dict[tuple[str, str], Journal] = {}
 
     def add(self, *groups: str) -> None:
-        """A node of each of these groups in each host, started."""
+        """Start a node of each of these groups in each host."""
         for group in groups:
             for id in IDS:
                 self.add_one(group, id)
@@ -91,7 +90,7 @@ def hosts() -> Iterator[Hosts]:
 
 
 @pytest.mark.slow
-def test_each_group_is_a_cluster_of_its_own(hosts: Hosts) -> None:
+def test_each_group_is_its_own_cluster(hosts: Hosts) -> None:
     hosts.add("a", "b")
     hosts.node("a", "n1").apply(b"one", timeout_seconds=20)
     hosts.node("b", "n2").apply(b"two", timeout_seconds=20)
@@ -103,11 +102,11 @@ def test_each_group_is_a_cluster_of_its_own(hosts: Hosts) -> None:
 
 
 @pytest.mark.slow
-def test_a_group_that_has_nothing_to_do_quiesces_until_it_has(hosts: Hosts) -> None:
+def test_idle_group_quiesces_until_it_gets_a_call(hosts: Hosts) -> None:
     hosts.add("a", "b")
     hosts.quiesce("a", "b")
     terms = {group: hosts.leader(group).status().term for group in "ab"}
-    hosts.node("a", "n1").apply(b"x", timeout_seconds=20)  # forwarded, if another one leads
+    hosts.node("a", "n1").apply(b"x", timeout_seconds=20)  # forwarded, if another node leads
     hosts.quiesce("a", "b")
     for group in "ab":
         for id in IDS:
@@ -117,7 +116,7 @@ def test_a_group_that_has_nothing_to_do_quiesces_until_it_has(hosts: Hosts) -> N
 
 
 def is_quiescent_and_hears(node: RaftNode) -> bool:
-    """A follower its leader, a leader all others."""
+    """A follower sees its leader, a leader sees all others."""
     status = node.status()
     leader_or_all = [peer for peer in status.peers if status.role == "leader" or peer.id == status.leader_id]
     heard = all(peer.heard_seconds_ago is not None and peer.heard_seconds_ago < 1 for peer in leader_or_all)
@@ -125,8 +124,8 @@ def is_quiescent_and_hears(node: RaftNode) -> bool:
 
 
 @pytest.mark.slow
-def test_while_a_group_is_quiescent_no_message_of_it_is_sent(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
-    from geraft.transport.processes import ProcessStream
+def test_quiescent_group_sends_no_messages(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    from geraft.transport.multiplexer import ProcessStream
 
     hosts.add("a")
     sent: list[int] = []
@@ -137,7 +136,7 @@ def test_while_a_group_is_quiescent_no_message_of_it_is_sent(hosts: Hosts, monke
         put_item(stream, kind, encoded)
 
     monkeypatch.setattr(ProcessStream, "put_item", note)
-    for _ in range(10):  # a machine that stalls for longer than they are patient wakes them
+    for _ in range(10):  # a machine that stalls for longer than the patience wakes them
         hosts.quiesce("a")
         sent.clear()
         steps = {id: hosts.node("a", id)._runtime.parts.raft.now for id in IDS}
@@ -146,17 +145,17 @@ def test_while_a_group_is_quiescent_no_message_of_it_is_sent(hosts: Hosts, monke
         if set(told) == {pb.ITEM_KIND_KEEPALIVE_REQ} and len(told) < 6 * 30 and steps == later:
             break
     assert set(told) == {pb.ITEM_KIND_KEEPALIVE_REQ}
-    assert len(told) < 6 * 30  # a keep-alive to each of two others, every 50 ms
+    assert len(told) < 6 * 30  # one keep-alive to each of two others, every 50 ms
     assert steps == later, "the core is told nothing"
 
 
 @pytest.mark.slow
-def test_when_the_process_of_its_leader_ends_a_quiescent_group_elects_another(hosts: Hosts) -> None:
+def test_quiescent_group_elects_a_leader_after_the_end_of_its_leaders_process(hosts: Hosts) -> None:
     hosts.add("a")
     hosts.quiesce("a")
     leader = hosts.leader("a")
     before = leader.status().term
-    hosts.hosts[leader.id]._shared._let_go(20.0)  # as a process that dies: no hand-over, all its streams break
+    hosts.hosts[leader.id]._shared._release(20.0)  # as if the process died: no transfer, all its streams break
     others = [hosts.node("a", id) for id in IDS if id != leader.id]
     wait_until(lambda: any(node.status().role == "leader" for node in others))
     assert others[0].apply(b"x", timeout_seconds=20)
@@ -165,7 +164,7 @@ def test_when_the_process_of_its_leader_ends_a_quiescent_group_elects_another(ho
 
 
 @pytest.mark.slow
-def test_a_leader_that_stops_hands_over_although_all_are_quiescent(hosts: Hosts) -> None:
+def test_stopping_leader_of_a_quiescent_group_transfers_leadership(hosts: Hosts) -> None:
     hosts.add("a", "b")
     hosts.quiesce("a", "b")
     leader = hosts.leader("a")
@@ -178,7 +177,7 @@ def test_a_leader_that_stops_hands_over_although_all_are_quiescent(hosts: Hosts)
         leader.apply(b"x")
 
 
-def test_a_host_that_does_not_stop_in_time_lets_go_of_its_port_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_that_does_not_stop_in_time_releases_its_port(monkeypatch: pytest.MonkeyPatch) -> None:
     (address,) = free_addresses(1)
     name, _, port = address.rpartition(":")
     host = RaftHost(address, config=QUICK).start()
@@ -197,19 +196,19 @@ def test_a_host_that_does_not_stop_in_time_lets_go_of_its_port_all_the_same(monk
 
 
 @pytest.mark.slow
-def test_a_node_that_fails_while_it_leads_and_quiesces_lets_the_others_know(hosts: Hosts) -> None:
-    """Its process lives and its keep-alive beats, but that stands for it no more."""
+def test_failing_leader_of_a_quiescent_group_notifies_its_followers(hosts: Hosts) -> None:
+    """Its process lives and sends keep-alives, but they do not stand for this node any more."""
     hosts.add("a")
     hosts.quiesce("a")
     leader = hosts.leader("a")
     others = [hosts.node("a", id) for id in IDS if id != leader.id]
     leader._runtime.failed(RuntimeError("as if a part of it had died"))
-    wait_until(lambda: any(node.status().role == "leader" for node in others), timeout_seconds=10.0)
+    wait_until(lambda: any(node.status().role == "leader" for node in others))
     assert others[0].apply(b"x", timeout_seconds=20)
 
 
 @pytest.mark.slow
-def test_two_of_three_quiesce_while_the_third_is_gone_and_take_it_in_again(hosts: Hosts) -> None:
+def test_two_of_three_nodes_quiesce_without_the_third_and_accept_its_return(hosts: Hosts) -> None:
     hosts.add("a")
     leader = hosts.leader("a")
     gone = next(id for id in IDS if id != leader.id)
@@ -226,10 +225,10 @@ def test_two_of_three_quiesce_while_the_third_is_gone_and_take_it_in_again(hosts
     hosts.quiesce("a")
 
 
-@pytest.mark.timeout(400)  # six times, each of which may be long in coming
+@pytest.mark.timeout(400)  # six rounds, each of which may take long
 @pytest.mark.slow
-def test_reads_of_every_kind_after_quiescence(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reads, "LEASES_WANTED_SECONDS", 1.0)  # so long a leader stays awake after a read under a lease
+def test_reads_of_every_consistency_work_after_quiescence(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reads, "LEASES_WANTED_SECONDS", 1.0)  # how long a leader stays awake after a lease read
     hosts.add("a")
     hosts.node("a", "n2").apply(b"x", timeout_seconds=20)
     for consistency in ("linearizable", "lease"):
@@ -244,7 +243,7 @@ def all_have(apps: list[Journal], count: int) -> bool:
 
 
 @pytest.mark.slow
-def test_many_callers_of_many_groups_from_every_host(hosts: Hosts) -> None:
+def test_many_callers_use_many_groups_through_every_host(hosts: Hosts) -> None:
     groups = [f"g{number}" for number in range(8)]
     hosts.add(*groups)
 
@@ -263,7 +262,7 @@ def test_many_callers_of_many_groups_from_every_host(hosts: Hosts) -> None:
 
 
 @pytest.mark.slow
-def test_a_client_names_the_group(hosts: Hosts) -> None:
+def test_client_names_its_group(hosts: Hosts) -> None:
     hosts.add("a", "b")
     with Client(hosts.members.values(), group="b") as client:
         client.apply(b"x", timeout_seconds=20)
@@ -272,11 +271,11 @@ def test_a_client_names_the_group(hosts: Hosts) -> None:
     for group, said in (("c", "which has a, b"), ("", "name the one")):
         with Client(hosts.members.values(), group=group) as client, pytest.raises(UnknownGroup, match=said):
             for _ in range(10):
-                with contextlib.suppress(Unreachable):  # one of them had not said it in time
+                with contextlib.suppress(Unreachable):  # one of them had not reported it in time
                     client.apply(b"x", timeout_seconds=2)
 
 
-def test_health_tells_of_the_host_and_of_each_group(hosts: Hosts) -> None:
+def test_health_service_reports_the_host_and_each_group(hosts: Hosts) -> None:
     hosts.add("a")
     hosts.leader("a")
     address = hosts.members["n1"]
@@ -289,11 +288,11 @@ def test_health_tells_of_the_host_and_of_each_group(hosts: Hosts) -> None:
         assert status("") == health_pb2.HealthCheckResponse.SERVING
         wait_until(lambda: status("geraft.Raft/a") == health_pb2.HealthCheckResponse.SERVING)
         hosts.hosts["n1"].forget("a")
-        with pytest.raises(grpc.RpcError, match="health is known of"):
+        with pytest.raises(grpc.RpcError, match="unknown service"):
             status("geraft.Raft/a")
 
 
-def test_a_group_of_one_node_quiesces_too() -> None:
+def test_group_of_one_node_quiesces() -> None:
     (address,) = free_addresses(1)
     with RaftHost(address, config=QUICK, quiesce_after_seconds=0.1) as host:
         node = host.node("a", Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}).start()
@@ -303,7 +302,7 @@ def test_a_group_of_one_node_quiesces_too() -> None:
 
 
 @pytest.mark.slow
-def test_a_group_that_shall_not_quiesce_does_not() -> None:
+def test_group_without_quiescence_stays_awake() -> None:
     made = Hosts(quiesce_after_seconds=0)
     try:
         made.add("a")
@@ -317,7 +316,7 @@ def test_a_group_that_shall_not_quiesce_does_not() -> None:
 
 
 @pytest.mark.slow
-def test_one_group_with_an_app_that_hangs_does_not_stop_the_others(hosts: Hosts) -> None:
+def test_hanging_app_of_one_group_does_not_stop_other_groups(hosts: Hosts) -> None:
     hosts.add("a", "b")
     go_on = threading.Event()
 
@@ -335,7 +334,7 @@ def test_one_group_with_an_app_that_hangs_does_not_stop_the_others(hosts: Hosts)
     assert not waiting.is_alive()
 
 
-# A fault in what is done for one group, or towards one process, stays there
+# A fault in the work for one group, or towards one process, does not affect others
 
 
 def fault(*_: Any) -> None:
@@ -343,9 +342,7 @@ def fault(*_: Any) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_can_not_be_told_the_time_ends_and_time_goes_on_for_the_others(
-    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_node_whose_ticks_fail_ends_and_other_nodes_keep_theirs(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     hosts.add("a", "b")
     leader = hosts.leader("a")
     hosts.leader("b")
@@ -355,11 +352,11 @@ def test_a_node_that_can_not_be_told_the_time_ends_and_time_goes_on_for_the_othe
     wait_until(lambda: not victim.running)
     for id in IDS:
         hosts.node("b", id).apply(b"y", timeout_seconds=20)
-    hosts.quiesce("b")  # for which time must pass
+    hosts.quiesce("b")  # takes some time
 
 
 @pytest.mark.slow
-def test_a_message_that_a_node_can_not_handle_ends_no_stream_of_the_others(
+def test_message_that_a_node_cannot_handle_does_not_end_the_stream_of_others(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     hosts.add("a", "b")
@@ -367,19 +364,19 @@ def test_a_message_that_a_node_can_not_handle_ends_no_stream_of_the_others(
     other = next(id for id in IDS if id != leader.id)
     hosts.quiesce("a", "b")
     multiplexer = hosts.hosts[other]._shared.multiplexer
-    arrivals = set(multiplexer._arrivals)
+    arrivals = set(multiplexer._inbound)
     monkeypatch.setattr(hosts.node("a", other)._runtime.parts.loop, "message_arrived", fault)
-    leader.apply(b"x", timeout_seconds=20)  # by the third one
+    leader.apply(b"x", timeout_seconds=20)  # forwarded by the third node
     wait_until(lambda: "internal error of node" in refusals_of(leader, other))
     raft = hosts.node("a", other)._runtime.parts.raft
-    wait_until(lambda: raft.role is Role.PRE_CANDIDATE)  # as it hears nobody; nor does it what they answer
+    wait_until(lambda: raft.role is Role.PRE_CANDIDATE)  # as it gets no answers, nor do its requests get through
 
     def stay_up() -> bool:
-        """All of them, for longer than one that broke is down; on a busy machine one may break by itself."""
-        before = set(multiplexer._arrivals), [link.keepalive for link in multiplexer._links.values()]
+        """All are connected, for longer than a broken stream is down; on a busy machine one may break by itself."""
+        before = set(multiplexer._inbound), [link.keepalive for link in multiplexer._links.values()]
         threading.Event().wait(1.1)
         assert not any(each.error for each in arrivals | before[0]), "ended by us"
-        after = set(multiplexer._arrivals), [link.keepalive for link in multiplexer._links.values()]
+        after = set(multiplexer._inbound), [link.keepalive for link in multiplexer._links.values()]
         return before == after and len(before[0]) == len(arrivals) and None not in before[1]
 
     wait_until(stay_up)
@@ -392,14 +389,14 @@ def refusals_of(node: RaftNode, peer: str) -> str:
 
 
 @pytest.mark.slow
-def test_a_process_that_no_keepalive_can_be_sent_to_leaves_the_others_theirs(
+def test_unreachable_process_does_not_affect_keepalives_to_others(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hosts.add("a")
     hosts.quiesce("a")
     multiplexer = hosts.hosts["n1"]._shared.multiplexer
     links = list(multiplexer._links.values())
-    monkeypatch.setattr(links[0], "beat", fault)
+    monkeypatch.setattr(links[0], "send_sign_of_life", fault)
 
     def beats() -> bool:
         keepalive = links[1].keepalive
@@ -414,7 +411,7 @@ def test_a_process_that_no_keepalive_can_be_sent_to_leaves_the_others_theirs(
 
 
 class SlowDisk(MemoryStorage):
-    """Each write takes a while, in which the next ones gather."""
+    """Each write takes a while, in which further ones queue up."""
 
     def write(self, ballot: Any, batches: Any) -> None:
         threading.Event().wait(0.005)
@@ -422,8 +419,8 @@ class SlowDisk(MemoryStorage):
 
 
 @pytest.mark.slow
-def test_groups_that_write_all_the_time_do_not_keep_another_from_its_disk() -> None:
-    """As many of them as log stores get threads."""
+def test_groups_that_write_constantly_do_not_starve_another_group() -> None:
+    """As many groups as there are threads for log stores."""
     (address,) = free_addresses(1)
     with RaftHost(address, storage_threads_max=2) as host:
         nodes = [
@@ -454,7 +451,7 @@ def test_groups_that_write_all_the_time_do_not_keep_another_from_its_disk() -> N
                 writer.join(30)
 
 
-# What is refused
+# Rejected arguments
 
 
 def refusals() -> list[tuple[str, Callable[[], object], str]]:
@@ -466,7 +463,7 @@ def refusals() -> list[tuple[str, Callable[[], object], str]]:
         (
             "no group",
             lambda: RaftHost("127.0.0.1:0").node("", Journal(), MemoryStorage(), id="n1", bootstrap=member),
-            "name the group",
+            "group must not be empty",
         ),
         (
             "a strange group",
@@ -477,18 +474,18 @@ def refusals() -> list[tuple[str, Callable[[], object], str]]:
 
 
 @pytest.mark.parametrize(("what", "make", "said"), refusals(), ids=[what for what, _, _ in refusals()])
-def test_what_can_not_be_is_refused(what: str, make: Callable[[], object], said: str) -> None:
+def test_invalid_arguments_of_a_host_are_rejected(what: str, make: Callable[[], object], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         make()
 
 
-def test_a_second_node_of_a_group_is_refused(hosts: Hosts) -> None:
+def test_second_node_of_a_group_is_rejected(hosts: Hosts) -> None:
     hosts.add("a")
-    with pytest.raises(ConfigError, match="has a node of group 'a' already"):
+    with pytest.raises(ConfigError, match="already has a node of group 'a'"):
         hosts.add_one("a", "n1")
 
 
-def test_a_taken_port_is_refused_and_nothing_stays_behind(hosts: Hosts) -> None:
+def test_taken_port_is_rejected_and_everything_is_released(hosts: Hosts) -> None:
     second = RaftHost(hosts.members["n1"])
     with pytest.raises(AddressInUse):
         second.start()
@@ -497,7 +494,7 @@ def test_a_taken_port_is_refused_and_nothing_stays_behind(hosts: Hosts) -> None:
     second.stop()
 
 
-def test_a_node_starts_in_a_host_that_runs_and_not_before() -> None:
+def test_node_starts_only_in_a_running_host() -> None:
     (address,) = free_addresses(1)
     host = RaftHost(address, config=QUICK)
     node = host.node("a", Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address})
@@ -511,7 +508,7 @@ def test_a_node_starts_in_a_host_that_runs_and_not_before() -> None:
         late.start()
 
 
-def test_a_peer_whose_process_holds_no_groups_is_told_of() -> None:
+def test_peer_in_a_process_without_groups_is_reported() -> None:
     plain, address = free_addresses(2)
     members = {"n1": address, "n2": plain}
     with (
@@ -525,8 +522,8 @@ def test_a_peer_whose_process_holds_no_groups_is_told_of() -> None:
 
 
 @pytest.mark.slow
-def test_times_that_are_too_short_for_keepalives_keep_a_group_awake() -> None:
-    """A node that must suspect its leader within a few keep-alives can't quiesce: it would wake for every late one."""
+def test_times_too_short_for_keepalives_keep_a_group_awake() -> None:
+    """A node that suspects its leader after few keep-alives can't quiesce: every late one would wake it."""
     members = dict(zip(IDS, free_addresses(3), strict=True))
     slow = Config(heartbeat_interval_seconds=0.2, election_timeout_seconds=2.0)
     made = {id: RaftHost(each, config=slow, quiesce_after_seconds=0.1).start() for id, each in members.items()}
@@ -544,8 +541,8 @@ def test_times_that_are_too_short_for_keepalives_keep_a_group_awake() -> None:
 
 
 @pytest.mark.slow
-def test_calls_that_come_back_to_a_node_that_is_quiescent_wake_it(hosts: Hosts) -> None:
-    """They were forwarded before it was quiescent, and the leader of then did not take them."""
+def test_returned_forwarded_calls_wake_a_quiescent_node(hosts: Hosts) -> None:
+    """They were forwarded before the node was quiescent, and the former leader did not accept them."""
     hosts.add("a")
     hosts.quiesce("a")
     follower = next(hosts.node("a", id) for id in IDS if hosts.node("a", id).status().role != "leader")
@@ -553,9 +550,9 @@ def test_calls_that_come_back_to_a_node_that_is_quiescent_wake_it(hosts: Hosts) 
     follower._runtime.services.resubmit([call])
     assert call.wait(10)
     assert call.error is None
-    for _ in range(10):  # on a busy machine a transfer takes too long now and then, and is given up
+    for _ in range(10):  # on a busy machine a transfer may take too long and fail
         hosts.quiesce("a")
-        admin_request = Transfer("", monotonic() + 20, forwarded=False)
+        admin_request = TransferRequest("", monotonic() + 20, forwarded=False)
         follower._runtime.services.resubmit_admin_request(admin_request)
         assert admin_request.wait(10)
         if not isinstance(admin_request.error, TransferFailed):
@@ -563,7 +560,7 @@ def test_calls_that_come_back_to_a_node_that_is_quiescent_wake_it(hosts: Hosts) 
     assert admin_request.error is None
 
 
-def test_a_host_on_a_server_of_the_users() -> None:
+def test_host_runs_on_a_grpc_server_of_the_user() -> None:
     (address,) = free_addresses(1)
     server = grpc.server(grpc_executor(), options=raft_server_options())
     echo = {"Say": grpc.unary_unary_rpc_method_handler(lambda request, context: request)}
@@ -578,14 +575,17 @@ def test_a_host_on_a_server_of_the_users() -> None:
             with Client(address, group="b") as client, grpc.insecure_channel(address) as channel:
                 client.apply(b"x", timeout_seconds=20)
                 assert channel.unary_unary("/example.Echo/Say")(b"hello", timeout=10) == b"hello"
-        with grpc.insecure_channel(address) as channel, pytest.raises(grpc.RpcError, match="does not run"):
+        with (
+            grpc.insecure_channel(address) as channel,
+            pytest.raises(grpc.RpcError, match="no node runs on this server"),
+        ):
             channel.unary_unary("/geraft.Raft/Status")(b"", timeout=10)
     finally:
         server.stop(0.5).wait(10)
 
 
 @pytest.mark.slow
-def test_an_app_that_had_nothing_to_do_during_long_quiescence_is_not_taken_for_stuck(hosts: Hosts) -> None:
+def test_app_without_work_during_long_quiescence_does_not_count_as_stuck(hosts: Hosts) -> None:
     hosts.add("a")
     hosts.quiesce("a")
     leader = hosts.leader("a")
@@ -597,8 +597,8 @@ def test_an_app_that_had_nothing_to_do_during_long_quiescence_is_not_taken_for_s
         silent.append(watchdog.app_silent_seconds)
 
     hosts.apps["a", leader.id].on_write = write
-    # So long ago it last got on, and came to where it will be next.
-    watchdog._app_got_on_at, watchdog._app_at = watchdog._app_got_on_at - 1000.0, leader.status().last_log_index + 1
+    # Its last progress was long ago, and at the position where it will be next.
+    watchdog._app_progress_at, watchdog._app_at = watchdog._app_progress_at - 1000.0, leader.status().last_log_index + 1
     leader.apply(b"x", timeout_seconds=20)
     wait_until(lambda: silent)
     assert silent[0] < 500

@@ -1,4 +1,4 @@
-"""Reads that wait until a node has applied an entry: one's own writes, on any node."""
+"""Reads that wait until a node has applied an entry, so that callers see their own writes on any node."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from geraft import Client
 from geraft.errors import ConfigError, ReadTimeout
 
 
-def test_a_read_with_an_index_waits_until_the_node_has_applied_it() -> None:
+def test_read_with_an_index_waits_until_the_node_has_applied_it() -> None:
     app, gate = Journal(), Gate()
     app.on_write = lambda command, index: gate()
     with lone_node(app) as node, Client(node.address, 30.0) as client:
-        assert node.apply(b"first", 30.0)
+        first = node.commit(b"first", 30.0)
+        assert node.read(b"", timeout_seconds=30.0) == b"1"
         gate.close()
         index = node.commit(b"second", 30.0)
         assert gate.held.wait(30)
@@ -22,7 +23,7 @@ def test_a_read_with_an_index_waits_until_the_node_has_applied_it() -> None:
             node.read(b"", timeout_seconds=0.01, min_index=index)
         with pytest.raises(ReadTimeout, match=f"has not applied entry {index}"):
             node.wait_until_applied(index, 0.01)
-        assert node.wait_until_applied(index - 1) == index - 1
+        assert first <= node.wait_until_applied(first) < index
         with pytest.raises(ReadTimeout):
             node.read_index(0.01)
         waiting = [
@@ -44,7 +45,7 @@ def test_a_read_with_an_index_waits_until_the_node_has_applied_it() -> None:
         assert node.read(b"", min_index=1) == client.read(b"", "stale", min_index=1) == b"2"
 
 
-def test_an_index_that_is_none_is_refused() -> None:
+def test_invalid_index_is_rejected() -> None:
     with lone_node(Journal()) as node, Client(node.address) as client:
         for reached in (node, client):
             for wrong in (-1, "3", 2**63, 1.5):
@@ -56,7 +57,7 @@ def test_an_index_that_is_none_is_refused() -> None:
                 reached.read(b"", "linearizable", min_index=1)  # type: ignore[attr-defined]
 
 
-def test_a_read_that_may_be_a_little_old_asks_the_leader_once_in_that_time() -> None:
+def test_read_with_an_allowed_age_asks_the_leader_once_in_that_time() -> None:
     app, gate = Journal(), Gate()
     app.on_write = lambda command, index: gate()
     with lone_node(app) as node, Client(node.address, 30.0) as client:

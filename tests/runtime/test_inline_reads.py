@@ -1,4 +1,4 @@
-"""Reads that need nobody else are answered in the thread or greenlet that asks."""
+"""Stale and lease reads run in the calling thread or greenlet."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from geraft.errors import ReadFailed, ReadTimeout
 
 
 class Placed(Journal):
-    """Answers with the thread in which process_read runs."""
+    """Answers with the name of the thread that runs process_read."""
 
     def process_read(self, request: bytes) -> bytes:
         if self.on_read is not None:
@@ -46,22 +46,22 @@ def node(app: Placed) -> Iterator[RaftNode]:
         yield node
 
 
-def test_who_needs_nobody_else_reads_where_he_is(node: RaftNode) -> None:
+def test_stale_and_lease_reads_run_in_the_calling_thread(node: RaftNode) -> None:
     index = node.commit(b"y", 30)
     wait_until(lambda: node.read(b"", min_index=index) == HERE)
     wait_until(lambda: node.read(b"", "lease") == HERE)
     assert node.read(b"", "stale") == HERE
-    assert node.read(b"") == HERE  # once a quorum was asked
+    assert node.read(b"") == HERE  # after a quorum has confirmed it
 
 
-def test_an_app_may_want_its_reads_on_threads_of_the_node() -> None:
+def test_app_can_require_reader_threads() -> None:
     with lone_node(PlacedElsewhere()) as node:
         node.apply(b"x", 30)
         assert HERE not in (node.read(b"", "stale"), node.read(b""))
 
 
 @pytest.mark.parametrize("consistency", ["lease", "linearizable"])
-def test_a_read_sees_what_was_only_committed(app: Placed, node: RaftNode, consistency: str) -> None:
+def test_read_sees_a_write_that_was_only_committed(app: Placed, node: RaftNode, consistency: str) -> None:
     app.on_write = lambda command, index: time.sleep(0.02)
     app.on_read = lambda request: b"%d" % len(app.applied)
     for number in range(2, 12):
@@ -69,7 +69,7 @@ def test_a_read_sees_what_was_only_committed(app: Placed, node: RaftNode, consis
         assert int(node.read(b"", consistency, 30)) >= number
 
 
-def test_what_is_meant_for_the_caller_reaches_him(app: Placed, node: RaftNode) -> None:
+def test_exceptions_for_the_caller_pass_through_an_inline_read(app: Placed, node: RaftNode) -> None:
     def interrupted(*_: object) -> None:
         raise SystemExit("told to end")
 
@@ -99,8 +99,8 @@ def test_what_is_meant_for_the_caller_reaches_him(app: Placed, node: RaftNode) -
         signal.signal(signal.SIGUSR1, before)
 
 
-def test_process_read_may_ask_its_own_node(app: Placed, node: RaftNode) -> None:
-    """Not in the same thread: most apps hold a lock while they read."""
+def test_process_read_can_read_from_its_own_node(app: Placed, node: RaftNode) -> None:
+    """Not in the same thread, as most apps hold a lock while they read."""
     asked: list[int] = []
 
     def ask(request: bytes) -> bytes:
@@ -112,8 +112,8 @@ def test_process_read_may_ask_its_own_node(app: Placed, node: RaftNode) -> None:
     assert asked[0] != asked[1]
 
 
-def test_an_answer_does_not_outlive_the_node(app: Placed, node: RaftNode) -> None:
-    """The app may be another node's by then, which applies its log from the beginning."""
+def test_inline_read_that_outlives_the_node_fails(app: Placed, node: RaftNode) -> None:
+    """Another node may use the app by then, and apply its log from the beginning."""
     gate = Gate()
     gate.close()
     app.on_read = lambda request: gate() or b"late"
@@ -131,11 +131,11 @@ def test_an_answer_does_not_outlive_the_node(app: Placed, node: RaftNode) -> Non
     node.stop()
     gate.open()
     thread.join(20)
-    assert "ask another one" in str(outcome[0])
+    assert "ask another node" in str(outcome[0])
 
 
 @pytest.mark.slow
-def test_in_a_patched_process_only_greenlets_of_the_app_s_hub_read_where_they_are() -> None:
+def test_in_a_patched_process_only_greenlets_of_the_apps_hub_read_inline() -> None:
     done = run_script(
         PATCH
         + """

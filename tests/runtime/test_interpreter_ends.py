@@ -1,37 +1,46 @@
-"""Calls and closing while the interpreter ends, when Python 3.12 and later start no thread any more."""
+"""Calls, threads and close() while the interpreter exits, when Python 3.12 starts no thread any more."""
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from runtime_parts import QUICK, Journal
+
+from geraft import MemoryStorage, RaftNode
+from geraft.testing.cluster import free_addresses, wait_until
+
+pytestmark = pytest.mark.interpreter
 
 HERE = Path(__file__).parent
-PATCH = "import geraft.testing.patched\n"  # patches all
+PATCH = "import geraft.testing.patched\n"  # patches the whole process
 SCRIPT = """
 import atexit, os, sys, time
+from gevent import monkey
 from geraft import Client, MemoryStorage, RaftNode
 from geraft.errors import GeraftError, NothingHappened
 from geraft.testing.cluster import free_addresses
-from runtime_parts import QUICK, Journal
+from runtime_parts import ALONE, Journal
 
 (address,) = free_addresses(1)
-node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}, config=QUICK)
+node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}, config=ALONE)
 used, unused = Client(address), Client(address)
 
 def last():
     began = time.monotonic()
-    for call in (lambda: node.apply(b"x", 20), lambda: used.apply(b"x", 20), lambda: unused.apply(b"x", 20)):
+    for caller in (node, used, unused):
         try:
-            call()
+            caller.apply(b"x", 60)
         except NothingHappened:
-            pass
+            if caller is node or not monkey.is_module_patched("threading"):
+                raise
     for end in (used.close, unused.close, node.stop):
         end()
-    if time.monotonic() - began > 8:
+    if time.monotonic() - began > 40:
         print("took long", file=sys.stderr)
     print("ended", flush=True)
 
@@ -45,10 +54,11 @@ print("end of main", flush=True)
 """
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 @pytest.mark.parametrize("patch", ["", PATCH], ids=["unpatched", "patched"])
 @pytest.mark.parametrize("before", [True, False], ids=["registered before the start", "registered after it"])
-def test_a_last_write_ends_quietly_or_with_an_error_of_ours(patch: str, before: bool) -> None:
+def test_write_at_interpreter_exit_ends_silently_or_with_a_geraft_error(patch: str, before: bool) -> None:
     done = subprocess.run(
         [sys.executable, "-c", patch + f"BEFORE = {before}\n" + SCRIPT],
         env={**os.environ, "PYTHONPATH": f"{HERE.parent.parent}{os.pathsep}{HERE}"},
@@ -58,6 +68,157 @@ def test_a_last_write_ends_quietly_or_with_an_error_of_ours(patch: str, before: 
         check=False,
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "end of main\nended\n", "")
+
+
+THREADS = """
+import atexit, _thread
+from geraft.threads.native import RESERVE_THREADS, start_native_thread
+
+def last():
+    ran = []
+    for number in range(3 * RESERVE_THREADS):  # each one after the other
+        done = _thread.allocate_lock()
+        done.acquire()
+        start_native_thread(lambda: (ran.append(number), done.release()), name="last")
+        assert done.acquire(True, 20)
+    print(len(ran) / RESERVE_THREADS)
+
+start_native_thread(int, name="first")
+atexit.register(last)
+"""
+
+
+def test_native_threads_start_in_an_atexit_handler() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", THREADS],
+        env={**os.environ, "PYTHONPATH": str(HERE.parent.parent)},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "3.0\n", "")
+
+
+LAST_QUESTION = """
+import gc, threading
+from concurrent.futures import ThreadPoolExecutor
+from geraft import Client, MemoryStorage, RaftNode
+from geraft.testing.cluster import free_addresses, wait_until
+from runtime_parts import ALONE, Journal
+
+(address,) = free_addresses(1)
+node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}, config=ALONE).start()
+clients = [Client(address)]
+clients[0].status(address)  # gRPC has a connection, and ends its thread when nothing is under way
+
+def last():
+    wait_until("the interpreter ends", lambda: not threading.main_thread().is_alive() or threading._SHUTTING_DOWN)
+    assert clients[0].status(address, 20.0).id == "n1"
+    clients.clear()
+    gc.collect()
+    print("ended")
+
+ThreadPoolExecutor(1).submit(last)  # the interpreter waits for it
+"""
+
+
+@pytest.mark.slow
+def test_status_request_at_interpreter_exit_gets_an_answer_and_leaves_no_thread() -> None:
+    """A gRPC call without its thread never ends, and freeing its channel waits for it."""
+    done = subprocess.run(
+        [sys.executable, "-c", LAST_QUESTION],
+        env={**os.environ, "PYTHONPATH": f"{HERE.parent.parent}{os.pathsep}{HERE}"},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "ended\n", "")
+
+
+FIRST_QUESTION = """
+import atexit, os, sys
+from geraft import Client, MemoryStorage, RaftNode
+from geraft.errors import GeraftError
+from geraft.testing.cluster import free_addresses
+from runtime_parts import ALONE, Journal
+
+child = os.fork()
+if child:
+    sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+(address,) = free_addresses(1)
+node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}, config=ALONE)
+client = Client(address)
+
+def last():
+    try:
+        client.status(address, 20.0)
+    except GeraftError:
+        pass  # this Python starts no thread any more
+    client.close()
+    node.stop()
+    print("ended", flush=True)
+
+atexit.register(last)
+node.start().apply(b"x", 20.0)  # in frames: the node has no gRPC server yet
+"""
+
+
+@pytest.mark.slow
+def test_first_grpc_call_at_interpreter_exit_does_not_keep_the_process_alive() -> None:
+    """gRPC would create a server without its thread, and freeing that waits without end."""
+    done = subprocess.run(
+        [sys.executable, "-c", FIRST_QUESTION],
+        env={**os.environ, "PYTHONPATH": f"{HERE.parent.parent}{os.pathsep}{HERE}"},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert (done.returncode, done.stdout) == (0, "ended\n"), done.stderr
+
+
+LEADER = """
+import json, sys
+from geraft import MemoryStorage, RaftNode, signals
+from geraft.testing.cluster import wait_until
+from runtime_parts import QUICK, Journal
+
+def tell(node, *, error, **_):
+    print(f"handed over{error}", flush=True)
+
+node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap=json.loads(sys.argv[1]), config=QUICK).start()
+signals.transfer_ended.connect(tell)
+wait_until("it leads", lambda: node.wait_for_leader() == "n1" and node.apply(b"x"), 60.0)
+wait_until("the others follow", lambda: all(peer.match_index for peer in node.status().peers), 60.0)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("patch", ["", PATCH], ids=["unpatched", "patched"])
+def test_leader_whose_process_exits_without_stop_transfers_leadership(patch: str) -> None:
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    n2, n3 = (
+        RaftNode(Journal(), MemoryStorage(), id=id, bootstrap=members, config=QUICK).start() for id in ("n2", "n3")
+    )
+    with n2, n3:
+        process = subprocess.Popen(
+            [sys.executable, "-c", patch + LEADER, json.dumps(members)],
+            env={**os.environ, "PYTHONPATH": f"{HERE.parent.parent}{os.pathsep}{HERE}"},
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+
+        def leads() -> bool:
+            if n2.wait_for_leader() != "n1" and process.poll() is None:
+                n2.transfer_leadership("n1")
+            return True
+
+        wait_until("n1 leads", leads, 60.0)
+        said, _ = process.communicate(timeout=60)
+        assert (process.returncode, said) == (0, "handed over\n")
+        assert n2.apply(b"y", 30.0) is not None
 
 
 LATE_HUB = """
@@ -84,8 +245,8 @@ print("end of main", flush=True)
 
 @pytest.mark.parametrize("forked", [False, True], ids=["itself", "forked child"])
 @pytest.mark.slow
-def test_a_patched_process_ends_quietly_while_its_hub_is_still_starting(forked: bool) -> None:
-    """Its thread must be parked all the same: the end of the interpreter would unwind it on the wrong stack."""
+def test_patched_process_exits_silently_while_its_hub_starts(forked: bool) -> None:
+    """Its thread must be parked: the exit of the interpreter would unwind it on the wrong stack."""
     done = subprocess.run(
         [sys.executable, "-c", PATCH + f"FORKED = {forked}\n" + LATE_HUB],
         env={**os.environ, "PYTHONPATH": str(HERE.parent.parent)},

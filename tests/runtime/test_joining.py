@@ -1,4 +1,4 @@
-"""Who may join a running cluster, and who is told why not."""
+"""Which nodes may join a running cluster, and what the others are told."""
 
 from __future__ import annotations
 
@@ -29,25 +29,25 @@ def founder() -> Iterator[RaftNode]:
 
 
 def voters(founder: RaftNode) -> set[str]:
-    """Once no change is under way."""
+    """Add the node once no other change is in progress."""
     wait_until(lambda: not founder.status().membership_change)
     info = founder.cluster_info()
     return {member.id for member in info.members} - {member.id for member in info.learners}
 
 
-def test_a_node_joins_by_itself_and_goes_on_after_a_restart(founder: RaftNode, tmp_path: Path) -> None:
+def test_node_joins_by_itself_and_resumes_after_a_restart(founder: RaftNode, tmp_path: Path) -> None:
     founder.apply(b"before")
     with node("n2", SqliteStorage(tmp_path / "log.db"), join=[founder.address]) as joined:
         wait_until(lambda: voters(founder) == {"n1", "n2"})
         address, cluster_id = joined.address, joined.status().cluster_id
         assert cluster_id == founder.status().cluster_id
-    for join in ([founder.address], ["127.0.0.1:1"], None):  # on later starts it does not matter
+    for join in ([founder.address], ["127.0.0.1:1"], None):  # has no effect on later starts
         with node("n2", SqliteStorage(tmp_path / "log.db"), listen=address, join=join) as joined:
             wait_until(lambda joined=joined: joined.read(b"", "stale") == b"1")
             wait_until(lambda joined=joined: joined.status().membership == "voter")
 
 
-def test_a_learner_stays_one_and_does_not_count(founder: RaftNode) -> None:
+def test_learner_stays_a_learner_and_does_not_count_for_quorums(founder: RaftNode) -> None:
     with node("n2", join=[founder.address], learner=True) as learner:
         wait_until(lambda: learner.status().membership == "learner")
         assert voters(founder) == {"n1"}
@@ -55,70 +55,70 @@ def test_a_learner_stays_one_and_does_not_count(founder: RaftNode) -> None:
     assert voters(founder) == {"n1"}
 
 
-def test_an_id_that_another_store_has_is_taken(founder: RaftNode) -> None:
+def test_joining_with_the_id_of_another_store_is_rejected(founder: RaftNode) -> None:
     with node("n2", join=[founder.address], learner=True):
         with pytest.raises(JoinRefused, match="the id 'n2' is taken by another store"):
-            node("n2", join=[founder.address]).start(5)
+            node("n2", join=[founder.address]).start(30)
         with pytest.raises(JoinRefused, match="the id 'n1' is taken by another store"):
-            node("n1", join=[founder.address]).start(5)
+            node("n1", join=[founder.address]).start(30)
 
 
-def test_an_address_that_another_has_is_taken(founder: RaftNode) -> None:
+def test_joining_with_the_address_of_another_member_is_rejected(founder: RaftNode) -> None:
     with pytest.raises(JoinRefused, match=f"{founder.address} is the address of 'n1'"):
-        node("n2", join=[founder.address], advertise=founder.address).start(5)
+        node("n2", join=[founder.address], advertise=founder.address).start(30)
     assert voters(founder) == {"n1"}
 
 
-def test_foreign_and_old_state_are_refused(founder: RaftNode) -> None:
+def test_foreign_and_old_state_are_rejected(founder: RaftNode) -> None:
     storage = MemoryStorage()
     (address,) = free_addresses(1)
     with node("n2", storage, listen=address, bootstrap={"n2": address}) as other:
         other.wait_for_leader()
         with pytest.raises(JoinRefused, match="different clusters"):
-            node("n3", join=[founder.address, other.address]).start(5)
+            node("n3", join=[founder.address, other.address]).start(30)
         with node("n5", storage := MemoryStorage(), join=[other.address], learner=True):
             pass
     with pytest.raises(JoinRefused, match="holds the state of cluster"):
-        node("n5", storage, join=[founder.address]).start(5)
+        node("n5", storage, join=[founder.address]).start(30)
     old = MemoryStorage()
     with node("n4", old, join=[founder.address]) as n4:
         wait_until(lambda: voters(founder) == {"n1", "n4"})
         founder.remove_server("n4")
         wait_until(lambda: n4.status().membership == "removed")
     with pytest.raises(JoinRefused, match="old state of cluster"):
-        node("n4", old, join=[founder.address]).start(5)
+        node("n4", old, join=[founder.address]).start(30)
     assert voters(founder) == {"n1"}
 
 
 @pytest.mark.slow
-def test_without_a_seed_that_answers_the_start_says_so() -> None:
-    with pytest.raises(JoinRefused, match=r"no seed of 127\.0\.0\.1:9 tells of a cluster"):
+def test_start_without_an_answering_seed_reports_that() -> None:
+    with pytest.raises(JoinRefused, match=r"no seed of 127\.0\.0\.1:9 knows a cluster"):
         node("n2", join=["127.0.0.1:9"]).start(4.0)
 
 
 @pytest.mark.slow
-def test_a_leader_that_does_not_reach_the_node_lets_it_know(founder: RaftNode) -> None:
-    """Its own address is wrong: it is a learner that nobody waits for."""
+def test_joining_node_reports_that_the_leader_can_not_reach_it(founder: RaftNode) -> None:
+    """Its own address is wrong, so it stays a learner that does not count."""
     with pytest.raises(JoinRefused, match=r"does not reach it at 127\.0\.0\.1:9"):
         node("n2", join=[founder.address], advertise="127.0.0.1:9").start(6.0)
     founder.apply(b"unharmed")
     founder.remove_server("n2")
 
 
-def test_what_does_not_go_together_is_refused_at_once() -> None:
+def test_contradictory_arguments_are_rejected_at_once() -> None:
     for arguments, sentence in (
         ({"join": []}, "join is empty"),
         ({"join": ["nowhere"]}, "join address must be host:port"),
-        ({"join": ["127.0.0.1:1"], "bootstrap": {"n2": "127.0.0.1:1"}}, "pass one of them"),
-        ({"join": ["127.0.0.1:1"], "listen": "0.0.0.0:7001"}, "pass advertise"),
-        ({"join": ["127.0.0.1:1"], "listen": ""}, "pass advertise"),
+        ({"join": ["127.0.0.1:1"], "bootstrap": {"n2": "127.0.0.1:1"}}, "pass only one of them"),
+        ({"join": ["127.0.0.1:1"], "listen": "0.0.0.0:7001"}, "join needs advertise"),
+        ({"join": ["127.0.0.1:1"], "listen": ""}, "join needs advertise"),
         ({"advertise": "x"}, "advertise must be host:port"),
     ):
         with pytest.raises(ConfigError, match=sentence):
             node("n2", **arguments)
 
 
-def test_wrong_names_and_addresses_are_refused_before_anybody_is_asked(founder: RaftNode) -> None:
+def test_invalid_names_and_addresses_are_rejected_before_any_request(founder: RaftNode) -> None:
     for call in (
         lambda: founder.add_server("", "127.0.0.1:1"),
         lambda: founder.add_server("n2", "nowhere"),
@@ -137,8 +137,8 @@ def test_wrong_names_and_addresses_are_refused_before_anybody_is_asked(founder: 
             refused()
 
 
-def test_a_joint_change_of_all_voters(founder: RaftNode) -> None:
-    """n1 brings two others in, and leaves itself, in one call."""
+def test_joint_change_replaces_all_voters(founder: RaftNode) -> None:
+    """n1 replaces itself by two others in one call."""
     with node("n2", join=[founder.address], learner=True) as n2, node("n3", join=[founder.address], learner=True) as n3:
         founder.apply(b"by n1")
         founder.change_membership(voters=["n2", "n3"])

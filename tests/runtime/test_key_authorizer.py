@@ -1,4 +1,4 @@
-"""Clients are held to the rule that was in force when their writes were taken, and what they read was written."""
+"""Access rules apply to writes as of their proposal, and to reads as of the time when the value was written."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ import pytest
 from runtime_parts import Journal, lone_node, wait_until
 
 from geraft import MemoryStorage, RaftNode
-from geraft.calls.requests import Call, Caller, CallKind, SessionWrite
+from geraft.calls.requests import Call, CallKind, RemoteCaller, SessionWrite
 from geraft.errors import AccessDenied
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic
 
 
 def begun(node: RaftNode, kind: CallKind, message: bytes, client: str = "web") -> Call:
-    """A call of a client, of whom the node has heard over the wire."""
+    """A call of a client that has reached the node over the network."""
     session = SessionWrite(0, 0, 0) if kind is CallKind.RECORD_ACT else None
-    call = Call(kind, message, deadline=monotonic() + 60.0, session=session, caller=Caller(client))
+    call = Call(kind, message, deadline=monotonic() + 60.0, session=session, caller=RemoteCaller(client))
     node._runtime.put(call)
     return call
 
@@ -32,7 +32,7 @@ def make_rule(node: RaftNode, **rule: Any) -> Call:
     return begun(node, CallKind.RECORD_ACT, act.SerializeToString(), client="")
 
 
-def test_a_read_that_a_rule_forbids_meanwhile_tells_nothing() -> None:
+def test_read_that_a_new_rule_forbids_returns_nothing() -> None:
     app = Journal()
     asked, go_on = threading.Event(), threading.Event()
 
@@ -48,12 +48,12 @@ def test_a_read_that_a_rule_forbids_meanwhile_tells_nothing() -> None:
         assert asked.wait(60)
         result(make_rule(node))
         go_on.set()
-        with pytest.raises(AccessDenied, match="client web may not read everything"):
+        with pytest.raises(AccessDenied, match="client web may not read all keys"):
             result(read)
 
 
 @pytest.mark.parametrize("is_first", [False, True])
-def test_a_new_leader_takes_writes_of_clients_once_it_knows_all_rules(is_first: bool) -> None:
+def test_new_leader_accepts_clients_writes_once_it_has_applied_all_rules(is_first: bool) -> None:
     storage = MemoryStorage()
     with lone_node(storage=storage) as node:
         if not is_first:
@@ -77,6 +77,6 @@ def test_a_new_leader_takes_writes_of_clients_once_it_knows_all_rules(is_first: 
             assert not late.done
         finally:
             go_on.set()
-        with pytest.raises(AccessDenied, match="client web may not write everything"):
+        with pytest.raises(AccessDenied, match="client web may not write all keys"):
             result(late)
         assert b"too late" not in app.commands

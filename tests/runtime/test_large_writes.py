@@ -1,25 +1,31 @@
-"""Large writes wait for each other, and small ones need not wait for them."""
+"""Large writes wait for each other; small ones do not wait for them. Few copies of them are in memory."""
 
 from __future__ import annotations
 
-import pytest
-from runtime_parts import TamedStorage, in_thread, lone_node, wait_until
+import gc
+import tracemalloc
+from contextlib import ExitStack
+from pathlib import Path
 
-from geraft import RaftNode
+import pytest
+from runtime_parts import PATIENT, Journal, TamedStorage, in_thread, lone_node, wait_until
+
+from geraft import MakeSnapshot, RaftNode, SqliteStorage
 from geraft.config import MIB
 from geraft.errors import OutcomeUnknown, ProposalDropped
+from geraft.testing.cluster import free_addresses
 
 LARGE = [bytes([number]) * MIB for number in range(10)]
 
 
 def is_told(node: RaftNode) -> bool:
-    """Whether a large write that gets no turn learns so before its time is up; a busy machine may be late."""
+    """Whether a large write that gets no turn fails before its deadline; on a busy machine it may be late."""
     with pytest.raises((ProposalDropped, OutcomeUnknown)) as ended:
         node.apply(bytes(MIB + 1), 0.5)
     return ended.type is ProposalDropped and "nothing was proposed" in str(ended.value)
 
 
-def test_small_writes_pass_large_ones_of_which_too_much_is_under_way() -> None:
+def test_small_writes_pass_large_ones_while_too_much_is_uncommitted() -> None:
     storage = TamedStorage()
     with lone_node(storage=storage) as node:
         node.apply(b"first", 10)
@@ -40,3 +46,47 @@ def test_small_writes_pass_large_ones_of_which_too_much_is_under_way() -> None:
         commands = storage.commands()
     assert [command for command in commands if len(command) == MIB] == LARGE
     assert commands.index(b"small") < commands.index(LARGE[6])
+
+
+class Lengths(Journal):
+    """An app that keeps only the sizes of its commands."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.sizes: list[int] = []
+
+    def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
+        self.sizes.append(len(request))
+        return b"", MakeSnapshot.NONE
+
+
+@pytest.mark.slow
+def test_few_copies_of_a_large_command_are_in_memory_and_none_afterwards(tmp_path: Path) -> None:
+    size = 12 * MIB  # more than the log keeps in memory
+    apps = [Lengths() for _ in range(3)]
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    with ExitStack() as stack:
+        nodes = [
+            stack.enter_context(RaftNode(app, SqliteStorage(tmp_path / id), id=id, bootstrap=members, config=PATIENT))
+            for id, app in zip(members, apps, strict=True)
+        ]
+        leader = next(node for node in nodes if node.id == nodes[0].wait_for_leader(30.0))
+
+        def write(command: bytes) -> None:
+            leader.apply(command, 60)
+            wait_until(lambda: all(app.sizes[-1:] == [len(command)] for app in apps))
+
+        write(b"small")
+        tracemalloc.start()
+        try:
+            write(bytes(size))
+            peak_bytes = tracemalloc.get_traced_memory()[1]
+
+            def is_released() -> bool:
+                gc.collect()  # errors of a slow machine refer to frames in cycles
+                return tracemalloc.get_traced_memory()[0] < size
+
+            wait_until(is_released)
+        finally:
+            tracemalloc.stop()
+    assert peak_bytes < 6.5 * size, f"{peak_bytes / size:.1f} copies in three nodes and their caller"

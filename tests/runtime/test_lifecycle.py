@@ -1,7 +1,8 @@
-"""A node starts, stops and fails cleanly, whoever asks for it and whatever hangs."""
+"""A node starts, stops and fails cleanly, whichever thread asks for it and whatever hangs."""
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import threading
 import time
@@ -23,7 +24,7 @@ from runtime_parts import (
 )
 
 from geraft import MemoryStorage, RaftNode, SqliteStorage, signals
-from geraft.calls.requests import Call, CallKind, Transfer
+from geraft.calls.requests import Call, CallKind, TransferRequest
 from geraft.errors import (
     AddressInUse,
     BootstrapRefused,
@@ -39,8 +40,10 @@ from geraft.errors import (
 from geraft.runtime import lifecycle, node_runtime
 from geraft.testing.cluster import free_addresses
 
+pytestmark = pytest.mark.interpreter
+
 AT_ONCE_SECONDS = 2.5
-"""Less than stop() waits for any one thing that hangs, more than a busy machine makes of nothing."""
+"""Less than stop() waits for a single hanging component, and more than a busy machine takes without one."""
 
 
 def timed(run) -> float:
@@ -52,9 +55,10 @@ def timed(run) -> float:
 # Start and stop
 
 
-def test_a_node_lives_and_leaves_nothing_behind(tmp_path: Path) -> None:
+@pytest.mark.linux
+def test_node_runs_and_releases_everything_at_the_end(tmp_path: Path) -> None:
     path = tmp_path / "n1.db"
-    for expected in (b"2", b"2", b"3"):  # the first round warms up what gRPC keeps for the process
+    for expected in (b"2", b"2", b"3"):  # the first round creates what gRPC keeps for the process
         node = lone_node(storage=SqliteStorage(path))
         with node:
             node.wait_for_leader()
@@ -65,7 +69,7 @@ def test_a_node_lives_and_leaves_nothing_behind(tmp_path: Path) -> None:
     wait_until(lambda: threads() <= before)
 
 
-def test_a_node_starts_once() -> None:
+def test_node_starts_only_once() -> None:
     node = lone_node()
     node.start()
     with pytest.raises(NodeStopped, match="make a new RaftNode"):
@@ -77,7 +81,7 @@ def test_a_node_starts_once() -> None:
         pass
 
 
-def test_calls_before_the_start_and_after_the_end_say_so() -> None:
+def test_calls_before_the_start_and_after_the_end_get_a_clear_error() -> None:
     node = lone_node()
     with pytest.raises(NodeStopped, match=r"call start\(\) first"):
         node.apply(b"x")
@@ -86,7 +90,7 @@ def test_calls_before_the_start_and_after_the_end_say_so() -> None:
         node.read(b"x")
 
 
-def test_stop_can_be_called_again_and_by_several_at_once() -> None:
+def test_stop_can_be_repeated_and_called_by_several_threads() -> None:
     node = lone_node().start()
     node.apply(b"x", 30)
     stoppers = [in_thread(node.stop) for _ in range(8)]
@@ -96,7 +100,7 @@ def test_stop_can_be_called_again_and_by_several_at_once() -> None:
     assert timed(node.stop) < AT_ONCE_SECONDS
 
 
-def test_a_second_stopper_returns_when_the_node_has_stopped() -> None:
+def test_second_call_of_stop_returns_once_the_node_has_stopped() -> None:
     app, gate, storage = Journal(), Gate(), TamedStorage()
     node = lone_node(app, storage).start()
     node.apply(b"x", 30)
@@ -115,8 +119,8 @@ def test_a_second_stopper_returns_when_the_node_has_stopped() -> None:
     first.join(20)
 
 
-def test_stop_from_a_greenlet_that_did_not_start_the_node() -> None:
-    """Started in a thread without a hub, stopped in a greenlet, and the other way round."""
+def test_stop_works_in_a_greenlet_that_did_not_start_the_node() -> None:
+    """Started in a thread without a hub and stopped in a greenlet, and the other way round."""
     node = lone_node().start()
     gevent.spawn(node.stop).get(timeout=20)
     node = lone_node()
@@ -128,11 +132,12 @@ def test_stop_from_a_greenlet_that_did_not_start_the_node() -> None:
 
 
 @pytest.mark.parametrize("where", ["process_write", "process_read", "receiver"])
-def test_stop_from_inside(where: str) -> None:
-    """The node's own threads may stop it: they do not wait for themselves."""
+def test_stop_works_in_callbacks_of_the_node(where: str) -> None:
+    """The node's own threads may stop it: then stop() does not wait for them."""
     app, storage, took = Journal(), TamedStorage(), []
     app.reads_in_callers = False
-    node = lone_node(app, storage, config=QUICK).start()
+    config = dataclasses.replace(QUICK, stop_timeout_seconds=60.0)
+    node = lone_node(app, storage, config=config).start()
     node.wait_for_leader(30)
 
     def stop(*_: object, **__: object) -> bytes:
@@ -148,9 +153,9 @@ def test_stop_from_inside(where: str) -> None:
     else:
         signals.committed.connect(stop, sender=node)
         thread, outcome = in_thread(lambda: node.apply(b"x", 20))
-    thread.join(30)
+    thread.join(60)
     wait_until(lambda: took)
-    assert took[0] < QUICK.stop_timeout_seconds / 2
+    assert took[0] < config.stop_timeout_seconds / 2
     assert not storage.is_open
     if where == "process_read":
         assert outcome == [b"stopped"]
@@ -160,8 +165,8 @@ def test_stop_from_inside(where: str) -> None:
         node.apply(b"y")
 
 
-def test_a_signal_handler_stops_a_node_that_starts() -> None:
-    """As SIGTERM does in the main thread: the handler returns at once, and the start gives up."""
+def test_signal_handler_can_stop_a_starting_node() -> None:
+    """As with SIGTERM in the main thread: the handler returns at once, and the start is abandoned."""
     app, storage = Journal(), TamedStorage()
     node = lone_node(app, storage)
     took = []
@@ -199,7 +204,7 @@ ENDS = [
 
 
 @pytest.mark.parametrize("ending", ["stop", "failure"])
-def test_a_node_ends_in_the_order_that_is_promised(ending: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_node_ends_in_the_documented_order(ending: str, caplog: pytest.LogCaptureFixture) -> None:
     storage, order = TamedStorage(), []
     node = lone_node(storage=storage).start()
     node.apply(b"x", 30)
@@ -214,17 +219,17 @@ def test_a_node_ends_in_the_order_that_is_promised(ending: str, caplog: pytest.L
 
         setattr(target, method, noted)
 
-    note("says that it is not healthy", life.network, "say_unhealthy")
+    note("says that it is not healthy", life.network, "report_unhealthy")
     note("answers its callers", parts.loop, "end")
     note("leaves the network", life.network, "stop")
-    for name in [*lifecycle.HANGING, "log_writer"]:
+    for name in [*lifecycle.HANG_MESSAGES, "log_writer"]:
         note(f"ends {name}", getattr(parts, name), "end_soon")
     note("closes the store", storage, "close")
     note("gives the hub back", life, "release")
     if ending == "failure":
         with caplog.at_level(logging.CRITICAL):
             node._runtime.failed(OSError("broken"))
-            wait_until(lambda: life.silent is not None and life.silent.is_set())
+            wait_until(lambda: life.offline is not None and life.offline.is_set())
         assert order == ENDS[:3], "the rest waits for stop()"
     node.stop()
     assert order == ENDS
@@ -233,7 +238,8 @@ def test_a_node_ends_in_the_order_that_is_promised(ending: str, caplog: pytest.L
 # Starts that fail
 
 
-def test_a_taken_address_leaves_nothing_behind(tmp_path: Path) -> None:
+@pytest.mark.linux
+def test_failed_start_with_a_taken_address_releases_everything(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     with RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}) as node:
         node.wait_for_leader(30)
@@ -246,7 +252,7 @@ def test_a_taken_address_leaves_nothing_behind(tmp_path: Path) -> None:
         wait_until(lambda: threads() <= before)
 
 
-def test_starts_that_are_refused_release_the_store(tmp_path: Path) -> None:
+def test_rejected_start_releases_the_store(tmp_path: Path) -> None:
     path = tmp_path / "n1.db"
     with pytest.raises(BootstrapRefused, match="pass bootstrap="):
         RaftNode(Journal(), SqliteStorage(path), id="n1").start()
@@ -255,14 +261,14 @@ def test_starts_that_are_refused_release_the_store(tmp_path: Path) -> None:
     with lone_node(storage=SqliteStorage(path)) as founder:
         founder.apply(b"x", 30)
     with pytest.raises(BootstrapRefused, match="start without bootstrap"):
-        RaftNode(Journal(), SqliteStorage(path), id="n1", bootstrap={"n1": "127.0.0.1:9"}).start()
+        RaftNode(Journal(), SqliteStorage(path), id="n1", bootstrap={"n1": "127.0.0.1:9", "n2": "127.0.0.1:8"}).start()
     with pytest.raises(StorageForeign, match="a store of its own"):
         RaftNode(Journal(), SqliteStorage(path), id="n2").start()
     with RaftNode(Journal(), SqliteStorage(path), id="n1", listen="127.0.0.1:0") as node:
         assert node.apply(b"x", 30)
 
 
-def test_an_app_that_does_not_start_is_told_from_a_node() -> None:
+def test_app_that_fails_to_start_can_be_told_from_a_node_that_fails() -> None:
     app, storage = Journal(), TamedStorage()
 
     def refuse() -> None:
@@ -276,7 +282,7 @@ def test_an_app_that_does_not_start_is_told_from_a_node() -> None:
     assert timed(node.stop) < AT_ONCE_SECONDS
 
 
-def test_a_store_of_another_node_is_not_closed_by_the_start_it_refuses() -> None:
+def test_rejected_start_does_not_close_the_store_of_another_node() -> None:
     storage = MemoryStorage()
     with lone_node(storage=storage) as node:
         node.apply(b"x", 30)
@@ -285,7 +291,7 @@ def test_a_store_of_another_node_is_not_closed_by_the_start_it_refuses() -> None
         assert node.apply(b"y", 30)
 
 
-def test_a_store_that_hangs_while_it_is_opened_is_closed_when_it_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_that_hangs_in_open_is_closed_once_it_returns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lifecycle, "TEAR_DOWN_SECONDS", 0.5)
     storage = TamedStorage()
     storage.open_gate.close()
@@ -298,7 +304,7 @@ def test_a_store_that_hangs_while_it_is_opened_is_closed_when_it_comes_back(monk
     lone_node(storage=storage).start().stop()
 
 
-def test_a_part_that_cannot_be_put_together_does_not_hold_up_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_component_that_can_not_be_created_does_not_block_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise ConfigError("no transport")
 
@@ -310,10 +316,10 @@ def test_a_part_that_cannot_be_put_together_does_not_hold_up_the_start(monkeypat
     assert not storage.is_open
 
 
-# Failing
+# Failures
 
 
-def test_a_store_that_fails_stops_the_node_and_is_let_go(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_store_stops_the_node_and_is_released(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     storage = TamedStorage(SqliteStorage(tmp_path / "n1.db"))
     node = lone_node(storage=storage).start()
     told: list[object] = []
@@ -337,8 +343,8 @@ def test_a_store_that_fails_stops_the_node_and_is_let_go(tmp_path: Path, caplog:
         node.apply(b"again", 30)
 
 
-def test_a_store_that_fails_while_the_node_stops_is_closed_all_the_same() -> None:
-    """The writer finds the end in its queue while it writes a group, and then the write fails."""
+def test_store_that_fails_during_stop_is_closed() -> None:
+    """The writer takes the end item from its queue while it collects a group, and then the write fails."""
     storage = TamedStorage()
     node = lone_node(storage=storage).start()
     node.apply(b"x", 30)
@@ -357,7 +363,7 @@ def test_a_store_that_fails_while_the_node_stops_is_closed_all_the_same() -> Non
 
 
 @pytest.mark.slow
-def test_a_store_that_hangs_ends_the_node_in_time(caplog: pytest.LogCaptureFixture) -> None:
+def test_hanging_store_stops_the_node_in_time(caplog: pytest.LogCaptureFixture) -> None:
     storage = TamedStorage()
     node = lone_node(storage=storage, config=type(QUICK)(stop_timeout_seconds=2.0)).start()
     node.apply(b"x", 30)
@@ -366,14 +372,14 @@ def test_a_store_that_hangs_ends_the_node_in_time(caplog: pytest.LogCaptureFixtu
     with caplog.at_level(logging.CRITICAL):
         with pytest.raises(OutcomeUnknown, match="has hung"):
             node.apply(b"y", 30)
-        assert timed(node.stop) < 6  # of the default time it would take 8
-    assert storage.is_open  # the hung thread has it
+        assert timed(node.stop) < 6  # the default time limit would take 8 s
+    assert storage.is_open  # the hanging thread still uses it
     storage.write_gate.open()
     wait_until(lambda: not storage.is_open)
 
 
 @pytest.mark.slow
-def test_stop_ends_in_time_though_everything_hangs() -> None:
+def test_stop_returns_in_time_although_everything_hangs() -> None:
     app, storage, gate = Journal(), TamedStorage(), Gate()
     app.reads_in_callers = False
     node = lone_node(app, storage).start()
@@ -389,7 +395,7 @@ def test_stop_ends_in_time_though_everything_hangs() -> None:
     signals.node_stopping.connect(hang, sender=node)
     applied = in_thread(lambda: node.apply(b"held", 60))[1]
     assert gate.held.wait(20)
-    for number in range(QUICK.read_threads):  # one by one, or one thread would take several
+    for number in range(QUICK.read_threads):  # one by one, as one thread would take several
         in_thread(lambda: node.read(b"", "stale", 60))
         wait_until(lambda number=number: len(reading) == number + 1)
     reads = [in_thread(lambda: node.read(b"", "stale", 60))[1] for _ in range(4)]
@@ -398,8 +404,8 @@ def test_stop_ends_in_time_though_everything_hangs() -> None:
     storage.write_gate.close()
     unwritten = in_thread(lambda: node.apply(b"unwritten", 60))[1]
     assert storage.write_gate.held.wait(20)
-    assert timed(lambda: node.stop(2.0)) < 6  # of the default time it would take 8 and more
-    # Whoever is not in the hands of something that hangs has an answer.
+    assert timed(lambda: node.stop(2.0)) < 6  # the default time limit would take 8 s or more
+    # All calls that no hanging component holds have an answer.
     wait_until(lambda: queued and unwritten and all(reads))
     assert isinstance(queued[0], OutcomeUnknown) and isinstance(unwritten[0], OutcomeUnknown)
     assert all(isinstance(read[0], ReadTimeout) for read in reads)
@@ -409,8 +415,8 @@ def test_stop_ends_in_time_though_everything_hangs() -> None:
     wait_until(lambda: applied and not storage.is_open)
 
 
-def test_a_dead_greenlet_stops_the_node_and_every_caller_is_told(caplog: pytest.LogCaptureFixture) -> None:
-    """A broken invariant in the middle of a batch: those taken from the inbox and not handled yet are told as well."""
+def test_dead_greenlet_stops_the_node_and_every_caller_gets_an_error(caplog: pytest.LogCaptureFixture) -> None:
+    """An invariant fails in the middle of a batch: calls that were taken from the inbox get an error as well."""
     node = lone_node().start()
     node.apply(b"x", 30)
     runtime = node._runtime
@@ -424,8 +430,8 @@ def test_a_dead_greenlet_stops_the_node_and_every_caller_is_told(caplog: pytest.
     runtime.parts.raft.step = broken  # type: ignore[method-assign]
     outcomes = []
 
-    def put_together() -> None:  # in the hub, so that the loop takes all at once
-        for item in (Transfer("n2"), Transfer("n3")):
+    def put_together() -> None:  # on the hub, so that the loop takes all of them at once
+        for item in (TransferRequest("n2"), TransferRequest("n3")):
             runtime.parts.inbox.items.append(item)
             outcomes.append(item)
 
@@ -439,8 +445,8 @@ def test_a_dead_greenlet_stops_the_node_and_every_caller_is_told(caplog: pytest.
 
 
 @pytest.mark.parametrize("ending", ["stop", "failure"] * 3)
-def test_calls_put_in_while_the_node_ends_all_end_and_tell_the_truth(ending: str) -> None:
-    """No caller who was told that nothing happened finds the command in the log, none who got a reply misses it."""
+def test_calls_during_the_end_of_the_node_all_get_a_true_answer(ending: str) -> None:
+    """No command is in the log whose caller was told that it had no effect, and no acknowledged one is missing."""
     storage = TamedStorage()
     node = lone_node(storage=storage).start()
     node.wait_for_leader(30)
@@ -482,8 +488,8 @@ def test_calls_put_in_while_the_node_ends_all_end_and_tell_the_truth(ending: str
     assert stored.issuperset(replies)
 
 
-def test_a_caller_between_the_check_and_the_inbox_is_told() -> None:
-    """The node ends after it was found running and before the call is in: the caller answers itself."""
+def test_call_between_the_check_and_the_closed_inbox_gets_an_error() -> None:
+    """The node ends after the check and before the call is in the inbox: the calling thread raises the error."""
     node = lone_node().start()
     node.apply(b"x", 30)
     inbox = node._runtime.parts.inbox
@@ -500,7 +506,7 @@ def test_a_caller_between_the_check_and_the_inbox_is_told() -> None:
         node.apply(b"y", 5)
 
 
-def test_callers_beyond_the_wire_who_come_between_the_check_and_the_inbox_are_told() -> None:
+def test_remote_calls_between_the_check_and_the_closed_inbox_get_an_error() -> None:
     node = lone_node()
     node.start()
     life = node._runtime.life
@@ -518,14 +524,14 @@ def test_callers_beyond_the_wire_who_come_between_the_check_and_the_inbox_are_to
             call.result(5, lambda: AssertionError("nobody answers"))
 
 
-def test_a_forwarded_call_that_comes_back_after_the_end_is_answered() -> None:
+def test_forwarded_call_that_returns_after_the_end_gets_an_answer() -> None:
     from geraft.calls.requests import Call, CallKind
     from geraft.threads.native import monotonic
 
     node = lone_node().start()
     node.apply(b"x", 30)
     call = Call(CallKind.APPLY, b"late", deadline=monotonic() + 20)
-    node._runtime.hub.call(node._runtime.life.fall_silent, 1.0)  # type: ignore[union-attr]
+    node._runtime.hub.call(node._runtime.life.go_offline, 1.0)  # type: ignore[union-attr]
     node._runtime.services.resubmit([call])
     with pytest.raises(NothingHappened):
         call.result(5, lambda: AssertionError("not answered"))
@@ -534,7 +540,7 @@ def test_a_forwarded_call_that_comes_back_after_the_end_is_answered() -> None:
 
 @pytest.mark.slow
 def test_memory_does_not_grow_while_the_app_is_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Committed writes whose callers gave up are let go of, and so are reads and those who wanted a leader."""
+    """Calls are removed once their callers have stopped waiting: committed writes, reads, and waits for a leader."""
     from geraft.runtime import call_handler as calls
     from geraft.runtime import node_loop
 

@@ -1,4 +1,4 @@
-"""Many effects, one disk sync; nothing that depends on the disk leaves before it."""
+"""The log writer makes many effects durable with one sync, and sends nothing before the entries that it depends on."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def reply(number: int) -> Send:
 
 
 class Desk:
-    """A log writer over a tamed store; notes what it sends and tells, in order."""
+    """A log writer with a controlled store; records what it sends and reports, in order."""
 
     def __init__(self) -> None:
         self.storage = TamedStorage()
@@ -49,7 +49,7 @@ class Desk:
         self.writer.start()
 
     def hold(self) -> None:
-        """Let the writer be in the middle of a write."""
+        """Wait until the writer is within a write."""
         self.storage.write_gate.close()
         self.writer.queue.put(Persist(sequence=0, ballot=Ballot(1, "")))
         assert self.storage.write_gate.held.wait(20)
@@ -63,7 +63,7 @@ def desk() -> Iterator[Desk]:
     assert desk.writer.stop(20)
 
 
-def test_what_waits_is_written_together_and_in_order(desk: Desk) -> None:
+def test_waiting_entries_are_written_together_and_in_order(desk: Desk) -> None:
     desk.hold()
     for number in range(2, 102):
         desk.writer.queue.put(Persist(sequence=number, batches=(batch(number),), then=(reply(number),)))
@@ -79,7 +79,7 @@ def test_what_waits_is_written_together_and_in_order(desk: Desk) -> None:
     assert desk.said[1:] == [*range(2, 104), told]
 
 
-def test_a_group_is_bounded(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_size_of_a_write_is_bounded(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_writer, "GROUP_BYTES_MAX", 1000)
     desk.hold()
     for number in range(2, 12):
@@ -89,14 +89,14 @@ def test_a_group_is_bounded(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None
     assert [len(batches) for _, batches in desk.storage.writes] == [0, 3, 3, 3, 1]
 
 
-def test_what_needs_no_disk_goes_out_without_a_write(desk: Desk) -> None:
+def test_messages_without_entries_are_sent_without_a_write(desk: Desk) -> None:
     desk.writer.queue.put(Persist(sequence=1, then=(reply(1),)))
     wait_until(lambda: len(desk.said) == 2)
     assert desk.said == [1, Persisted(sequence=1, last_entry=None, ballot=None)]
     assert desk.storage.writes == []
 
 
-def test_it_tells_since_when_a_write_hangs(desk: Desk) -> None:
+def test_start_time_of_a_hanging_write_is_known(desk: Desk) -> None:
     assert desk.writer.busy_since() is None
     before = monotonic()
     desk.hold()
@@ -109,7 +109,7 @@ def test_it_tells_since_when_a_write_hangs(desk: Desk) -> None:
 @pytest.mark.parametrize(
     ("raised", "told"), [(OSError(28, "disk full"), StorageFailed), (StorageLocked("locked"), StorageLocked)]
 )
-def test_a_failed_write_is_told_once_and_nothing_follows(
+def test_failed_write_is_reported_once_and_nothing_follows(
     desk: Desk, raised: Exception, told: type[StorageError]
 ) -> None:
     desk.hold()
@@ -127,8 +127,8 @@ def test_a_failed_write_is_told_once_and_nothing_follows(
     assert not desk.storage.is_open
 
 
-def test_the_end_is_found_by_a_group_that_fails(desk: Desk) -> None:
-    """The end lies in the queue behind what is written: the write that fails has taken it already."""
+def test_writer_ends_after_a_failed_group_that_took_the_end_item(desk: Desk) -> None:
+    """The end item is in the queue behind the entries: the failing write has taken it already."""
     desk.hold()
     desk.writer.queue.put(Persist(sequence=1, batches=(batch(2),)))
     desk.writer.end_soon(last=desk.storage.close)
@@ -148,7 +148,7 @@ def record(index: int) -> Snapshot:
     )
 
 
-def test_snapshots_and_cuts_come_in_order_with_writes(desk: Desk) -> None:
+def test_snapshots_and_compactions_are_ordered_with_writes(desk: Desk) -> None:
     desk.hold()
     put = desk.writer.queue.put
     put(Persist(sequence=1, batches=(batch(2), batch(3)), then=(reply(1),)))
@@ -168,7 +168,7 @@ def test_snapshots_and_cuts_come_in_order_with_writes(desk: Desk) -> None:
     ]
 
 
-def test_a_log_gives_way_before_what_comes_after_it_is_written(desk: Desk) -> None:
+def test_log_is_reset_before_later_entries_are_written(desk: Desk) -> None:
     desk.hold()
     put = desk.writer.queue.put
     put(Persist(sequence=1, batches=(batch(2),)))
@@ -183,7 +183,7 @@ def test_a_log_gives_way_before_what_comes_after_it_is_written(desk: Desk) -> No
     assert desk.storage.read(2, 2, 1) == []
 
 
-def test_a_cut_that_the_store_refuses_ends_the_writer(desk: Desk) -> None:
+def test_compaction_that_the_store_rejects_ends_the_writer(desk: Desk) -> None:
     desk.writer.queue.put(CompactLog(index=1, bytes_max=1))
     wait_until(lambda: desk.crashes)
     assert isinstance(desk.crashes[0], CompactionRefused)

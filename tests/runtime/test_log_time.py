@@ -1,4 +1,4 @@
-"""The app hears the time of the log: on every node before the same entry, though nobody writes, after restarts too."""
+"""Apps get the time of the log: on every node before the same entry, also without writes and after restarts."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from geraft.errors import Refused
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import sessions
 from geraft.replicated.applied_time import AppliedTime, due_in_us
-from geraft.runtime.applier import Applier
-from geraft.runtime.apply_work import ApplyWork, InstallWork, NoSnapshots
-from geraft.runtime.raft_driver import Engine, raft_from
+from geraft.replicated.encoding import encode_level
+from geraft.runtime.applier import Applier, ApplyWork, IgnoredSnapshotEvents, InstallWork
+from geraft.runtime.raft_driver import RaftDriver, raft_from
 from geraft.simple import MemoryRepository, to_raft_app
 from geraft.storage import MemoryStorage
 from geraft.storage.base import StoredState
@@ -33,7 +33,7 @@ SECOND = 1_000_000
 
 
 class Candles(SimpleRaftApp):
-    """Each command lights a candle for so many seconds; the state is what happened, in order."""
+    """Each command lights a candle for so many seconds; the state is the list of events."""
 
     def __init__(self) -> None:
         self.burning: dict[str, float] = {}
@@ -72,7 +72,7 @@ class Candles(SimpleRaftApp):
 
 
 class Bench:
-    """An applier, and what it tells of deadlines."""
+    """An applier, and the deadlines that it reports."""
 
     def __init__(self, app: SimpleRaftApp | None = None) -> None:
         self.app = app or Candles()
@@ -86,9 +86,9 @@ class Bench:
             retry_max_seconds=0.001,
             applied=lambda index: None,
             apply_failed=lambda index, attempt, error: self.failures.append(str(error)),
-            snapshots=NoSnapshots(),
+            snapshots=IgnoredSnapshotEvents(),
             on_crash=lambda error: None,
-            deadline_told=lambda time, due_us: self.told.append((time, due_us)),
+            deadline_changed=lambda time, due_us: self.told.append((time, due_us)),
         )
 
     def apply(self, *batches: EntryBatch) -> None:
@@ -101,7 +101,7 @@ def batch(index: int, elapsed_us: int, *commands: bytes, wall_us: int = 7) -> En
     return EntryBatch(term=1, first_index=index, kind=kind, commands=commands or (b"",), time=time)
 
 
-def test_what_is_due_expires_before_the_commands_of_its_entry() -> None:
+def test_due_items_expire_before_the_commands_of_the_entry() -> None:
     bench = Bench()
     bench.apply(batch(1, SECOND, b"a 1.0", b"b 5.0"), batch(3, 2 * SECOND, b"c 0.5"))
     assert bench.app.process_read(b"").split(b"\n") == [b"1 a", b"2 b", b"3 a is out", b"3 c"]
@@ -111,8 +111,8 @@ def test_what_is_due_expires_before_the_commands_of_its_entry() -> None:
     assert bench.told[1:] == [(EntryTime(2_600_000, 7), 6 * SECOND)]
 
 
-def test_a_batch_that_was_cut_has_one_time() -> None:
-    """Wherever it was cut, and wherever a snapshot was made within it."""
+def test_split_batch_has_one_time() -> None:
+    """Wherever the batch was split, and wherever a snapshot was made within it."""
     whole = batch(1, SECOND, b"a 0.0", b"b 0.0", b"c 0.0")
     expected = Bench()
     expected.apply(whole)
@@ -122,7 +122,7 @@ def test_a_batch_that_was_cut_has_one_time() -> None:
         state, own = bench.applier._session_state(), bench.app.snapshot()
         later = Bench()
         later.app.restore(own)
-        later.applier.begin_after(
+        later.applier.resume_from_snapshot(
             Snapshot(
                 last_entry=EntryId(1, cut),
                 configuration=None,  # type: ignore[arg-type]
@@ -136,14 +136,28 @@ def test_a_batch_that_was_cut_has_one_time() -> None:
         assert later.app.snapshot() == expected.app.snapshot()
 
 
-def test_entries_without_a_time_repeat_the_last() -> None:
+def test_entries_without_a_time_repeat_the_last_one() -> None:
     bench = Bench()
     bench.apply(batch(1, 0, b"a 1.0"), batch(2, SECOND), batch(3, 0, b"b 1.0"), batch(4, 2 * SECOND))
     assert bench.app.process_read(b"").split(b"\n") == [b"1 a", b"2 a is out", b"3 b", b"4 b is out"]
     assert bench.applier.time == EntryTime(2 * SECOND, 7)
 
 
-def test_an_app_that_can_not_take_the_time_is_asked_again() -> None:
+def test_date_and_time_may_go_back_from_feature_level_2_on() -> None:
+    """Members of an earlier release keep the later date, so entries before the higher level do so here, too."""
+    bench = Bench()
+    bench.apply(batch(1, SECOND, b"a 9.0", wall_us=90), batch(2, 2 * SECOND, b"b 9.0", wall_us=40))
+    assert bench.applier.time == EntryTime(2 * SECOND, 90)
+    level = EntryBatch(
+        term=1, first_index=3, kind=EntryKind.LEVEL, commands=(encode_level(2),), time=EntryTime(3 * SECOND, 50)
+    )
+    bench.apply(level)
+    assert bench.applier.time == EntryTime(3 * SECOND, 90)
+    bench.apply(batch(4, 4 * SECOND, b"c 9.0", wall_us=60), batch(5, 0, b"d 9.0"))
+    assert bench.applier.time == EntryTime(4 * SECOND, 60)
+
+
+def test_time_passed_is_retried_if_it_raises() -> None:
     bench = Bench()
     troubles: Iterator[BaseException] = iter([OSError("disk"), OSError("disk again")])
 
@@ -164,7 +178,7 @@ def test_an_app_that_can_not_take_the_time_is_asked_again() -> None:
     assert bench.app.process_read(b"") == b"1 a\n2 b"
 
 
-def test_an_app_that_is_never_content_has_no_entries_written_for_it(caplog: pytest.LogCaptureFixture) -> None:
+def test_app_with_an_expired_deadline_causes_no_endless_entries(caplog: pytest.LogCaptureFixture) -> None:
     class Past(Candles):
         def next_deadline(self) -> float | None:
             return 0.5
@@ -175,7 +189,7 @@ def test_an_app_that_is_never_content_has_no_entries_written_for_it(caplog: pyte
     bench.apply(batch(2, 2 * SECOND))
     bench.apply(batch(3, 3 * SECOND))
     assert bench.told[1:] == [(EntryTime(2 * SECOND, 7), 0)]
-    assert caplog.text.count("which time_passed has heard") == 1
+    assert caplog.text.count("which time_passed has already got") == 1
 
     class Broken(Candles):
         def next_deadline(self) -> float | None:
@@ -187,14 +201,14 @@ def test_an_app_that_is_never_content_has_no_entries_written_for_it(caplog: pyte
     assert "next_deadline raised KeyError('no candle')" in caplog.text
 
 
-def test_a_cluster_made_anew_has_another_generation() -> None:
+def test_recovered_cluster_has_another_generation() -> None:
     bench = Bench()
     bench.apply(batch(1, SECOND, b"a 1.0"))
     expiry = EntryBatch(
         term=2,
         first_index=2,
         kind=EntryKind.SESSION,
-        commands=(sessions.expiring_all(1_800_000_000),),
+        commands=(sessions.expire_sessions_command(1_800_000_000),),
         time=EntryTime(0, 1_800_000_000 * SECOND),
     )
     bench.apply(expiry, batch(3, 2 * SECOND))
@@ -210,7 +224,7 @@ def test_a_cluster_made_anew_has_another_generation() -> None:
         configuration_index=3,
         size_bytes=0,
         checksum=0,
-        sessions=sessions.made_anew(kept),
+        sessions=sessions.restored_session_table(kept),
     )
     restored.applier.work(InstallWork(snapshot, []))
     assert restored.told == [(EntryTime(2 * SECOND, 1_800_000_000 * SECOND), 0)]
@@ -219,8 +233,8 @@ def test_a_cluster_made_anew_has_another_generation() -> None:
     assert candles.time == LogTime(3.0, 1_800_000_000.0, 1_800_000_001), "later in any case"
 
 
-def test_a_node_tells_the_time_of_day_from_its_first_answer_on() -> None:
-    """Else the leader takes its word for his own: two of three went by a wall clock that was an hour ahead."""
+def test_node_sends_the_time_of_day_from_its_first_reply_on() -> None:
+    """Otherwise the leader would take its own clock for right: once two of three used a clock an hour ahead."""
     configuration = Configuration(voters=(Member("n1", "a:1"),))
     state = StoredState(
         identity=None,
@@ -231,11 +245,11 @@ def test_a_node_tells_the_time_of_day_from_its_first_answer_on() -> None:
         configurations=((0, configuration),),
     )
     raft = raft_from("n1", "s1", state, (), Settings(), random.Random(1), 5.0, Raft)
-    engine = Engine(raft, clock=lambda: 5.0, wall_clock=lambda: 1.8e9)
-    assert engine.raft.clock.wall_now_us(5.0) == 1.8e15
+    driver = RaftDriver(raft, clock=lambda: 5.0, wall_clock=lambda: 1.8e9)
+    assert driver.raft.clock.wall_now_us(5.0) == 1.8e15
 
 
-def test_a_deadline_in_microseconds_is_not_before_the_one_in_seconds() -> None:
+def test_deadline_in_microseconds_is_not_before_the_one_in_seconds() -> None:
     for seconds in (0.1, 1 / 3, 123456.789012345, 2.0**20 + 0.1, 1e-9):
         due_us = due_in_us(seconds)
         assert due_us / 1_000_000 >= seconds > (due_us - 2) / 1_000_000
@@ -246,8 +260,8 @@ def test_a_deadline_in_microseconds_is_not_before_the_one_in_seconds() -> None:
             due_in_us(wrong)  # type: ignore[arg-type]
 
 
-def test_a_state_without_times_is_kept_as_it_was() -> None:
-    """So an older geraft reads it, and ours what an older one has written."""
+def test_stored_state_without_times_is_unchanged() -> None:
+    """So earlier releases can read it, and this one can read theirs."""
     assert AppliedTime().encode() is None
     assert AppliedTime.decode(pb.AppliedTime()).entry == NO_TIME
 
@@ -269,9 +283,9 @@ class Seats(geraft.ReplicatedObject):
         return min(self.held.values(), default=None)
 
     @geraft.command
-    def hold(self, seat: str, seconds: float) -> tuple[float, str]:
+    def hold(self, seat: str, seconds: float) -> tuple[float, str, int]:
         self.held[seat] = self.context.elapsed_seconds + seconds
-        return self.context.now().timestamp(), self.context.new_id()
+        return self.context.now().timestamp(), self.context.new_id(), self.context.index
 
     @geraft.query
     def all(self) -> tuple[list[str], list[str]]:
@@ -279,14 +293,13 @@ class Seats(geraft.ReplicatedObject):
 
 
 @pytest.mark.slow
-def test_what_is_held_is_free_in_time_though_nobody_writes(tmp_path: Any) -> None:
+def test_leases_expire_in_time_without_writes(tmp_path: Any) -> None:
     members = {"n1": free_addresses(1)[0]}
     with geraft.open(tmp_path, Seats, id="n1", members=members) as seats:
-        before = time.time()
-        told, _ = seats.hold("a", 0.3)
-        assert before - 1.0 < told < time.time() + 1.0
         seats.hold("b", 1000.0)
-        index = seats.node.status().commit_index
+        before = time.time()
+        told, _, index = seats.hold("a", 0.3)
+        assert before - 1.0 < told < time.time() + 1.0
         wait_until(lambda: seats.all()[0] == ["b"])
         freed = seats.all()[1]
         assert freed == [f"a at {index + 1}"], "the next entry was written for it"

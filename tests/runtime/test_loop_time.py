@@ -1,4 +1,4 @@
-"""By which time the node loop judges what comes in: what leases and promises of silence rest on."""
+"""The time by which the node loop handles its events. Leases depend on it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PAUSE_SECONDS = 0.4
 
 
 class SlowItems(deque[Any]):
-    """Before it takes them the loop's thread stands still for a while."""
+    """The loop's thread pauses before it takes them."""
 
     def __init__(self, world: World) -> None:
         super().__init__()
@@ -33,8 +33,8 @@ class SlowItems(deque[Any]):
         return super().popleft()
 
 
-def test_a_message_is_judged_by_a_time_that_was_read_after_it_was_taken() -> None:
-    """Else a follower's promise of silence would begin before the leader asked for it, and end before its lease."""
+def test_time_is_read_after_a_message_was_taken() -> None:
+    """Otherwise a follower's grant would begin before the leader's request, and end before its lease."""
     world = World()
     world.pass_until(lambda: world.leader.messages(Heartbeat))
     heartbeat = next(message for to, message in world.leader.messages(Heartbeat) if to == "2")
@@ -46,8 +46,8 @@ def test_a_message_is_judged_by_a_time_that_was_read_after_it_was_taken() -> Non
     assert told.now >= items.taken_at
 
 
-def test_a_lease_must_hold_at_a_time_after_the_read_was_asked_for() -> None:
-    """The loop's thread stands still between the beginning of its turn and the read."""
+def test_lease_must_be_valid_after_the_read_began() -> None:
+    """The loop's thread pauses between the start of its turn and the read."""
     world = World()
     leader = world.leader
     assert holds_lease(leader.raft)
@@ -57,39 +57,39 @@ def test_a_lease_must_hold_at_a_time_after_the_read_was_asked_for() -> None:
         world.now += 2.0
         return now
 
-    leader.loop.engine.clock = clock
+    leader.loop.driver.clock = clock
     leader.take(lease_read(world))
     assert leader.raft.leadership.reads_confirming, "it asks for a round"
 
 
 BEFORE = """            taken = [items.popleft() for _ in range(len(items))]
             if self.quiescence is not None:
-                callers.untaken = iter(taken)
+                callers.unprocessed = iter(taken)
                 taken = self.quiescence.take(taken)
                 if not taken:
                     continue
 """
-AFTER = "            now = engine.clock()\n"
+AFTER = "            now = driver.clock()\n"
 
 MUTATIONS = (
     Mutation(
         "the clock is read before the inbox is drained",
         "runtime/node_loop.py",
         BEFORE + AFTER,
-        "            now = engine.clock()\n" + BEFORE,
-        ("test_a_message_is_judged_by_a_time_that_was_read_after_it_was_taken",),
+        "            now = driver.clock()\n" + BEFORE,
+        ("test_time_is_read_after_a_message_was_taken",),
     ),
     Mutation(
         "no fresh tick before a lease read",
         "runtime/call_handler.py",
-        "            self._engine.step(Tick(now_seconds=self._engine.clock()))\n",
+        "            self._driver.step(Tick(now_seconds=self._driver.clock()))\n",
         "",
-        ("test_a_lease_must_hold_at_a_time_after_the_read_was_asked_for",),
+        ("test_lease_must_be_valid_after_the_read_began",),
     ),
 )
 
 
 @pytest.mark.slow
-def test_a_loop_that_goes_by_an_older_time_is_noticed(tmp_path: Path) -> None:
+def test_loop_that_uses_an_older_time_fails_these_tests(tmp_path: Path) -> None:
     failed = noticed_by(MUTATIONS, "", Path(__file__), tmp_path)
     assert failed == {mutation.name: set(mutation.tests) for mutation in MUTATIONS}

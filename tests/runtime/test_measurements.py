@@ -1,4 +1,4 @@
-"""What a node measures of itself: nothing until it is asked, then each batch once."""
+"""Measurements of a node: none before the first request, then each batch once."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.measurements import (
     BOUNDS_SECONDS,
     Durations,
-    Latency,
+    LatencyHistogram,
     decode_measurements,
     encode_measurements,
 )
@@ -23,7 +23,7 @@ from geraft.threads import waiters
 
 @pytest.fixture(autouse=True)
 def nobody_has_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(waiters, "failures", None)
+    monkeypatch.setattr(waiters, "call_failures", None)
 
 
 @pytest.fixture
@@ -34,13 +34,13 @@ def node() -> Iterator[RaftNode]:
 
 
 def longest(durations: Durations) -> float:
-    """The upper end of the highest count that is not zero."""
+    """Upper bound of the highest bucket that is not empty."""
     ends = [*BOUNDS_SECONDS, float("inf")]
     return max((end for end, count in zip(ends, durations.counts, strict=True) if count), default=0.0)
 
 
-def test_durations_are_counted_up_to_the_end_that_they_reach() -> None:
-    latency = Latency()
+def test_durations_are_counted_in_the_bucket_of_their_upper_bound() -> None:
+    latency = LatencyHistogram()
     for seconds in (0.00005, 0.0001, 0.0002, 10.0, 99.0):
         latency.note(seconds)
     counts = latency.durations.counts
@@ -48,15 +48,16 @@ def test_durations_are_counted_up_to_the_end_that_they_reach() -> None:
     assert latency.durations.sum_seconds == pytest.approx(109.00035)
 
 
-def test_nothing_is_measured_until_somebody_asks(node: RaftNode) -> None:
+def test_nothing_is_measured_before_the_first_request(node: RaftNode) -> None:
     node.apply(b"x", 20)
-    assert node._runtime.parts.timings is None and waiters.failures is None
+    assert node._runtime.parts.timings is None and waiters.call_failures is None
     first = node.measurements()
     assert sum(first.commit.counts) == sum(first.log_write.counts) == 0
     assert first.committed_entries >= 3 and first.elections["no_leader"] >= 1 and first.leader_changes >= 1
 
 
-def test_each_batch_is_measured_where_it_is_slow(node: RaftNode) -> None:
+def test_delay_of_a_batch_is_measured_at_the_slow_step(node: RaftNode) -> None:
+    node.apply(b"x", 20)  # after the entries that a new leader appends by itself
     node.measurements()
     for _ in range(5):
         node.apply(b"x", 20)
@@ -72,7 +73,7 @@ def test_each_batch_is_measured_where_it_is_slow(node: RaftNode) -> None:
     assert sum(node.measurements().read_confirm.counts) == 1
 
 
-def test_calls_that_fail_are_counted_by_their_error(node: RaftNode) -> None:
+def test_failed_calls_are_counted_by_error(node: RaftNode) -> None:
     node.measurements()
     gate = node._runtime.parts.storage.write_gate  # type: ignore[attr-defined]
     gate.close()
@@ -82,7 +83,7 @@ def test_calls_that_fail_are_counted_by_their_error(node: RaftNode) -> None:
     assert node.measurements().failed_calls == {"OutcomeUnknown": 1}
     node.tune(command_bytes_max=10)
     with pytest.raises(CommandTooLarge):
-        node.apply(b"x" * 11, 20)  # refused at the door: nobody has waited
+        node.apply(b"x" * 11, 20)  # rejected at once, without waiting
     node._runtime.failed(OSError("told so"))
-    node.stop()  # everybody who waits has been told by then, and nobody does
-    assert waiters.failures == {"OutcomeUnknown": 1}
+    node.stop()  # fails all waiting calls; here there are none
+    assert waiters.call_failures == {"OutcomeUnknown": 1}

@@ -1,4 +1,4 @@
-"""What users hold says at once what is wrong, and what to do."""
+"""RaftNode reports errors at once, with the cause and the remedy."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def node() -> Iterator[RaftNode]:
 
 @pytest.fixture
 def lonely() -> Iterator[RaftNode]:
-    """One of three, of which the others never start."""
+    """One of three nodes, of which the others never start."""
     voters = {"n1": "127.0.0.1:0", "n2": "127.0.0.1:9", "n3": "127.0.0.1:10"}
     with RaftNode(Journal(), MemoryStorage(), id="n1", listen="127.0.0.1:0", bootstrap=voters, config=QUICK) as node:
         yield node
@@ -63,14 +63,14 @@ def lonely() -> Iterator[RaftNode]:
         ({"dial": {"127.0.0.1:1": "n2"}}, "each address in dial must be host:port"),
     ],
 )
-def test_a_wrong_argument_is_refused_with_a_sentence(arguments: dict[str, Any], sentence: str) -> None:
+def test_invalid_argument_is_rejected_with_a_clear_error(arguments: dict[str, Any], sentence: str) -> None:
     given: dict[str, Any] = {"app": Journal(), "storage": MemoryStorage(), "id": "n1", **arguments}
     with pytest.raises(ConfigError, match=sentence):
         RaftNode(given.pop("app"), given.pop("storage"), **given)
 
 
 @pytest.mark.parametrize("seconds", [None, "1", -1, math.nan, math.inf, 1e12])
-def test_a_timeout_that_is_none_is_refused_before_anything_happens(node: RaftNode, seconds: Any) -> None:
+def test_invalid_timeout_is_rejected_before_anything_happens(node: RaftNode, seconds: Any) -> None:
     for method in (
         lambda: node.apply(b"x", seconds),
         lambda: node.commit(b"x", seconds),
@@ -84,7 +84,7 @@ def test_a_timeout_that_is_none_is_refused_before_anything_happens(node: RaftNod
     assert node.read(b"") == b"0"
 
 
-def test_what_is_no_command_is_refused_before_anything_happens(node: RaftNode) -> None:
+def test_invalid_command_is_rejected_before_anything_happens(node: RaftNode) -> None:
     for command in ("text", None, bytearray(b"x"), 7):
         with pytest.raises(ConfigError, match="must be bytes, not"):
             node.apply(command)  # type: ignore[arg-type]
@@ -97,8 +97,8 @@ def test_what_is_no_command_is_refused_before_anything_happens(node: RaftNode) -
     assert node.read(b"") == b"0"
 
 
-def test_an_app_that_asks_its_node_while_it_applies_is_told_at_once() -> None:
-    """The answer would wait for the app: each command took as long as a caller has patience, and wrote another one."""
+def test_app_that_calls_its_node_while_it_applies_gets_an_error_at_once() -> None:
+    """The call would wait for the app itself: each command would take its whole timeout, and write another one."""
     app = Journal()
 
     def ask(command: bytes, index: int) -> None:
@@ -106,7 +106,7 @@ def test_an_app_that_asks_its_node_while_it_applies_is_told_at_once() -> None:
         for call in (node.apply, node.commit, node.read, session.apply, lambda _: node.take_snapshot()):
             with pytest.raises(Rejected, match="while it applies a command"):
                 call(b"more")
-        with pytest.raises(Rejected, match="half changed"):
+        with pytest.raises(Rejected, match="only partly changed"):
             node.read(b"", "stale")
 
     with lone_node(app) as node:
@@ -116,7 +116,7 @@ def test_an_app_that_asks_its_node_while_it_applies_is_told_at_once() -> None:
         assert app.commands == [b"first", b"second"]
 
 
-def test_a_command_that_is_too_large_is_told_the_limit() -> None:
+def test_error_of_a_too_large_command_has_the_limit() -> None:
     with lone_node(config=Config(command_bytes_max=10)) as node:
         assert node.apply(bytes(10), 30)
         with pytest.raises(CommandTooLarge, match="11 bytes are more than the 10"):
@@ -131,7 +131,7 @@ def test_writes_and_reads(node: RaftNode) -> None:
     wait_until(lambda: node.read(b"", "stale") == b"2")
 
 
-def test_what_process_read_raises_reaches_the_caller() -> None:
+def test_exception_of_process_read_reaches_the_caller() -> None:
     app = Journal()
     app.on_read = lambda request: {}[request]
     with lone_node(app) as node, pytest.raises(ReadFailed, match="KeyError") as failed:
@@ -139,7 +139,7 @@ def test_what_process_read_raises_reaches_the_caller() -> None:
     assert isinstance(failed.value.__cause__, KeyError)
 
 
-def test_without_a_quorum_every_error_says_why_and_whether_anything_happened(lonely: RaftNode) -> None:
+def test_without_a_quorum_every_error_has_the_reason_and_the_possible_effect(lonely: RaftNode) -> None:
     why = r"1 of 3 voters answers \(n2 at 127.0.0.1:9: no answer; n3 at 127.0.0.1:10: no answer\)"
     with pytest.raises(NoLeader, match=why):
         lonely.apply(b"x", wait_for_leader=False)
@@ -159,9 +159,10 @@ def test_without_a_quorum_every_error_says_why_and_whether_anything_happened(lon
 
 
 def in_time(call: Callable[[], object], late: type[Exception]) -> str:
-    """What the node says with NoLeader: it knows that nothing happened, and tells before the caller's own time is up.
+    """The node's own error for calls without a leader: it says that nothing happened, shortly before the caller's
+    timeout.
 
-    It may be late now and then, and the caller does not know then.
+    On a busy machine it may come too late, and then the caller does not know.
     """
     for _ in range(10):
         with pytest.raises((NoLeader, late)) as raised:
@@ -171,7 +172,7 @@ def in_time(call: Callable[[], object], late: type[Exception]) -> str:
     raise AssertionError("it was late each time")
 
 
-def test_a_lone_leader_has_nobody_to_hand_over_to(node: RaftNode) -> None:
+def test_single_leader_can_not_transfer_leadership(node: RaftNode) -> None:
     with pytest.raises(TransferFailed, match="no other voter"):
         node.transfer_leadership()
     with pytest.raises(TransferFailed, match="n7 is no member: the members are n1"):
@@ -181,7 +182,9 @@ def test_a_lone_leader_has_nobody_to_hand_over_to(node: RaftNode) -> None:
 
 def test_status_and_cluster_info(node: RaftNode) -> None:
     node.apply(b"x", 30)
-    wait_until(lambda: "waiting" not in node.status().explanation)  # the store's identity is written down too
+    wait_until(
+        lambda: "waiting" not in node.status().explanation
+    )  # the entry with the store's identity is committed, too
     status = node.status()
     assert (status.id, status.role, status.leader_id, status.peers) == ("n1", "leader", "n1", ())
     assert status.explanation == "leads, all members are up to date"
@@ -192,7 +195,7 @@ def test_status_and_cluster_info(node: RaftNode) -> None:
 
 
 @pytest.mark.slow
-def test_status_tells_of_an_app_that_is_stuck() -> None:
+def test_status_shows_a_stuck_app() -> None:
     app = Journal()
     down = [True]
 
@@ -205,7 +208,7 @@ def test_status_tells_of_an_app_that_is_stuck() -> None:
         with pytest.raises(OutcomeUnknown, match="database is down"):
             node.apply(b"x", 3.0)
         assert "database is down" in node.status().apply_error
-        assert node.commit(b"y", 30)  # commits go on meanwhile
+        assert node.commit(b"y", 30)  # commits continue meanwhile
         down.clear()
         assert node.apply(b"z", 30)
         wait_until(lambda: node.status().apply_error == "")
@@ -215,7 +218,7 @@ def test_status_tells_of_an_app_that_is_stuck() -> None:
 # Writes that are applied once
 
 
-def test_a_session_of_a_node_writes_repeats_and_outlives_a_restart(tmp_path: Path) -> None:
+def test_session_of_a_node_writes_repeats_and_survives_a_restart(tmp_path: Path) -> None:
     app = Journal()
     with lone_node(app, SqliteStorage(tmp_path / "n1.db")) as node:
         with node.session() as session:
@@ -225,7 +228,7 @@ def test_a_session_of_a_node_writes_repeats_and_outlives_a_restart(tmp_path: Pat
             name = session._session.name
             assert f"NodeSession {session._session.id} of n1" in repr(session)
             refused = Call(CallKind.APPLY, b"a", deadline=monotonic() + 30, session=SessionWrite(name, 1, 1))
-            node._runtime.put(refused)  # its answer was acknowledged by the second write
+            node._runtime.put(refused)  # the second write has acknowledged its answer
             with pytest.raises(Rejected, match="after its answer was acknowledged"):
                 refused.result(30, TimeoutError)
             with pytest.raises(ConfigError, match="must be bytes"):
@@ -247,18 +250,18 @@ def test_a_session_of_a_node_writes_repeats_and_outlives_a_restart(tmp_path: Pat
         assert app.commands == [b"a", b"b", b"c"]
 
 
-def test_a_session_without_a_quorum_says_that_nothing_happened(lonely: RaftNode) -> None:
+def test_session_without_a_quorum_reports_no_effect(lonely: RaftNode) -> None:
     session = lonely.session()
     with pytest.raises(NothingHappened):
         session.apply(b"x", 0.5)
-    session.close()  # nothing was opened: nothing to wait for
+    session.close()  # no session was opened, so there is nothing to wait for
 
 
-def test_sessions_beyond_the_limit_of_the_settings_expire_and_writers_go_on() -> None:
+def test_sessions_beyond_the_limit_expire_and_their_writers_continue() -> None:
     app = Journal()
     with lone_node(app, config=replace(QUICK, sessions_max=2)) as node:
         sessions = [node.session() for _ in range(3)]
         for _ in range(3):
             for session in sessions:
-                session.apply(b"w", 30)  # each finds its session expired, and opens another one
+                session.apply(b"w", 30)  # each call finds its session expired, and opens another one
         assert len(app.applied) == 9

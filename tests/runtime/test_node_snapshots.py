@@ -1,4 +1,4 @@
-"""Snapshots of nodes in this process: made, sent and installed, with what callers, signals and status tell of it."""
+"""Snapshots of nodes in this process: made, sent and installed, with the results for callers, signals and status."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ from geraft.errors import (
     TransferFailed,
 )
 from geraft.runtime import watchdog
-from geraft.runtime.snapshot_manager import Delete
+from geraft.runtime.snapshot_manager import DeleteWork
 from geraft.simple import to_raft_app
 from geraft.testing.cluster import free_addresses
 from geraft.threads.native import monotonic
 
 
 class Words(SimpleRaftApp):
-    """The state is what was written, in order; a reply is the index.
+    """The state is the list of commands; a reply is the index.
 
     A command that ends with "!" asks for a copy, with "?" for a fold.
     """
@@ -70,7 +70,7 @@ class Words(SimpleRaftApp):
 
 
 class Member:
-    """One node of a cluster, with what outlives its restarts."""
+    """One node of a cluster, with what survives its restarts."""
 
     def __init__(self, id: str, bootstrap: dict[str, str], config: Config) -> None:
         self.id, self.bootstrap, self.config = id, bootstrap, config
@@ -127,7 +127,7 @@ def leader_of(*members: Member) -> RaftNode:
 
 
 def cut_log(node: RaftNode) -> int:
-    """Have it make two snapshots, and cut its log up to the older one; the index of the newer."""
+    """Make two snapshots and compact the log up to the older one; returns the index of the newer."""
     indexes = []
     for word in (b"nearly!", b"enough!"):
         indexes.append(int(node.apply(word)))
@@ -136,7 +136,7 @@ def cut_log(node: RaftNode) -> int:
     return indexes[1]
 
 
-def test_a_node_that_lags_too_far_becomes_the_state_of_the_leaders_snapshot(members: dict[str, Member]) -> None:
+def test_node_that_lags_too_far_installs_the_leaders_snapshot(members: dict[str, Member]) -> None:
     heard: list[tuple[str, str, int]] = []
 
     def created(node: RaftNode, *, index: int, size_bytes: int, **_: object) -> None:
@@ -162,7 +162,7 @@ def test_a_node_that_lags_too_far_becomes_the_state_of_the_leaders_snapshot(memb
     assert late.repository.indexes() == [index]
     assert node.read(b"", "stale").endswith(b"enough! after")
 
-    # It starts from there again, and its vote counts.
+    # It resumes from there, and its vote counts.
     late.stop()
     other.stop()
     node = late.start()
@@ -170,7 +170,7 @@ def test_a_node_that_lags_too_far_becomes_the_state_of_the_leaders_snapshot(memb
     leader_of(one, late).apply(b"more", timeout_seconds=20)
 
 
-def test_what_is_fetched_stays_until_it_is_outdated_whatever_was_deleted_or_failed_before(
+def test_fetched_snapshot_is_kept_until_outdated_whatever_was_deleted_or_failed_before(
     members: dict[str, Member], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other, late = members.values()
@@ -187,7 +187,7 @@ def test_what_is_fetched_stays_until_it_is_outdated_whatever_was_deleted_or_fail
             raise StorageFailed("no room")
         assert late.node is not None
         snapshot_manager = late.node._runtime.parts.snapshot_manager
-        snapshot_manager.queue.put(Delete(snapshot_index))  # of an earlier one, which had to wait
+        snapshot_manager.queue.put(DeleteWork(snapshot_index))  # of an earlier snapshot, which had to wait
         snapshot_manager.run(lambda: None, 20, lambda: TimeoutError("the snapshot manager hangs"))
 
     monkeypatch.setattr(late.repository, "save", save_at_the_second_attempt)
@@ -203,7 +203,7 @@ def test_what_is_fetched_stays_until_it_is_outdated_whatever_was_deleted_or_fail
     assert index not in late.repository.indexes()
 
 
-def test_a_fold_leads_to_the_same_state_as_the_log(alone: Member) -> None:
+def test_fold_leads_to_the_same_state_as_the_log(alone: Member) -> None:
     node = alone.start()
     for word in (b"a", b"b", b"c?"):
         node.apply(word)
@@ -223,7 +223,7 @@ def test_a_fold_leads_to_the_same_state_as_the_log(alone: Member) -> None:
     assert node.status().snapshot_index == third
 
 
-def test_folds_come_at_regular_times_only_if_asked_for(alone: Member) -> None:
+def test_periodic_folds_are_made_only_if_configured(alone: Member) -> None:
     node = alone.start()
     node.apply(b"a")
     assert node.status().snapshot_index == 0
@@ -233,7 +233,7 @@ def test_folds_come_at_regular_times_only_if_asked_for(alone: Member) -> None:
     wait_until(lambda: node.status().snapshot_index == node.status().commit_index)
 
 
-def test_copies_are_never_folded_by_themselves(alone: Member, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copied_snapshots_are_not_folded_without_a_request(alone: Member, monkeypatch: pytest.MonkeyPatch) -> None:
     folded: list[bytes | None] = []
     fold = Words.fold
     monkeypatch.setattr(Words, "fold", lambda app, old, requests: folded.append(old) or fold(app, old, requests))
@@ -247,7 +247,7 @@ def test_copies_are_never_folded_by_themselves(alone: Member, monkeypatch: pytes
     wait_until(lambda: len(folded) == 1)
 
 
-def test_an_app_that_makes_no_snapshot_says_so_to_who_asked(alone: Member, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_app_without_snapshots_reports_that_to_the_caller(alone: Member, monkeypatch: pytest.MonkeyPatch) -> None:
     def snapshot(*_: object) -> bytes:
         raise OSError("no space left")
 
@@ -265,10 +265,8 @@ def test_an_app_that_makes_no_snapshot_says_so_to_who_asked(alone: Member, monke
         node.take_snapshot()
 
 
-def test_a_write_whose_snapshot_finds_a_full_disk_is_applied_once(
-    alone: Member, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Its answer is given, the failure is told by signal and status, and the next snapshot request tries again."""
+def test_write_whose_snapshot_finds_a_full_disk_is_applied_once(alone: Member, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The write gets its answer, the failure appears as a signal and in status, and the next request tries again."""
     told: list[tuple[int, str]] = []
 
     def failed(node: RaftNode, *, index: int, error: Exception, **_: object) -> None:
@@ -292,7 +290,7 @@ def test_a_write_whose_snapshot_finds_a_full_disk_is_applied_once(
     assert "no space left" not in node.status().explanation
 
 
-def test_a_snapshot_that_hangs_ends_with_the_callers_time(alone: Member, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_snapshot_ends_with_the_callers_timeout(alone: Member, monkeypatch: pytest.MonkeyPatch) -> None:
     gate = threading.Event()
     monkeypatch.setattr(alone.repository, "save", lambda *_: gate.wait(60))
     node = alone.start()
@@ -303,7 +301,7 @@ def test_a_snapshot_that_hangs_ends_with_the_callers_time(alone: Member, monkeyp
     gate.set()
 
 
-def test_what_was_never_recorded_is_swept_at_the_start(alone: Member) -> None:
+def test_unrecorded_snapshots_are_deleted_at_the_start(alone: Member) -> None:
     node = alone.start()
     index = int(node.apply(b"a!"))
     wait_until(lambda: node.status().snapshot_index == index)
@@ -314,8 +312,8 @@ def test_what_was_never_recorded_is_swept_at_the_start(alone: Member) -> None:
     assert alone.repository.indexes() == [index]
 
 
-def test_two_nodes_never_share_a_directory_of_snapshots(tmp_path: Path) -> None:
-    """Each deletes at its start what it has not recorded: after the next restart the other one had none left."""
+def test_two_nodes_never_share_a_snapshot_directory(tmp_path: Path) -> None:
+    """Each node deletes unrecorded snapshots at its start, so the other node would lose its own."""
 
     def node(name: str) -> RaftNode:
         app = to_raft_app(Words(), FileRepository(tmp_path / "snapshots"))
@@ -331,7 +329,7 @@ def test_two_nodes_never_share_a_directory_of_snapshots(tmp_path: Path) -> None:
         assert again.read(b"", timeout_seconds=30) == b"x"
 
 
-def test_a_damaged_snapshot_gives_way_to_the_one_before(alone: Member) -> None:
+def test_previous_snapshot_replaces_a_damaged_one(alone: Member) -> None:
     node = alone.start()
     indexes = []
     for word in (b"a!", b"b", b"c!"):
@@ -352,15 +350,15 @@ def test_a_damaged_snapshot_gives_way_to_the_one_before(alone: Member) -> None:
         wait_until(lambda: told == [indexes[-1]])
     assert (
         node.status().snapshot_index == indexes[0] or node.status().snapshot_error == ""
-    )  # or it is made again by now
+    )  # otherwise it may have been replaced by now
     wait_until(lambda: alone.app.words == [b"a!", b"b", b"c!"])
     # Applied again, the write asks for its copy again.
     wait_until(lambda: node.status().snapshot_index == indexes[-1])
     assert b"".join(alone.repository.open(indexes[-1])) == b"a! b c!"
 
 
-def test_a_snapshot_that_rots_while_the_node_runs_is_told_and_made_again(members: dict[str, Member]) -> None:
-    """A follower needs it, and gets another one; the leader says what it found until it has two again."""
+def test_snapshot_damaged_at_run_time_is_reported_and_replaced(members: dict[str, Member]) -> None:
+    """A follower that needs it gets another one, and the leader reports the damage until it has two again."""
     one, other, late = members.values()
     one.start()
     other.start()
@@ -376,6 +374,7 @@ def test_a_snapshot_that_rots_while_the_node_runs_is_told_and_made_again(members
     with signals.snapshot_failed.connected_to(failed):
         node = late.start()
         wait_until(lambda: late.app.words == leading.app.words)
+        wait_until(lambda: told)
     assert told == [(leader.id, index)]
     wait_until(lambda: node.status().snapshot_index > 0)
     wait_until(lambda: not leader.status().snapshot_error)
@@ -385,11 +384,11 @@ def test_a_snapshot_that_rots_while_the_node_runs_is_told_and_made_again(members
 
 
 @pytest.mark.slow
-def test_a_leader_that_can_neither_read_nor_make_a_snapshot_lets_another_lead(
+def test_leader_that_can_neither_read_nor_make_a_snapshot_transfers_leadership(
     members: dict[str, Member], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its disk is full, and somebody has deleted what was there. Both sides say why until somebody else leads."""
-    monkeypatch.setattr(watchdog, "SNAPSHOT_AGAIN_SECONDS", 1.5)
+    """The disk is full and its snapshots were deleted. Both sides report the reason until another node leads."""
+    monkeypatch.setattr(watchdog, "SNAPSHOT_AGAIN_SECONDS", 1000.0)  # until both sides were asked for their status
     one, other, late = members.values()
     one.start()
     other.start()
@@ -409,15 +408,19 @@ def test_a_leader_that_can_neither_read_nor_make_a_snapshot_lets_another_lead(
     node = late.start()
     wait_until(lambda: "there is no snapshot" in node.status().explanation)
     assert leader.id in node.status().snapshot_error
+    leader._runtime.parts.loop.watchdog._make_snapshot_at = 0.0  # due at its next tick
+    wait_until(lambda: "no space left" in leader.status().explanation)
     said = leader.status().explanation
-    assert "n3 lacks" in said and "needs a snapshot" in said and "no space left" in said
+    assert "n3 lacks" in said and "needs a snapshot" in said
+    monkeypatch.setattr(watchdog, "SNAPSHOT_AGAIN_SECONDS", 1.5)
+    leader._runtime.parts.loop.watchdog._make_snapshot_at = 0.0
     wait_until(lambda: late.app.words == follower.app.words)
     assert node.status().leader_id == follower.id
     assert node.status().snapshot_error == ""
 
 
-def test_the_log_is_compacted_by_itself_and_leads_to_the_same_state(alone: Member) -> None:
-    """By copies: a fold would not know the index of an entry, which this app makes use of."""
+def test_log_is_compacted_automatically_and_leads_to_the_same_state(alone: Member) -> None:
+    """With copies, as this app uses the indexes of entries, which a fold does not get."""
 
     class Dated(Words):
         def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
@@ -435,7 +438,7 @@ def test_the_log_is_compacted_by_itself_and_leads_to_the_same_state(alone: Membe
     wait_until(lambda: alone.app.words == words)
 
 
-def test_without_a_whole_snapshot_a_cut_log_is_refused(alone: Member) -> None:
+def test_compacted_log_without_a_readable_snapshot_is_rejected(alone: Member) -> None:
     cut_log(alone.start())
     alone.stop()
     for index in alone.repository.indexes():
@@ -445,7 +448,7 @@ def test_without_a_whole_snapshot_a_cut_log_is_refused(alone: Member) -> None:
 
 
 class StoresNothing(RaftApp):
-    """Asks for copies and then has none: a snapshot that can't be read is never recorded, and the log stays."""
+    """It asks for copies and then has none: an unreadable snapshot is not recorded, and the log is kept."""
 
     def process_read(self, request: bytes) -> bytes:
         return b""
@@ -471,7 +474,7 @@ class StoresNothing(RaftApp):
         pass
 
 
-def test_a_snapshot_that_cannot_be_read_is_never_recorded() -> None:
+def test_unreadable_snapshot_is_never_recorded() -> None:
     (address,) = free_addresses(1)
     app = StoresNothing()
     with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": address}, config=config()) as node:
@@ -483,11 +486,11 @@ def test_a_snapshot_that_cannot_be_read_is_never_recorded() -> None:
         assert (node.status().snapshot_index, node.status().log_base_index) == (0, 0)
 
 
-# Writes that are applied once, over snapshots
+# Writes that are applied once, with snapshots
 
 
 def again(node: RaftNode, command: bytes, name: SessionWrite) -> bytes:
-    """The write is sent once more, under its name."""
+    """Send the write again under the same number."""
     call = Call(CallKind.APPLY, command, deadline=monotonic() + 20, session=name)
     node._runtime.put(call)
     reply: bytes = call.result(20, TimeoutError)
@@ -495,9 +498,7 @@ def again(node: RaftNode, command: bytes, name: SessionWrite) -> bytes:
 
 
 @pytest.mark.parametrize("word", [b"last!", b"last?"], ids=["copied", "folded"])
-def test_a_repeated_write_gets_its_first_answer_from_a_node_that_has_it_from_a_snapshot(
-    members: dict[str, Member], word: bytes
-) -> None:
+def test_repeated_write_gets_its_first_answer_from_a_restored_snapshot(members: dict[str, Member], word: bytes) -> None:
     one, other, late = members.values()
     one.start()
     other.start()
@@ -506,8 +507,8 @@ def test_a_repeated_write_gets_its_first_answer_from_a_node_that_has_it_from_a_s
     names, answers = [], []
     for command in (b"a", b"b", b"c"):
         answers.append(session.apply(command, 20))
-        names.append(SessionWrite(session._session.name, len(names) + 1, 1))  # as from a client that got no answer yet
-    leader.take_snapshot()  # the log is cut up to the older of two
+        names.append(SessionWrite(session._session.name, len(names) + 1, 1))  # as from a client that has no answer yet
+    leader.take_snapshot()  # compacts the log up to the older of two
     # Written by hand, so that nothing is acknowledged: numbers 4 and 5, each twice before the snapshot is made.
     for number, command in ((4, b"d"), (5, word)):
         name = SessionWrite(session._session.name, number, 4)
@@ -516,8 +517,8 @@ def test_a_repeated_write_gets_its_first_answer_from_a_node_that_has_it_from_a_s
         assert again(leader, command, name) == answers[-1]
     index = int(answers[-1])
     wait_until(lambda: leader.status().snapshot_index >= index and leader.status().log_base_index > 0)
-    held = list(one.app.words)
-    assert held == [b"a", b"b", b"c", b"d", word]
+    held = [b"a", b"b", b"c", b"d", word]
+    wait_until(lambda: one.app.words == other.app.words == held)
 
     node = late.start()
     wait_until(lambda: late.app.words == held)
@@ -526,7 +527,7 @@ def test_a_repeated_write_gets_its_first_answer_from_a_node_that_has_it_from_a_s
         try:
             leader.transfer_leadership(late.id, 20)
         except TransferFailed:
-            return False  # on a busy machine it takes too long now and then
+            return False  # on a busy machine it may take too long
         return True
 
     wait_until(handed_over)
@@ -539,7 +540,7 @@ def test_a_repeated_write_gets_its_first_answer_from_a_node_that_has_it_from_a_s
     assert late.app.words == held
 
 
-def test_a_node_that_starts_from_a_snapshot_knows_what_was_written_before(alone: Member) -> None:
+def test_node_restored_from_a_snapshot_knows_earlier_session_writes(alone: Member) -> None:
     node = alone.start()
     session = node.session()
     for command in (b"a", b"b?", b"c"):
@@ -547,7 +548,7 @@ def test_a_node_that_starts_from_a_snapshot_knows_what_was_written_before(alone:
     name = SessionWrite(session._session.name, 3, 3)
     assert again(node, b"c", name)
     wait_until(lambda: node.status().snapshot_index > 0)
-    # Folded on top of a fold: the repeated write lies between the two.
+    # A fold over a fold: the repeated write lies between the two.
     session.apply(b"d?", 20)
     name = SessionWrite(session._session.name, 4, 4)
     answer = again(node, b"d?", name)
@@ -559,10 +560,10 @@ def test_a_node_that_starts_from_a_snapshot_knows_what_was_written_before(alone:
     wait_until(lambda: alone.app.words == [b"a", b"b?", b"c", b"d?"])
 
 
-def test_a_backup_of_the_leader_has_all_that_was_answered_before(
+def test_backup_of_the_leader_has_all_acknowledged_writes(
     alone: Member, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also of one that was elected just now, and does not know yet what is committed."""
+    """Also of a leader that was just elected, and does not know the commit index yet."""
     node = alone.start()
     for word in (b"one", b"two", b"three"):
         node.apply(word, 30)

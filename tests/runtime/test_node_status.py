@@ -1,4 +1,4 @@
-"""The sentence in which a node explains itself: why there is no leader, who lags and by how much, what waits."""
+"""The explanation in a node's status: why there is no leader, which members lag by how much, and what waits."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ import pytest
 from runtime_parts import PATIENT, Gate, in_thread, wait_until
 from test_runtime_rules import Servers
 
-from geraft.core.entries import NO_VOTE, Ballot
+from geraft.common.versions import FEATURE_LEVEL
+from geraft.core.entries import VOTING_DISABLED, Ballot
 from geraft.core.messages import Heartbeat
 from geraft.core.settings import Settings
-from geraft.runtime.explain import explain
-from geraft.runtime.status import Waiting
+from geraft.runtime.report import _reasons, explain
+from geraft.runtime.status import PeerStatus, WaitingCounts
 from geraft.testing.virtual import VirtualServer, bootstrap_batch, configuration_of
 
 
@@ -30,7 +31,7 @@ def three() -> Iterator[Servers]:
     servers.close()
 
 
-def test_who_lags_and_by_how_much_and_since_when_it_is_silent(three: Servers) -> None:
+def test_status_shows_lag_and_silence_of_each_member(three: Servers) -> None:
     number = three.leader()
     leader, gone = three.nodes[number], three.nodes[number - 1]
     leader.apply(b"x", timeout_seconds=20)
@@ -49,12 +50,48 @@ def test_who_lags_and_by_how_much_and_since_when_it_is_silent(three: Servers) ->
     wait_until(lambda: leader.status().last_applied == {p.id: p for p in leader.status().peers}[stays].applied_index)
 
 
-def test_what_waits_for_the_app_and_for_a_quorum(three: Servers) -> None:
+def test_new_leader_reports_nothing_about_members_without_a_message(three: Servers) -> None:
+    number = three.leader()
+    leader, gone = three.nodes[number], three.nodes[number - 1]
+    heir = next(node for node in three.nodes if node not in (leader, gone))
+    leader.apply(b"x", timeout_seconds=20)
+    wait_until(lambda: leader.status().explanation == "leads, all members are up to date", 20)
+    gone.stop(5.0)
+    leader.transfer_leadership(heir.id, timeout_seconds=20)
+    wait_until(lambda: heir.status().role == "leader", 20)
+    sentence = rf"leads; {gone.id} is not connected and was (heard \d+ s ago|never heard)(;|$)"
+    wait_until(
+        lambda: re.match(sentence, heir.status().explanation), 20
+    )  # once the former leader has reported what it holds
+
+
+def test_common_reason_of_several_members_is_reported_once() -> None:
+    def peer(id: str, refusal: str = "") -> PeerStatus:
+        return PeerStatus(
+            id=id,
+            address=f"{id}:1",
+            voter=True,
+            connected=bool(refusal),
+            match_index=0,
+            heard_seconds_ago=None,
+            refusal=refusal,
+        )
+
+    peers = [peer("n1", "node n1 is of cluster c"), peer("n2", "node n2 is of cluster c"), peer("n3"), peer("n4")]
+    assert _reasons(peers) == [
+        "n1 at n1:1: node n1 is of cluster c; the same holds for n2 at n2:1",
+        "n3 at n3:1: no answer",
+        "n4 at n4:1: no answer",
+    ]
+
+
+def test_status_shows_what_waits_for_the_app_and_for_a_quorum(three: Servers) -> None:
     number = three.leader()
     leader, gate = three.nodes[number], Gate()
     leader.apply(b"x", timeout_seconds=20)
-    # The identity of a store that is heard of later would be an entry too.
+    # A store identity that arrives later would add an entry, and so would a feature level that is raised later.
     wait_until(lambda: all(member.store_id for member in leader.cluster_info().members), 20)
+    wait_until(lambda: leader.status().feature_level == FEATURE_LEVEL, 20)
     wait_until(lambda: leader.status().explanation == "leads, all members are up to date", 20)
     gate.close()
     three.apps[number].on_write = lambda command, index: gate()
@@ -80,7 +117,7 @@ def test_what_waits_for_the_app_and_for_a_quorum(three: Servers) -> None:
 
 
 @pytest.mark.slow
-def test_why_there_is_no_leader_and_who_waits_for_one(three: Servers) -> None:
+def test_status_explains_a_missing_leader_and_counts_waiting_calls(three: Servers) -> None:
     survivor = three.nodes[0]
     survivor.wait_for_leader(20)
     for node in three.nodes[1:]:
@@ -90,7 +127,7 @@ def test_why_there_is_no_leader_and_who_waits_for_one(three: Servers) -> None:
     said = wait_until(
         lambda: "1 caller for a leader" in (text := survivor.status().explanation) and "1 of 3" in text and text, 20
     )
-    silent = r"at [\d.:]+: no answer(?: for \d+ s)?"  # two followers may never have heard each other
+    silent = r"at [\d.:]+: no answer(?: for \d+ s)?"  # two followers may never have exchanged a message
     assert re.search(
         rf"no leader: 1 of 3 voters answers \(n2 {silent}; n3 {silent}\), and it takes 2 to elect one", said
     ), said
@@ -99,16 +136,16 @@ def test_why_there_is_no_leader_and_who_waits_for_one(three: Servers) -> None:
     waiting.join(20)
 
 
-def test_a_store_that_lost_what_it_acknowledged_is_named_with_what_to_do() -> None:
+def test_store_that_lost_acknowledged_data_is_reported_with_the_remedy() -> None:
     server = VirtualServer(
         "n1", "store-n1", [bootstrap_batch(configuration_of({"n1": "store-n1", "n2": "", "n3": ""}))]
     )
-    server.write(Ballot(3, NO_VOTE), [])
+    server.write(Ballot(3, VOTING_DISABLED), [])
     raft = server.start(Settings(), random.Random(1))
-    alone = explain(raft, (), "", Waiting(), 0)
+    alone = explain(raft, (), "", WaitingCounts(), 0)
     assert alone.startswith("no leader: 0 of 3 voters answer")
     assert "remove n1 from the cluster, then start it over an empty store with join (that takes a leader" in alone
     raft.step(Heartbeat(sender="n2", sender_store="store-n2", term=3, commit_index=0, round=1))
-    following = explain(raft, (), "", Waiting(), 0)
+    following = explain(raft, (), "", WaitingCounts(), 0)
     assert following.startswith("follows n2; the store of n1 has lost what it had acknowledged")
     assert "that takes a leader" not in following

@@ -1,4 +1,4 @@
-"""Callers who wait are found by their index, answered once, and in the end all are."""
+"""Waiting calls are found by their index and get one answer each, also at the end."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from geraft.calls.requests import Call, CallKind
 from geraft.errors import NodeStopped, OutcomeUnknown
-from geraft.runtime.pending import PendingReads, PendingWrites
+from geraft.runtime.callers import PendingReads, PendingWrites
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import fail
 
@@ -24,7 +24,7 @@ def answered(one: Call) -> bool:
 APPLY, COMMIT, READ = CallKind.APPLY, CallKind.COMMIT, CallKind.READ
 
 
-def test_commit_answers_those_who_wait_for_it_with_their_index() -> None:
+def test_commit_answers_its_callers_with_their_index() -> None:
     writes, first, second = PendingWrites(), calls(APPLY, COMMIT, COMMIT), calls(COMMIT)
     writes.add(3, 10, first)
     writes.add(3, 13, second)
@@ -37,7 +37,7 @@ def test_commit_answers_those_who_wait_for_it_with_their_index() -> None:
     assert writes.take_until(12) == []
 
 
-def test_lost_leadership_leaves_committed_writes_alone() -> None:
+def test_lost_leadership_does_not_affect_committed_writes() -> None:
     writes, committed, uncommitted = PendingWrites(), calls(APPLY), calls(APPLY, COMMIT)
     writes.add(3, 10, committed)
     writes.add(3, 11, uncommitted)
@@ -48,8 +48,8 @@ def test_lost_leadership_leaves_committed_writes_alone() -> None:
     assert [proposal.calls for proposal in writes.take_until(10)] == [committed]
 
 
-def test_rule_10_a_proposal_of_the_next_term_is_not_taken_for_the_one_it_replaced() -> None:
-    """The same index, another term: whoever waits for the old entry has been told, and only the new one is answered."""
+def test_rule_10_proposal_of_the_next_term_is_told_from_the_one_it_replaced() -> None:
+    """The same index in another term: the old caller has its error, and only the new one gets an answer."""
     writes, old, new = PendingWrites(), calls(APPLY), calls(APPLY)
     writes.add(3, 10, old)
     writes.fail_uncommitted(UNKNOWN)
@@ -60,7 +60,7 @@ def test_rule_10_a_proposal_of_the_next_term_is_not_taken_for_the_one_it_replace
     assert old[0].error is UNKNOWN
 
 
-def test_the_end_answers_all_but_those_who_were_answered() -> None:
+def test_end_answers_all_calls_without_an_answer() -> None:
     writes, committed, uncommitted = PendingWrites(), calls(APPLY, COMMIT), calls(COMMIT)
     writes.add(3, 10, committed)
     writes.add(3, 12, uncommitted)
@@ -71,7 +71,7 @@ def test_the_end_answers_all_but_those_who_were_answered() -> None:
     assert (committed[1].value, committed[1].error) == (11, None)
 
 
-def test_callers_who_stopped_waiting_are_let_go_of() -> None:
+def test_writes_whose_callers_stopped_waiting_are_removed() -> None:
     writes = PendingWrites()
     late, waiting = calls(APPLY, COMMIT, deadline=5.0), calls(APPLY, deadline=20.0)
     writes.add(3, 10, late)
@@ -108,7 +108,7 @@ def test_reads_end_with_the_node(confirmed: bool) -> None:
     assert group[0].error is stopped and reads.ready(100) == []
 
 
-def test_reads_whose_callers_stopped_waiting_are_let_go_of() -> None:
+def test_reads_whose_callers_stopped_waiting_are_removed() -> None:
     reads = PendingReads()
     late, waiting = calls(READ, deadline=5.0), calls(READ, deadline=20.0)
     for group in (late, waiting):
@@ -118,8 +118,8 @@ def test_reads_whose_callers_stopped_waiting_are_let_go_of() -> None:
     assert reads.ready(10) == waiting
 
 
-def test_reads_that_all_left_are_not_waited_for() -> None:
-    """Only followers have asked, and they have the index; the leader's own app is behind it, and the sweep comes."""
+def test_confirmation_without_remaining_reads_is_dropped() -> None:
+    """Only followers have asked, and have their index; then the sweep runs while the leader's own app is behind."""
     reads, asked = PendingReads(), calls(CallKind.READ_INDEX)
     token = reads.add(asked)
     reads.leave(token, asked)

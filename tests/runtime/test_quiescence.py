@@ -1,7 +1,6 @@
-"""The rules by which a group is quiescent and wakes (runtime/quiescence.py), and those of the keep-alives that it is
-quiescent under.
+"""Rules for quiescence and waking (runtime/quiescence.py), and for the keep-alives that replace heartbeats.
 
-quiescence_mutations.py proves that they can fail.
+quiescence_mutations.py proves that these tests can fail.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from quiescent_nodes import (
 
 from geraft.core.effects import Role
 from geraft.core.entries import EntryId
-from geraft.core.events import DeadlineTold, PeerDisconnected, Propose, ReadRequested, Tick
+from geraft.core.events import DeadlineUpdated, PeerDisconnected, Propose, ReadRequested, Tick
 from geraft.core.messages import (
     AppendEntries,
     Heartbeat,
@@ -37,11 +36,18 @@ from geraft.core.messages import (
     RequestVote,
 )
 from geraft.core.progress import ReplicationState
-from geraft.core.quiescence import last_heartbeat, last_reply_of
+from geraft.core.quiescence import implied_heartbeat, implied_heartbeat_reply
 from geraft.core.reads import holds_lease
-from geraft.runtime.news import TICK_DUE, WOKEN, LeaderWanted
-from geraft.runtime.quiescence import AGAIN_SECONDS, AGAIN_SECONDS_MAX, CATCH_UP_PART, OFFER_SECONDS, State
-from geraft.transport.keepalive import KeepAlive, QuiesceAnswer, QuiesceOffer
+from geraft.runtime.callers import LeaderRequest
+from geraft.runtime.quiescence import (
+    CATCH_UP_PART,
+    OFFER_PAUSE_SECONDS,
+    OFFER_PAUSE_SECONDS_MAX,
+    OFFER_SECONDS,
+    QuiescenceState,
+)
+from geraft.runtime.ticker import TICK_DUE, WAKE_UP
+from geraft.transport.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
 
 
 def offers(node: Node) -> list[Offered]:
@@ -59,7 +65,7 @@ def answer(world: World, sender: str, number: int, quiescent: bool = True) -> No
 # A leader offers ------------------------------------------------------------------------------------------------------
 
 
-def test_a_leader_offers_to_quiesce_once_it_was_idle_for_long_enough() -> None:
+def test_leader_offers_to_quiesce_after_the_idle_time() -> None:
     world = World()
     began = world.now
     offered = world.until_offered()
@@ -68,7 +74,7 @@ def test_a_leader_offers_to_quiesce_once_it_was_idle_for_long_enough() -> None:
     assert IDLE_SECONDS <= world.now - began + STEP_SECONDS / 2 <= IDLE_SECONDS + 2 * STEP_SECONDS
 
 
-def test_anything_to_do_makes_the_idle_time_begin_anew() -> None:
+def test_any_activity_restarts_the_idle_time() -> None:
     world = World()
     world.pass_seconds(IDLE_SECONDS - STEP_SECONDS)
     world.leader.take(write(world))
@@ -79,36 +85,36 @@ def test_anything_to_do_makes_the_idle_time_begin_anew() -> None:
     assert world.now - began >= IDLE_SECONDS
 
 
-@pytest.mark.parametrize("what", ["works", "telling"])
-def test_while_somebody_needs_the_heartbeats_or_the_ticks_nobody_quiesces(what: str) -> None:
-    """Who works for the only leader, and a receiver of a signal that may keep the others."""
+@pytest.mark.parametrize("what", ["works", "running"])
+def test_group_stays_awake_while_heartbeats_or_ticks_are_needed(what: str) -> None:
+    """A receiver that needs the lease, and one that may block the others."""
     world = World()
     setattr(world.leader, what, True)
     world.pass_seconds(5 * IDLE_SECONDS)
     assert offers(world.leader) == []
-    assert world.leader.raft.leadership.confirmed_by > 0
+    assert world.leader.raft.leadership.exclusive_configuration_index > 0
     setattr(world.leader, what, False)
     world.until_offered()
 
 
-def test_without_heartbeats_a_leader_is_not_sure_to_be_the_only_one() -> None:
+def test_leader_without_heartbeats_has_no_lease() -> None:
     world = World()
     world.pass_until(lambda: world.leader.quiescence.quiescent)
-    assert world.leader.raft.leadership.confirmed_by == 0
+    assert world.leader.raft.leadership.exclusive_configuration_index == 0
 
 
-def test_a_group_that_shall_not_quiesce_offers_nothing() -> None:
+def test_group_without_quiescence_offers_nothing() -> None:
     world = World(idle_seconds=0.0)
     world.pass_seconds(5.0)
     assert not any(node.notes() for node in world.nodes.values())
 
 
 def append(node: Node, *, durable: bool) -> None:
-    """An entry that nobody else gets."""
+    """An entry that no other node gets."""
     node.disk_works = durable
     node.world.network = False
     node.take(write(node.world))
-    node.loop.callers.writes.take_all()  # its caller is gone
+    node.loop.callers.writes.take_all()  # its caller has stopped waiting
     for progress in node.raft.leadership.progress.values():
         progress.inflight.clear()
         progress.match_index = 3
@@ -126,20 +132,20 @@ UNDER_WAY: dict[str, Callable[[Node], Any]] = {
     "a cut of the log": lambda node: setattr(node.raft, "compacting", True),
     "a cut of the log that goes on": lambda node: setattr(node.raft, "compact_to", 1),
     "a snapshot that is fetched": lambda node: setattr(node.raft, "fetching", object()),
-    "a snapshot that has arrived": lambda node: setattr(node.raft, "arrived", object()),
+    "a snapshot that has arrived": lambda node: setattr(node.raft, "fetched_snapshot", object()),
     "a read that waits": lambda node: node.raft.leadership.reads_waiting.append(9),
     "a read that is confirmed": lambda node: node.raft.leadership.reads_confirming.append((99, (9,), 2)),
     "a message in flight": lambda node: node.raft.leadership.progress["2"].inflight.append((2, 1)),
     "a follower that should lead": lambda node: setattr(node.raft.leadership.progress["2"], "priority", 1),
-    "a caller who waits": lambda node: node.loop.callers.leader_wanted.append(LeaderWanted(1e9)),
+    "a caller who waits": lambda node: node.loop.callers.awaiting_leader.append(LeaderRequest(1e9)),
 }
 
 
 @pytest.mark.parametrize("what", UNDER_WAY)
-def test_a_leader_does_not_quiesce_while_anything_is_under_way(what: str) -> None:
+def test_leader_does_not_quiesce_while_anything_is_in_progress(what: str) -> None:
     world = World()
     UNDER_WAY[what](world.leader)
-    for _ in range(20):  # of the rest alone: the core would notice what was done to it
+    for _ in range(20):  # only drop_exclusive_lease and the rest of this module: the core would detect the manipulation
         world.now += STEP_SECONDS
         for keepalive in world.leader.keepalives.values():
             keepalive.seen()
@@ -160,7 +166,7 @@ NO_FOLLOWER_TO_QUIESCE: dict[str, Callable[[World], Any]] = {
 
 
 @pytest.mark.parametrize("why", NO_FOLLOWER_TO_QUIESCE)
-def test_a_leader_offers_nothing_to_anybody_while_a_follower_that_it_reaches_can_not_quiesce(why: str) -> None:
+def test_leader_makes_no_offer_while_a_reachable_follower_can_not_quiesce(why: str) -> None:
     world = World()
     for _ in range(20):
         world.now += STEP_SECONDS
@@ -172,7 +178,7 @@ def test_a_leader_offers_nothing_to_anybody_while_a_follower_that_it_reaches_can
     assert not world.leader.notes()
 
 
-def test_a_leader_offers_nothing_without_a_quorum_whose_keepalives_it_feels() -> None:
+def test_leader_makes_no_offer_without_a_quorum_of_keepalives() -> None:
     world = World()
     world.cut("1", "2")
     world.cut("1", "3")
@@ -180,10 +186,10 @@ def test_a_leader_offers_nothing_without_a_quorum_whose_keepalives_it_feels() ->
         world.now += STEP_SECONDS
         world.leader.quiescence.tick()
     assert not offers(world.leader)
-    assert world.leader.quiescence.state is State.AWAKE
+    assert world.leader.quiescence.state is QuiescenceState.AWAKE
 
 
-def test_a_follower_that_is_gone_does_not_keep_the_others_awake() -> None:
+def test_unreachable_follower_does_not_keep_the_others_awake() -> None:
     world = World()
     world.cut("1", "3")
     world.halted = {"3"}
@@ -191,14 +197,14 @@ def test_a_follower_that_is_gone_does_not_keep_the_others_awake() -> None:
     assert world.quiescent == {"1", "2"}
 
 
-def test_times_that_are_too_short_for_keepalives_keep_everybody_awake() -> None:
+def test_times_too_short_for_keepalives_keep_all_nodes_awake() -> None:
     short = replace(SETTINGS, election_timeout_seconds=0.5)  # three quarters of it are less than four keep-alives
     world = World(settings=dict.fromkeys("123", short))
     world.pass_seconds(2.0)
     assert not any(node.notes() for node in world.nodes.values())
 
 
-def test_a_group_of_one_is_quiescent_under_no_keepalive_at_all() -> None:
+def test_group_of_one_quiesces_without_keepalives() -> None:
     world = World(("1",)).fall_asleep()
     world.pass_seconds(10.0)
     assert world.quiescent == {"1"}
@@ -210,45 +216,55 @@ def test_a_group_of_one_is_quiescent_under_no_keepalive_at_all() -> None:
 # ... and quiesces -----------------------------------------------------------------------------------------------------
 
 
-def test_a_leader_quiesces_only_once_all_that_it_asked_do() -> None:
+def test_leader_quiesces_only_once_all_followers_have_accepted() -> None:
     world = World()
     number = world.until_offered().number
     answer(world, "2", number)
-    assert world.leader.quiescence.state is State.OFFERING
+    assert world.leader.quiescence.state is QuiescenceState.OFFERING
     assert world.leader.ticking
     answer(world, "3", number)
-    assert world.leader.quiescence.state is State.QUIESCENT
+    assert world.leader.quiescence.state is QuiescenceState.QUIESCENT
     assert not world.leader.ticking
 
 
-def test_an_answer_given_twice_is_one_answer() -> None:
+def test_repeated_answer_counts_once() -> None:
     world = World()
     number = world.until_offered().number
     answer(world, "2", number)
     answer(world, "2", number)
-    assert world.leader.quiescence.state is State.OFFERING
+    assert world.leader.quiescence.state is QuiescenceState.OFFERING
 
 
-def test_one_that_refuses_ends_the_offer_for_all() -> None:
+def test_one_refusal_ends_the_offer_for_all() -> None:
     world = World()
     offered = world.until_offered()
     answer(world, "2", offered.number)
     world.leader.forget()
     answer(world, "3", offered.number, quiescent=False)
-    assert world.leader.quiescence.state is State.AWAKE
+    assert world.leader.quiescence.state is QuiescenceState.AWAKE
     assert world.leader.notes() == [offered._replace(number=0), offered._replace(to="3", number=0)]
 
 
-def test_an_offer_that_is_not_answered_ends_after_a_while() -> None:
+def test_unanswered_offer_ends_after_a_while() -> None:
     world = World()
     world.until_offered()
     offered_at = world.now
     world.network = False
-    world.pass_until(lambda: world.leader.quiescence.state is not State.OFFERING)
+    world.pass_until(lambda: world.leader.quiescence.state is not QuiescenceState.OFFERING)
     assert OFFER_SECONDS <= world.now - offered_at + STEP_SECONDS / 2 <= OFFER_SECONDS + 2 * STEP_SECONDS
 
 
-def test_the_pause_after_an_offer_that_came_to_nothing_doubles_up_to_a_limit_and_quiescence_ends_it() -> None:
+def test_answers_that_arrived_before_the_end_of_the_offer_was_noticed_count() -> None:
+    """The leader's process has paused, and then finds a tick and the answers in its inbox."""
+    world = World()
+    number = world.until_offered().number
+    world.now += 2 * OFFER_SECONDS
+    answers = [QuiesceAnswer(sender=sender, number=number, quiescent=True) for sender in "23"]
+    assert world.leader.quiescence.take([TICK_DUE, *answers]) == []
+    assert world.leader.quiescence.state is QuiescenceState.QUIESCENT
+
+
+def test_pause_after_failed_offers_doubles_up_to_a_limit_and_quiescence_resets_it() -> None:
     world = World()
 
     def pause() -> float:
@@ -258,16 +274,16 @@ def test_the_pause_after_an_offer_that_came_to_nothing_doubles_up_to_a_limit_and
         return world.now - refused_at
 
     pause()
-    wanted = [min(AGAIN_SECONDS * 2**n, AGAIN_SECONDS_MAX) for n in range(9)]
+    wanted = [min(OFFER_PAUSE_SECONDS * 2**n, OFFER_PAUSE_SECONDS_MAX) for n in range(9)]
     assert [pause() for _ in wanted] == approx(wanted, abs=2 * STEP_SECONDS)
     world.fall_asleep()
-    world.leader.take(WOKEN)
+    world.leader.take(WAKE_UP)
     world.settle()
     pause()
     assert [pause(), pause()] == approx(wanted[:2], abs=2 * STEP_SECONDS)
 
 
-def test_an_answer_to_an_earlier_offer_does_not_count() -> None:
+def test_answer_to_an_earlier_offer_does_not_count() -> None:
     world = World()
     earlier = world.until_offered().number
     answer(world, "2", earlier, quiescent=False)
@@ -275,45 +291,45 @@ def test_an_answer_to_an_earlier_offer_does_not_count() -> None:
     assert number != earlier
     for sender in "23":
         answer(world, sender, earlier)
-    assert world.leader.quiescence.state is State.OFFERING
+    assert world.leader.quiescence.state is QuiescenceState.OFFERING
     answer(world, "2", earlier, quiescent=False)
-    assert world.leader.quiescence.state is State.OFFERING
+    assert world.leader.quiescence.state is QuiescenceState.OFFERING
     for sender in "23":
         answer(world, sender, number)
-    assert world.leader.quiescence.state is State.QUIESCENT
+    assert world.leader.quiescence.state is QuiescenceState.QUIESCENT
 
 
-def test_who_was_not_asked_can_not_answer() -> None:
+def test_answer_of_a_follower_without_an_offer_does_not_count() -> None:
     world = World()
     world.cut("1", "3")
     number = world.until_offered().number
     answer(world, "3", number)
-    assert world.leader.quiescence.state is State.OFFERING
+    assert world.leader.quiescence.state is QuiescenceState.OFFERING
     answer(world, "3", number, quiescent=False)
-    assert world.leader.quiescence.state is State.OFFERING
+    assert world.leader.quiescence.state is QuiescenceState.OFFERING
 
 
-def test_a_keepalive_that_has_ended_does_not_count() -> None:
+def test_ended_keepalive_does_not_count() -> None:
     world = World()
     number = world.until_offered().number
-    world.leader.keepalives["3"].end()  # whose end the loop has not heard of yet
+    world.leader.keepalives["3"].end()  # ended, but the loop does not know it yet
     for sender in "23":
         answer(world, sender, number)
-    assert world.leader.quiescence.state is State.AWAKE
+    assert world.leader.quiescence.state is QuiescenceState.AWAKE
     assert world.leader.keepalives["2"].quiescent_count == 0
 
 
-def test_a_leader_that_is_idle_no_more_when_the_last_answer_comes_does_not_quiesce() -> None:
+def test_leader_that_is_busy_when_the_last_answer_arrives_does_not_quiesce() -> None:
     world = World()
     number = world.until_offered().number
     answer(world, "2", number)
     world.leader.raft.leadership.reads_waiting.append(9)
     answer(world, "3", number)
-    assert world.leader.quiescence.state is State.AWAKE
+    assert world.leader.quiescence.state is QuiescenceState.AWAKE
     assert {note.number for note in world.leader.notes()[-2:]} == {0}
 
 
-def test_answers_to_heartbeats_before_an_offer_do_not_end_it() -> None:
+def test_replies_to_heartbeats_before_an_offer_do_not_end_it() -> None:
     world = World()
     world.until_offered()
     raft = world.leader.raft
@@ -327,41 +343,41 @@ def test_answers_to_heartbeats_before_an_offer_do_not_end_it() -> None:
         priority=0,
     )
     world.leader.take(reply)
-    assert world.leader.quiescence.state is State.OFFERING
+    assert world.leader.quiescence.state is QuiescenceState.OFFERING
     assert world.leader.told(HeartbeatReply)[-1].event == reply
     world.leader.take(replace(reply, term=raft.term + 1))
-    assert world.leader.quiescence.state is State.AWAKE
+    assert world.leader.quiescence.state is QuiescenceState.AWAKE
     assert raft.role is Role.FOLLOWER
 
 
-def test_an_answer_that_tells_of_somebody_who_should_lead_ends_an_offer() -> None:
+def test_reply_that_changes_the_leader_ends_an_offer() -> None:
     world = World()
     world.until_offered()
     raft = world.leader.raft
-    reply = last_reply_of(raft, "2")
+    reply = implied_heartbeat_reply(raft, "2")
     world.leader.take(replace(reply, priority=raft.settings.leader_priority + 1))
-    assert world.leader.quiescence.state is State.AWAKE
+    assert world.leader.quiescence.state is QuiescenceState.AWAKE
 
 
 # A follower is quiescent ----------------------------------------------------------------------------------------------
 
 
-def test_a_follower_that_has_nothing_to_do_takes_the_offer_and_says_so() -> None:
+def test_idle_follower_accepts_the_offer_and_answers() -> None:
     world = World()
     follower = world.nodes["2"]
     follower.take(world.offer())
-    assert follower.quiescence.state is State.QUIESCENT
+    assert follower.quiescence.state is QuiescenceState.QUIESCENT
     assert not follower.ticking
     assert follower.notes() == [Answered("1", follower.raft.term, 7, True)]
     assert world.streams["1", "2"].quiescent_count == 1
 
 
 @pytest.mark.parametrize("changes", [{"term": 1}, {"term": 9}, {"sender": "3"}], ids=str)
-def test_an_offer_of_another_term_or_of_who_does_not_lead_is_not_taken(changes: dict[str, Any]) -> None:
+def test_offer_of_another_term_or_of_another_node_than_the_leader_is_ignored(changes: dict[str, Any]) -> None:
     world = World()
     follower = world.nodes["2"]
     follower.take(world.offer(**changes))
-    assert follower.quiescence.state is State.AWAKE
+    assert follower.quiescence.state is QuiescenceState.AWAKE
     assert not follower.notes()
 
 
@@ -372,48 +388,48 @@ REFUSED: dict[str, Callable[[World], QuiesceOffer]] = {
 }
 
 
-def ended_keepalive(world: World) -> KeepAlive:
-    keepalive = KeepAlive(lambda run: None, world.clock)
+def ended_keepalive(world: World) -> ProcessKeepalive:
+    keepalive = ProcessKeepalive(lambda run: None, world.clock)
     keepalive.end()
     return keepalive
 
 
 @pytest.mark.parametrize("why", REFUSED)
-def test_a_follower_refuses_an_offer_if(why: str) -> None:
+def test_follower_rejects_an_offer_if(why: str) -> None:
     world = World()
     follower = world.nodes["2"]
     follower.take(REFUSED[why](world))
-    assert follower.quiescence.state is State.AWAKE
+    assert follower.quiescence.state is QuiescenceState.AWAKE
     assert answers(follower) == [Answered("1", follower.raft.term, 7, False)]
     assert follower.ticking
 
 
-def test_a_follower_refuses_an_offer_while_anything_is_under_way() -> None:
+def test_follower_rejects_an_offer_while_anything_is_in_progress() -> None:
     world = World()
     follower = world.nodes["2"]
     follower.raft.compacting = True
     follower.take(world.offer())
-    assert (follower.quiescence.state, answers(follower)[0].quiescent) == (State.AWAKE, False)
+    assert (follower.quiescence.state, answers(follower)[0].quiescent) == (QuiescenceState.AWAKE, False)
 
 
-def test_a_follower_whose_own_times_are_too_short_for_keepalives_refuses() -> None:
+def test_follower_with_times_too_short_for_keepalives_rejects_the_offer() -> None:
     short = replace(SETTINGS, election_timeout_seconds=0.5)
     world = World(settings={"2": short})
     follower = world.nodes["2"]
     follower.take(world.offer())
-    assert (follower.quiescence.state, answers(follower)[0].quiescent) == (State.AWAKE, False)
+    assert (follower.quiescence.state, answers(follower)[0].quiescent) == (QuiescenceState.AWAKE, False)
 
 
-def test_an_offer_that_is_taken_back_at_once_is_not_taken() -> None:
+def test_withdrawn_offer_is_not_accepted() -> None:
     """Both in one batch: the follower must not quiesce under the keep-alive of a leader that does not quiesce."""
     world = World()
     follower = world.nodes["2"]
     follower.take(world.offer(), world.offer(number=0))
-    assert follower.quiescence.state is State.AWAKE
+    assert follower.quiescence.state is QuiescenceState.AWAKE
     assert world.streams["1", "2"].quiescent_count == 0
 
 
-def test_what_comes_with_an_offer_is_handled_before_it() -> None:
+def test_other_items_are_handled_before_an_offer_of_the_same_turn() -> None:
     world = World()
     follower = world.nodes["2"]
     raft = follower.raft
@@ -421,33 +437,33 @@ def test_what_comes_with_an_offer_is_handled_before_it() -> None:
         sender="3", sender_store="s3", term=raft.term + 1, last_entry=raft.log.last_entry, pre_vote=False, forced=True
     )
     follower.disk_works = False
-    follower.take(world.offer(), vote)  # of a leader that has handed over to 3 since
-    assert (follower.quiescence.state, raft.term) == (State.AWAKE, 3)
+    follower.take(world.offer(), vote)  # of a leader that has transferred leadership to 3 since
+    assert (follower.quiescence.state, raft.term) == (QuiescenceState.AWAKE, 3)
     assert not follower.told(Heartbeat)
 
 
 @pytest.mark.parametrize("ids", ["1", "123"])
-def test_what_comes_with_a_tick_is_begun_before_a_leader_thinks_of_quiescence(ids: str) -> None:
+def test_other_items_are_handled_before_a_tick_starts_quiescence(ids: str) -> None:
     world = World(tuple(ids))
     world.pass_seconds(STEP_SECONDS)
     world.now += IDLE_SECONDS + STEP_SECONDS
     world.leader.disk_works = False
     world.leader.take(TICK_DUE, write(world))
-    assert world.leader.quiescence.state is State.AWAKE
+    assert world.leader.quiescence.state is QuiescenceState.AWAKE
     assert world.leader.ticking
 
 
 # Keep-alives ----------------------------------------------------------------------------------------------------------
 
 
-def test_while_all_are_quiescent_nothing_is_sent_and_no_core_is_asked() -> None:
+def test_quiescent_group_sends_nothing_and_steps_no_core() -> None:
     world = World().fall_asleep()
     world.pass_seconds(20.0)
     assert world.quiescent == {"1", "2", "3"}
     assert not any(node.sent or node.raft.told for node in world.nodes.values())
 
 
-def test_a_silent_keepalive_wakes_all_under_it_after_three_quarters_of_an_election_timeout() -> None:
+def test_silent_keepalive_wakes_all_its_nodes_after_three_quarters_of_an_election_timeout() -> None:
     world = World().fall_asleep()
     world.pass_seconds(1.0)
     world.halted = {"1"}
@@ -458,7 +474,7 @@ def test_a_silent_keepalive_wakes_all_under_it_after_three_quarters_of_an_electi
     assert PATIENCE_SECONDS < world.now - silent_at < PATIENCE_SECONDS + 2 * BEAT_SECONDS
 
 
-def test_a_follower_whose_keepalive_falls_silent_wakes_the_leader() -> None:
+def test_follower_with_a_silent_keepalive_wakes_the_leader() -> None:
     world = World().fall_asleep()
     world.halted = {"3"}
     world.pass_seconds(PATIENCE_SECONDS + 2 * BEAT_SECONDS)
@@ -466,7 +482,7 @@ def test_a_follower_whose_keepalive_falls_silent_wakes_the_leader() -> None:
     assert world.leader.raft.role is Role.LEADER
 
 
-def test_a_stream_that_ends_wakes_both_ends() -> None:
+def test_broken_stream_wakes_both_sides() -> None:
     for dialler, listener in (("1", "2"), ("1", "3")):
         world = World().fall_asleep()
         world.nodes[dialler].keepalives[listener].end()
@@ -477,10 +493,10 @@ def test_a_stream_that_ends_wakes_both_ends() -> None:
         assert dialler not in world.quiescent and listener not in world.quiescent
 
 
-def test_a_keepalive_wakes_each_that_is_quiescent_once_and_nobody_who_left() -> None:
+def test_keepalive_wakes_each_quiescent_node_once_and_no_node_that_left() -> None:
     woken: list[str] = []
     now = 5.0
-    keepalive = KeepAlive(lambda run: run(), lambda: now)
+    keepalive = ProcessKeepalive(lambda run: run(), lambda: now)
     one, two = (lambda: woken.append("one")), (lambda: woken.append("two"))
     assert keepalive.quiesce(one, 1.0) and keepalive.quiesce(two, 2.0)
     assert keepalive.quiescent_count == 2
@@ -492,35 +508,35 @@ def test_a_keepalive_wakes_each_that_is_quiescent_once_and_nobody_who_left() -> 
     keepalive.check(7.0)
     assert woken == ["one"]
     assert keepalive.quiesce(two, 2.0)
-    keepalive.check(6.9)  # the patience is that of who is quiescent now
+    keepalive.check(6.9)  # the patience of the node that is quiescent now
     assert woken == ["one"]
     keepalive.end()
     assert woken == ["one", "two"]
     assert not keepalive.quiesce(one, 1.0)
 
 
-def test_the_least_patient_decides_when_a_keepalive_is_silent() -> None:
+def test_shortest_patience_decides_when_a_keepalive_is_silent() -> None:
     woken: list[str] = []
-    keepalive = KeepAlive(lambda run: run(), lambda: 5.0)
+    keepalive = ProcessKeepalive(lambda run: run(), lambda: 5.0)
     for seconds in (2.0, 1.0, 3.0):
         assert keepalive.quiesce((lambda name: lambda: woken.append(name))(str(seconds)), seconds)
     keepalive.check(6.1)
     assert sorted(woken) == ["1.0", "2.0", "3.0"]
 
 
-def test_a_keepalive_is_felt_from_when_its_stream_is_there_and_whenever_it_beats() -> None:
+def test_keepalive_counts_from_the_start_of_its_stream_and_from_each_beat() -> None:
     now = 5.0
-    keepalive = KeepAlive(lambda run: run(), lambda: now)
+    keepalive = ProcessKeepalive(lambda run: run(), lambda: now)
     assert keepalive.seen_at == 5.0
     now = 6.0
     keepalive.seen()
     assert keepalive.seen_at == 6.0
 
 
-def test_the_end_of_a_keepalive_wakes_nobody_before_the_hub_comes_to_it() -> None:
+def test_ended_keepalive_wakes_nodes_only_on_the_hub() -> None:
     posted: list[Callable[[], None]] = []
     woken: list[str] = []
-    keepalive = KeepAlive(posted.append, lambda: 5.0)
+    keepalive = ProcessKeepalive(posted.append, lambda: 5.0)
     keepalive.quiesce(lambda: woken.append("one"), 1.0)
     keepalive.end()
     assert not woken
@@ -531,7 +547,7 @@ def test_the_end_of_a_keepalive_wakes_nobody_before_the_hub_comes_to_it() -> Non
 # Waking ---------------------------------------------------------------------------------------------------------------
 
 
-def test_a_leader_that_wakes_says_so_to_all_that_it_asked_before_anything_else_leaves() -> None:
+def test_waking_leader_notifies_all_asked_followers_before_any_other_message() -> None:
     world = World().fall_asleep()
     world.pass_seconds(5.0)
     raft = world.leader.raft
@@ -545,7 +561,7 @@ def test_a_leader_that_wakes_says_so_to_all_that_it_asked_before_anything_else_l
     assert all(node.raft.log.last_entry.index == 3 for node in world.nodes.values())
 
 
-def test_a_leader_that_wakes_from_an_offer_says_so_as_well() -> None:
+def test_leader_that_ends_an_offer_notifies_all_asked_followers() -> None:
     world = World()
     offered = world.until_offered()
     world.leader.forget()
@@ -554,25 +570,25 @@ def test_a_leader_that_wakes_from_an_offer_says_so_as_well() -> None:
     assert not world.leader.told(HeartbeatReply), "nobody was quiescent: no keep-alive stands for anything"
 
 
-def test_a_follower_that_wakes_says_so_to_its_leader() -> None:
+def test_waking_follower_notifies_its_leader() -> None:
     world = World().fall_asleep()
     follower = world.nodes["2"]
-    follower.take(WOKEN)
+    follower.take(WAKE_UP)
     assert follower.sent[0] == Answered("1", follower.raft.term, world.leader.quiescence._number, False)
     world.settle()
     assert not world.quiescent
 
 
-def test_a_follower_that_wakes_tells_of_the_offer_that_it_took() -> None:
+def test_waking_follower_names_the_offer_that_it_accepted() -> None:
     world = World()
     follower = world.nodes["2"]
     follower.take(world.offer(number=5))
-    follower.take(WOKEN)
+    follower.take(WAKE_UP)
     assert [note.number for note in answers(follower)] == [5, 5]
 
 
-def test_whatever_comes_wakes_a_node_that_is_quiescent_and_is_handled_then() -> None:
-    for what in (WOKEN, PeerDisconnected(peer="3"), Tick(now_seconds=0.0)):
+def test_any_item_wakes_a_quiescent_node_and_is_handled_then() -> None:
+    for what in (WAKE_UP, PeerDisconnected(peer="3"), Tick(now_seconds=0.0)):
         world = World().fall_asleep()
         world.nodes["2"].take(what)
         assert "2" not in world.quiescent, what
@@ -580,18 +596,18 @@ def test_whatever_comes_wakes_a_node_that_is_quiescent_and_is_handled_then() -> 
     world.leader.take(write(world))
     assert world.leader.told(Propose)
     world = World().fall_asleep()
-    world.leader.take(WOKEN, lease_read(world))
+    world.leader.take(WAKE_UP, lease_read(world))
     assert world.leader.told(ReadRequested)
 
 
-def test_a_tick_that_was_under_way_wakes_nobody() -> None:
+def test_late_tick_does_not_wake_a_quiescent_node() -> None:
     world = World().fall_asleep()
     for node in world.nodes.values():
         node.take(TICK_DUE)
     assert world.quiescent == {"1", "2", "3"}
 
 
-def test_another_offer_to_a_follower_that_is_quiescent_is_taken_as_the_first_was() -> None:
+def test_quiescent_follower_accepts_another_offer() -> None:
     world = World().fall_asleep()
     follower = world.nodes["2"]
     follower.take(world.offer(number=8))
@@ -600,22 +616,22 @@ def test_another_offer_to_a_follower_that_is_quiescent_is_taken_as_the_first_was
     assert world.streams["1", "2"].quiescent_count == 1
 
 
-def test_who_wakes_is_quiescent_under_no_keepalive_any_more() -> None:
+def test_awake_node_is_registered_with_no_keepalive() -> None:
     world = World().fall_asleep()
     assert all(keepalive.quiescent_count == 1 for keepalive in world.leader.keepalives.values())
-    world.leader.take(WOKEN)
+    world.leader.take(WAKE_UP)
     world.settle()
     assert all(keepalive.quiescent_count == 0 for keepalive in world.leader.keepalives.values())
     assert world.streams["1", "2"].quiescent_count == world.streams["1", "3"].quiescent_count == 0
 
 
-def test_a_follower_that_wakes_is_told_one_heartbeat_at_the_time_of_the_last_keepalive() -> None:
+def test_waking_follower_gets_one_heartbeat_with_the_time_of_the_last_keepalive() -> None:
     world = World().fall_asleep()
     world.pass_seconds(5.0)
     follower = world.nodes["2"]
     last_keepalive = world.streams["1", "2"].seen_at
     world.now = last_keepalive + 0.6
-    follower.take(WOKEN)
+    follower.take(WAKE_UP)
     assert [told.now for told in follower.told(Heartbeat)] == approx([last_keepalive])
     (told,) = follower.told(Heartbeat)
     assert told.event == Heartbeat(
@@ -624,33 +640,33 @@ def test_a_follower_that_wakes_is_told_one_heartbeat_at_the_time_of_the_last_kee
         term=2,
         commit_index=follower.raft.commit_index,
         round=0,
-        promise_seconds=0.0,
+        lease_seconds=0.0,
     )
     assert follower.raft.detector.heard_at_seconds == approx(last_keepalive)
-    assert follower.raft.heard_until_seconds == approx(last_keepalive + 1.0)
+    assert follower.raft.leader_alive_until_seconds == approx(last_keepalive + 1.0)
     assert follower.raft.now == world.now
 
 
-def test_who_is_quiescent_knows_when_its_promise_ends() -> None:
-    """The ticks of a wake tell of the past: a promise that waited for them would end too early."""
+def test_quiescent_follower_knows_when_its_granted_lease_ends() -> None:
+    """The ticks of a wake-up are in the past: a grant that counted from them would end too early."""
     world = World()
     world.until_offered()
     follower = world.nodes["2"]
-    follower.take(replace(last_heartbeat(follower.raft), promise_seconds=None))
-    assert follower.raft.promise_due_seconds > 0
+    follower.take(replace(implied_heartbeat(follower.raft), lease_seconds=None))
+    assert follower.raft.pending_grant_seconds > 0
     follower.take(world.offer())
-    assert follower.quiescence.quiescent and follower.raft.promise_due_seconds == 0
-    assert follower.raft.promised_until_seconds > world.now
+    assert follower.quiescence.quiescent and follower.raft.pending_grant_seconds == 0
+    assert follower.raft.granted_until_seconds > world.now
 
 
-def test_a_leader_that_wakes_is_told_one_answer_of_each_at_the_time_of_its_last_keepalive() -> None:
+def test_waking_leader_gets_one_reply_per_follower_with_the_time_of_its_last_keepalive() -> None:
     world = World().fall_asleep()
     world.pass_seconds(5.0)
     now = world.now
     world.leader.keepalives["2"].seen_at, world.leader.keepalives["3"].seen_at = now - 0.1, now - 0.5
     raft = world.leader.raft
     acked = {id: progress.acked_round for id, progress in raft.leadership.progress.items()}
-    world.leader.take(WOKEN)
+    world.leader.take(WAKE_UP)
     replies = world.leader.told(HeartbeatReply)
     assert [told.event.sender for told in replies] == ["3", "2"]  # type: ignore[union-attr]
     assert [told.now for told in replies] == approx([now - 0.5, now - 0.1])
@@ -661,14 +677,14 @@ def test_a_leader_that_wakes_is_told_one_answer_of_each_at_the_time_of_its_last_
     assert raft.now == now
 
 
-def test_a_wake_extends_no_lease() -> None:
-    """Only rounds do: no follower has promised anything since the last one that it answered."""
+def test_waking_extends_no_lease() -> None:
+    """Only rounds of heartbeats do: no follower has granted anything since its last reply."""
     world = World().fall_asleep()
     raft = world.leader.raft
-    promised = {id: progress.silent_until_seconds for id, progress in raft.leadership.progress.items()}
+    promised = {id: progress.lease_until_seconds for id, progress in raft.leadership.progress.items()}
     world.pass_seconds(0.5)
-    world.leader.take(WOKEN)
-    assert {id: progress.silent_until_seconds for id, progress in raft.leadership.progress.items()} == promised
+    world.leader.take(WAKE_UP)
+    assert {id: progress.lease_until_seconds for id, progress in raft.leadership.progress.items()} == promised
     world = World().fall_asleep()
     world.pass_seconds(5.0)
     world.leader.take(lease_read(world))
@@ -676,7 +692,7 @@ def test_a_wake_extends_no_lease() -> None:
     assert world.leader.raft.leadership.reads_confirming, "the first read asks for a round"
 
 
-def test_a_lease_read_that_wakes_a_leader_does_not_go_by_the_time_before_quiescence() -> None:
+def test_lease_read_that_wakes_a_leader_needs_a_new_lease() -> None:
     world = World().fall_asleep()
     assert holds_lease(world.leader.raft), "by the time that its core knows, it would hold for ever"
     world.pass_seconds(5.0)
@@ -686,14 +702,14 @@ def test_a_lease_read_that_wakes_a_leader_does_not_go_by_the_time_before_quiesce
     assert not holds_lease(world.leader.raft)
 
 
-def test_who_wakes_passes_the_time_since_the_last_keepalive_in_steps_that_are_no_pause_of_its_own() -> None:
+def test_waking_node_passes_the_time_since_the_last_keepalive_in_steps_that_are_no_pause() -> None:
     for id in ("1", "2"):
         world = World().fall_asleep()
         world.pass_seconds(5.0)
         node = world.nodes[id]
         seen_at = world.streams["1", "2"].seen_at
         world.now = seen_at + 0.9
-        node.take(WOKEN)
+        node.take(WAKE_UP)
         times = [told.now for told in node.told(Tick) if told.now >= seen_at - 0.001]
         steps = [later - earlier for earlier, later in pairwise(times)]
         assert times[-1] == world.now
@@ -702,7 +718,7 @@ def test_who_wakes_passes_the_time_since_the_last_keepalive_in_steps_that_are_no
         assert node.raft.role is (Role.LEADER if id == "1" else Role.FOLLOWER)
 
 
-def test_a_leader_that_dies_while_all_are_quiescent_is_suspected_as_soon_as_any_other() -> None:
+def test_dead_leader_of_a_quiescent_group_is_suspected_as_early_as_any_other() -> None:
     def seconds_to_suspicion(world: World) -> float:
         world.pass_seconds(3.0)
         world.halted = {"1"}
@@ -717,21 +733,21 @@ def test_a_leader_that_dies_while_all_are_quiescent_is_suspected_as_soon_as_any_
     assert quiescent == approx(awake, abs=BEAT_SECONDS + 2 * STEP_SECONDS)
 
 
-def test_a_pause_of_the_process_itself_is_not_taken_for_the_silence_of_the_others() -> None:
+def test_pause_of_the_process_does_not_count_as_silence_of_others() -> None:
     world = World().fall_asleep()
     follower = world.nodes["2"]
     world.halted = {"2"}
     world.now += 60.0
-    follower.take(WOKEN)
+    follower.take(WAKE_UP)
     assert (follower.raft.role, follower.raft.campaign_at_seconds) == (Role.FOLLOWER, None)
     assert len(follower.told(Tick)) <= 3
     world = World().fall_asleep()
     world.now += 60.0
-    world.leader.take(WOKEN)
+    world.leader.take(WAKE_UP)
     assert world.leader.raft.role is Role.LEADER
 
 
-def test_a_node_that_ends_while_it_is_quiescent_says_so_and_its_core_is_told_nothing() -> None:
+def test_quiescent_node_that_stops_notifies_others_but_not_its_core() -> None:
     world = World().fall_asleep()
     raft = world.leader.raft
     world.leader.quiescence.end()
@@ -741,12 +757,12 @@ def test_a_node_that_ends_while_it_is_quiescent_says_so_and_its_core_is_told_not
     assert follower.sent == [Answered("1", raft.term, world.leader.quiescence._number, False)]
     for node in (world.leader, follower):
         assert not node.raft.told
-        assert node.quiescence.state is State.AWAKE
+        assert node.quiescence.state is QuiescenceState.AWAKE
     assert world.streams["1", "2"].quiescent_count == 0
     assert all(keepalive.quiescent_count == 0 for keepalive in world.leader.keepalives.values())
 
 
-def test_a_node_that_ends_while_it_offers_says_so_and_one_that_is_awake_need_not() -> None:
+def test_node_that_stops_during_an_offer_notifies_others_and_an_awake_one_does_not() -> None:
     world = World()
     for node in world.nodes.values():
         node.quiescence.end()
@@ -757,24 +773,24 @@ def test_a_node_that_ends_while_it_offers_says_so_and_one_that_is_awake_need_not
     assert [(note.to, note.number) for note in world.leader.notes()] == [("2", 0), ("3", 0)]
 
 
-def test_status_tells_when_a_peer_was_last_seen_while_all_are_quiescent() -> None:
+def test_status_of_a_quiescent_node_has_the_last_sign_of_life_of_each_peer() -> None:
     world = World().fall_asleep()
     world.pass_seconds(5.0)
     follower = world.nodes["2"]
     assert world.leader.quiescence.seen_at("3") == world.leader.keepalives["3"].seen_at
     assert follower.quiescence.seen_at("1") == world.streams["1", "2"].seen_at
     assert follower.quiescence.seen_at("3") == 0.0
-    world.leader.take(WOKEN)
+    world.leader.take(WAKE_UP)
     assert world.leader.quiescence.seen_at("3") == 0.0
 
 
-def test_a_quiescent_leader_wakes_when_something_is_due() -> None:
-    """And writes an entry, by which the apps of all nodes hear the time; before that it costs nothing."""
+def test_quiescent_leader_wakes_for_the_apps_next_deadline() -> None:
+    """It appends an entry, by which the apps of all nodes get the time. Until then quiescence costs nothing."""
     world = World()
     raft = world.leader.raft
     due_us = raft.clock.running_us(world.now) + 20_000_000
     for node in world.nodes.values():
-        node.take(DeadlineTold(time=node.raft.clock.latest, due_us=due_us))
+        node.take(DeadlineUpdated(time=node.raft.clock.latest, due_us=due_us))
     world.fall_asleep()
     last_index = raft.log.last_entry.index
     world.pass_seconds(10.0)

@@ -1,5 +1,4 @@
-"""Each way to break quiescence in quiescence_mutations.py is noticed by the tests that it names, and every test has
-one."""
+"""Each mutation in quiescence_mutations.py makes the tests fail that it names, and every test has a mutation."""
 
 from __future__ import annotations
 
@@ -18,7 +17,7 @@ def names_of_tests() -> set[str]:
     return set(re.findall(r"^def (test_\w+)", TESTS.read_text(), re.MULTILINE))
 
 
-def test_every_mutation_fits_and_names_tests_that_exist() -> None:
+def test_every_mutation_applies_and_names_existing_tests() -> None:
     for mutation in MUTATIONS:
         source = (HERE.parent.parent / "geraft" / mutation.file).read_text()
         assert source.count(mutation.old) == 1, mutation.name
@@ -26,18 +25,18 @@ def test_every_mutation_fits_and_names_tests_that_exist() -> None:
     assert len({mutation.name for mutation in MUTATIONS}) == len(MUTATIONS)
 
 
-def test_every_test_of_quiescence_is_proved_by_a_mutation() -> None:
+def test_every_quiescence_test_is_proved_by_a_mutation() -> None:
     assert names_of_tests() == {name for mutation in MUTATIONS for name in mutation.tests}
 
 
 @pytest.fixture(scope="module")
 def failed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str] | str]:
-    """By mutation: the tests that failed, or what went wrong else."""
+    """By mutation: the tests that failed, or another error."""
     return noticed_by(MUTATIONS, "", TESTS, tmp_path_factory.mktemp("rest"))
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)  # the first of them has all the mutations made
+@pytest.mark.timeout(300)  # the first one runs all mutations
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name.replace(" ", "-"))
-def test_broken_quiescence_is_noticed(mutation: Mutation, failed: dict[str, set[str] | str]) -> None:
+def test_broken_quiescence_is_detected(mutation: Mutation, failed: dict[str, set[str] | str]) -> None:
     assert failed[mutation.name] == set(mutation.tests)

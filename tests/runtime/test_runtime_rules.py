@@ -1,4 +1,4 @@
-"""The rules of safety, as far as the runtime keeps them: real nodes over real gRPC, on stores that hang and fail."""
+"""Safety rules that the runtime has to keep: real nodes over real gRPC, with stores that hang and fail."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from geraft.threads.native import native_ident
 
 
 class Servers:
-    """Nodes n1, n2, ... of one cluster, in this process; not started."""
+    """Nodes n1, n2, ... of one cluster in this process; not started."""
 
     def __init__(self, count: int, config: Config = PATIENT) -> None:
         ids = [f"n{number}" for number in range(1, count + 1)]
@@ -43,7 +43,7 @@ class Servers:
         ]
 
     def leader(self, *among: int) -> int:
-        """The number, from 0, of the one that leads; waits until one does."""
+        """Wait until a node leads; returns its number, from 0."""
 
         def find() -> list[int]:
             return [number for number in among or range(len(self.nodes)) if self.role(number) == "leader"]
@@ -70,9 +70,10 @@ def two() -> Iterator[Servers]:
     servers.close()
 
 
+@pytest.mark.essential
 @pytest.mark.slow
-def test_rule_01_one_greenlet_alone_steps_the_core(two: Servers) -> None:
-    """Callers in threads and greenlets, peers, timers, disks and the app all at once: who steps is always the same."""
+def test_rule_01_only_one_greenlet_steps_the_core(two: Servers) -> None:
+    """Calls arrive from threads, greenlets, peers, timers, disks and the app: a single greenlet steps the core."""
     steppers: list[set[tuple[int, int]]] = [set(), set()]
     overlaps: list[int] = []
     for number, node in enumerate(two.nodes):
@@ -109,9 +110,10 @@ def test_rule_01_one_greenlet_alone_steps_the_core(two: Servers) -> None:
     assert [len(who) for who in steppers] == [1, 1]
 
 
+@pytest.mark.essential
 @pytest.mark.slow
-def test_rule_05_a_vote_is_given_once_it_is_on_disk(two: Servers) -> None:
-    """n2's disk hangs: its vote, without which nobody of two can lead, does not arrive before it comes back."""
+def test_rule_05_vote_is_granted_once_it_is_durable(two: Servers) -> None:
+    """n2's disk hangs: its vote, which the other node needs, does not arrive before the disk recovers."""
     n1, n2 = two.nodes
     two.stores[1].write_gate.close()
     n2.start()
@@ -125,8 +127,8 @@ def test_rule_05_a_vote_is_given_once_it_is_on_disk(two: Servers) -> None:
     two.leader()
 
 
-def test_rule_05_entries_are_acknowledged_once_they_are_on_disk(two: Servers) -> None:
-    """Each disk in turn hangs, the follower's and the leader's own: nothing is committed that only one of two holds."""
+def test_rule_05_entries_are_acknowledged_once_they_are_durable(two: Servers) -> None:
+    """The follower's disk hangs, then the leader's: nothing is committed that only one of two nodes holds."""
     for node in two.nodes:
         node.start()
     leader = two.leader()
@@ -143,7 +145,7 @@ def test_rule_05_entries_are_acknowledged_once_they_are_on_disk(two: Servers) ->
         assert isinstance(outcome[0], int)
 
 
-def test_rule_05_a_node_whose_write_fails_stops_and_sends_no_more(two: Servers) -> None:
+def test_rule_05_node_with_a_failed_write_stops_and_sends_nothing_more(two: Servers) -> None:
     for node in two.nodes:
         node.start()
     leader = two.leader()
@@ -153,14 +155,15 @@ def test_rule_05_a_node_whose_write_fails_stops_and_sends_no_more(two: Servers) 
     with pytest.raises((OutcomeUnknown, NodeStopped), match="Input/output error"):
         two.nodes[leader].apply(b"y", 30)
     assert "Input/output error" in str(wait_until_stopped(lambda: two.nodes[leader].apply(b"z", 30)))
-    wait_until(lambda: two.role(1 - leader) != "follower")  # it hears no leader any more
+    wait_until(lambda: two.role(1 - leader) != "follower")  # it gets no messages of a leader any more
     assert set(two.stores[1 - leader].commands()) <= {*before, b"y"}
     assert b"y" not in two.apps[leader].commands + two.apps[1 - leader].commands
 
 
+@pytest.mark.essential
 @pytest.mark.slow
-def test_rule_05_a_node_whose_write_hangs_steps_down_and_what_it_sent_later_is_durable() -> None:
-    """The disk of the leader of three hangs: the others elect another one, and when it comes back it says nothing."""
+def test_rule_05_node_with_a_hanging_write_steps_down_and_sends_only_what_is_durable() -> None:
+    """The disk of the leader of three hangs: the others elect a new one, and the old one sends nothing afterwards."""
     servers = Servers(3)
     with ExitStack() as ending:
         ending.callback(servers.close)
@@ -169,7 +172,7 @@ def test_rule_05_a_node_whose_write_hangs_steps_down_and_what_it_sent_later_is_d
         old = servers.leader()
         others = [number for number in range(3) if number != old]
         servers.nodes[old].apply(b"x", 30)
-        servers.nodes[old].tune(storage_stall_seconds=1.0)  # not of the others: their disks may be slow
+        servers.nodes[old].tune(storage_stall_seconds=1.0)  # not on the others: their disks may be slow
         transport = servers.nodes[old]._runtime.transport
         assert transport is not None
         servers.stores[old].write_gate.close()
@@ -177,7 +180,7 @@ def test_rule_05_a_node_whose_write_hangs_steps_down_and_what_it_sent_later_is_d
         assert "has hung" in str(wait_until_stopped(servers.nodes[old].status))
         new = servers.leader(*others)
         assert servers.nodes[new].apply(b"z", 30)
-        wait_until(lambda: (silent := servers.nodes[old]._runtime.life.silent) is not None and silent.is_set())
+        wait_until(lambda: (offline := servers.nodes[old]._runtime.life.offline) is not None and offline.is_set())
         assert transport._links == {} and transport.connected_peers() == frozenset()
         wait_until(lambda: transport.handlers.sessions == 0)
         term = servers.nodes[new].status().term
@@ -189,7 +192,7 @@ def test_rule_05_a_node_whose_write_hangs_steps_down_and_what_it_sent_later_is_d
         assert servers.leader(*others) == new and servers.nodes[new].status().term == term
 
 
-def test_rule_10_callers_are_registered_before_anyone_can_see_their_entries() -> None:
+def test_rule_10_callers_are_registered_before_their_entries_are_visible() -> None:
     store = TamedStorage()
     node = lone_node(storage=store).start()
     node.apply(b"x", 30)
@@ -202,21 +205,22 @@ def test_rule_10_callers_are_registered_before_anyone_can_see_their_entries() ->
                 found.append((batch.term, batch.first_index) in waiting)
 
     store.on_write = look
-    persist = loop.engine.carry_out[Persist]
+    persist = loop.driver.handlers[Persist]
 
     def persist_and_let_the_disk_win(effect: Persist) -> None:
         persist(effect)
-        time.sleep(0.01)  # if the callers were registered after this, the disk would be first
+        time.sleep(0.01)  # if the callers were registered later, the disk would be first
 
-    loop.engine.carry_out[Persist] = persist_and_let_the_disk_win
+    loop.driver.handlers[Persist] = persist_and_let_the_disk_win
     for _ in range(10):
         node.apply(b"y", 30)
     node.stop()
     assert found == [True] * 10
 
 
+@pytest.mark.essential
 @pytest.mark.slow
-def test_rule_10_a_write_that_waits_when_leadership_is_lost_is_unknown(two: Servers) -> None:
+def test_rule_10_write_that_waits_when_leadership_is_lost_has_an_unknown_outcome(two: Servers) -> None:
     for node in two.nodes:
         node.start()
     leader = two.leader()
@@ -230,7 +234,7 @@ def test_rule_10_a_write_that_waits_when_leadership_is_lost_is_unknown(two: Serv
     assert isinstance(outcome[0], OutcomeUnknown) and "lost leadership" in str(outcome[0])
 
 
-def test_rule_10_an_exception_of_the_app_is_retried_and_a_rejection_is_an_answer() -> None:
+def test_rule_10_exception_of_the_app_is_retried_and_a_refusal_is_an_answer() -> None:
     app, asked = Journal(), []
 
     def raise_twice(command: bytes, index: int) -> None:
@@ -246,7 +250,7 @@ def test_rule_10_an_exception_of_the_app_is_retried_and_a_rejection_is_an_answer
     assert app.commands == [b"raise", b"fine"]
 
 
-def test_rule_10_every_call_ends_though_the_loop_dies_in_the_middle_of_a_proposal() -> None:
+def test_rule_10_every_call_ends_though_the_loop_dies_during_a_proposal() -> None:
     node = lone_node().start()
     node.apply(b"x", 30)
     raft = node._runtime.parts.raft
@@ -267,9 +271,10 @@ def test_rule_10_every_call_ends_though_the_loop_dies_in_the_middle_of_a_proposa
     node.stop()
 
 
+@pytest.mark.essential
 @pytest.mark.slow
-def test_rule_11_entries_that_cannot_be_read_for_a_peer_delay_that_peer_alone() -> None:
-    """An error of the device while old entries are read for n3: the leader lives on, and n3 gets them later."""
+def test_rule_11_unreadable_entries_delay_only_the_peer_that_needs_them() -> None:
+    """A disk error while old entries are read for n3: the leader continues, and n3 gets them later."""
     servers = Servers(3, dataclasses.replace(PATIENT, cache_bytes_max=1))
     with ExitStack() as ending:
         ending.callback(servers.close)
@@ -300,7 +305,7 @@ def test_rule_11_entries_that_cannot_be_read_for_a_peer_delay_that_peer_alone() 
         assert servers.apps[2].commands == servers.apps[leader].commands
 
 
-def test_rule_11_an_app_that_answers_nonsense_ends_one_call_and_not_the_node() -> None:
+def test_rule_11_invalid_reply_of_the_app_fails_one_call_and_not_the_node() -> None:
     app, gate = Journal(), Gate()
     app.on_read = lambda request: 7
     with lone_node(app) as node:

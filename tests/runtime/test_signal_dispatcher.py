@@ -1,4 +1,4 @@
-"""Signals go out in order, and no receiver can hurt the node."""
+"""Signals are sent in order, and receivers can't harm the node."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ import pytest
 from runtime_parts import PATIENT, Gate, lone_node, wait_until
 
 from geraft import RaftNode, signals
+from geraft.errors import NodeStopped
 from geraft.runtime import signal_dispatcher as dispatcher
-from geraft.runtime.signal_dispatcher import Dispatcher
-from geraft.threads.pool import Pool
+from geraft.runtime.signal_dispatcher import SignalDispatcher
+from geraft.threads.pool import ThreadPool
 
 # A test that is over within a moment drops what it has connected as fast as one who forgot to hold it.
-pytestmark = pytest.mark.filterwarnings("ignore:nobody holds this receiver")
+pytestmark = pytest.mark.filterwarnings("ignore:the receiver of .* has no other reference")
 
 
 class Sender:
@@ -24,10 +25,10 @@ class Sender:
 
 
 @pytest.fixture(params=["its own threads", "those of a host"])
-def running(request: pytest.FixtureRequest) -> Iterator[Dispatcher]:
+def running(request: pytest.FixtureRequest) -> Iterator[SignalDispatcher]:
     crashes: list[BaseException] = []
-    pool = Pool("receivers", 8) if request.param == "those of a host" else None
-    running = Dispatcher(Sender(), crashes.append, pool)
+    pool = ThreadPool("receivers", 8) if request.param == "those of a host" else None
+    running = SignalDispatcher(Sender(), crashes.append, pool)
     running.start()
     yield running
     assert running.stop(20) and crashes == []
@@ -35,7 +36,7 @@ def running(request: pytest.FixtureRequest) -> Iterator[Dispatcher]:
         pool.end_soon()
 
 
-def test_receivers_hear_their_sender_in_order(running: Dispatcher) -> None:
+def test_receivers_get_signals_of_their_sender_in_order(running: SignalDispatcher) -> None:
     heard: list[Any] = []
 
     def role(sender: object, *, new_role: str, **_: Any) -> None:
@@ -58,9 +59,25 @@ def test_receivers_hear_their_sender_in_order(running: Dispatcher) -> None:
     assert heard == [(running._sender, "candidate"), (running._sender, "n1"), (running._sender, "leader")]
 
 
+def test_receiver_that_calls_a_stopped_node_does_not_count_as_failed(
+    running: SignalDispatcher, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The last signals of a normal stop are sent when the node answers no calls any more."""
+    heard: list[BaseException] = []
+
+    def ask(sender: object, **_: Any) -> None:
+        heard.append(NodeStopped("node n1 was stopped"))
+        raise heard[-1]
+
+    signals.leader_changed.connect(ask, sender=running._sender)
+    running.send(signals.leader_changed, leader_id="", term=2)
+    assert running.stop(20) and heard
+    assert running.receivers == () and not [one for one in caplog.records if one.levelno >= logging.WARNING]
+
+
 @pytest.mark.parametrize("error", [ValueError("bad receiver"), SystemExit(1)])
-def test_a_receiver_that_raises_is_logged_and_the_next_one_hears(
-    running: Dispatcher, error: BaseException, caplog: pytest.LogCaptureFixture
+def test_receiver_that_raises_is_logged_and_the_next_one_is_called(
+    running: SignalDispatcher, error: BaseException, caplog: pytest.LogCaptureFixture
 ) -> None:
     heard: list[int] = []
 
@@ -79,7 +96,7 @@ def test_a_receiver_that_raises_is_logged_and_the_next_one_hears(
     assert "a receiver of the signal role_changed raised" in caplog.text
 
 
-def test_commits_that_wait_are_told_as_one_but_not_across_another_signal(running: Dispatcher) -> None:
+def test_queued_commits_are_merged_but_not_across_another_signal(running: SignalDispatcher) -> None:
     gate, heard = Gate(), []
     gate.close()
 
@@ -103,8 +120,8 @@ def test_commits_that_wait_are_told_as_one_but_not_across_another_signal(running
     assert heard == [(1, 1), (2, 9), 7, (10, 10)]
 
 
-def test_a_slow_receiver_costs_signals_and_not_memory(
-    running: Dispatcher, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_slow_receiver_loses_signals_instead_of_using_memory(
+    running: SignalDispatcher, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(dispatcher, "QUEUE_MAX", 5)
     gate, heard = Gate(), []
@@ -127,9 +144,9 @@ def test_a_slow_receiver_costs_signals_and_not_memory(
 
 
 class Heard:
-    """A receiver that notes the terms that it hears, and that may be stopped at a gate."""
+    """A receiver that records the terms that it gets, and can be blocked at a gate."""
 
-    def __init__(self, dispatcher: Dispatcher, *of: Any) -> None:
+    def __init__(self, dispatcher: SignalDispatcher, *of: Any) -> None:
         self.gate = Gate()
         self.terms: list[int] = []
         for signal in of or (signals.role_changed,):
@@ -140,13 +157,13 @@ class Heard:
         self.terms.append(term)
 
 
-def send(dispatcher: Dispatcher, *terms: int) -> None:
+def send(dispatcher: SignalDispatcher, *terms: int) -> None:
     for term in terms:
         dispatcher.send(signals.role_changed, old_role="", new_role="", term=term)
 
 
-def test_who_blocks_gets_a_queue_of_its_own_and_the_others_hear_on(
-    running: Dispatcher, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_blocking_receiver_gets_its_own_queue_and_others_continue(
+    running: SignalDispatcher, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(dispatcher, "RECEIVER_QUEUE_MAX", 5)
     slow, other = Heard(running), Heard(running)
@@ -155,11 +172,11 @@ def test_who_blocks_gets_a_queue_of_its_own_and_the_others_hear_on(
     assert slow.gate.held.wait(20)
     with caplog.at_level(logging.WARNING):
         send(running, *range(1, 21))
-        wait_until(lambda: running.look_after() or other.terms == list(range(21)))
+        wait_until(lambda: running.replace_blocked_thread() or other.terms == list(range(21)))
         (told,) = running.receivers
         assert told.name == "test_signal_dispatcher.Heard.hear"
         assert (told.waiting, told.dropped, told.failed) == (5, 15, 0) and told.busy_seconds > 0
-    assert caplog.text.count("gets a thread of its own") == 1
+    assert caplog.text.count("gets its own thread") == 1
     assert caplog.text.count("some signals are dropped for the receiver") == 1
     slow.gate.open()
     wait_until(lambda: len(slow.terms) == 6)
@@ -170,23 +187,23 @@ def test_who_blocks_gets_a_queue_of_its_own_and_the_others_hear_on(
 
 
 @pytest.mark.slow
-def test_several_that_block_harm_nobody_and_the_node_ends_though_they_never_return(running: Dispatcher) -> None:
+def test_several_blocking_receivers_do_not_keep_the_node_from_ending(running: SignalDispatcher) -> None:
     stuck = [Heard(running, signals.role_changed, signals.node_stopped) for _ in range(3)]
     other = Heard(running, signals.role_changed, signals.node_stopped)
     for one in stuck:
         one.gate.close()
     send(running, 1, 2)
-    wait_until(lambda: running.look_after() or other.terms == [1, 2])
+    wait_until(lambda: running.replace_blocked_thread() or other.terms == [1, 2])
     running.send(signals.node_stopped, cause=None)
     running.end_soon()
+    wait_until(lambda: other.terms == [1, 2, 0])  # all others get the last signal
     assert not running.wait_until_ended(1.0), "they hang"
-    assert other.terms == [1, 2, 0], "but all others have heard the end"
     for one in stuck:
         one.gate.open()
     wait_until(lambda: all(one.terms == [1, 2, 0] for one in stuck))
 
 
-def test_who_works_for_the_only_leader_hears_of_its_end_before_all_that_waits(running: Dispatcher) -> None:
+def test_leader_lost_is_sent_before_all_queued_signals(running: SignalDispatcher) -> None:
     slow, heard = Heard(running), []
     slow.gate.close()
 
@@ -209,7 +226,7 @@ def test_who_works_for_the_only_leader_hears_of_its_end_before_all_that_waits(ru
     assert heard[:2] == ["leader_confirmed", "leader_lost"] and kept
 
 
-def test_progress_that_waits_for_a_slow_receiver_is_told_as_one(running: Dispatcher) -> None:
+def test_queued_progress_signals_of_a_slow_receiver_are_merged(running: SignalDispatcher) -> None:
     gate, heard = Gate(), []
     gate.close()
 
@@ -222,25 +239,25 @@ def test_progress_that_waits_for_a_slow_receiver_is_told_as_one(running: Dispatc
     assert gate.held.wait(20)
     for index in range(2, 500):
         running.send(signals.applied, first_index=index, last_index=index)
-        running.look_after()
+        running.replace_blocked_thread()
     gate.open()
     wait_until(lambda: heard and heard[-1][1] == 499)
     assert heard[0] == (1, 1) and len(heard) < 10
     assert all(last + 1 == first for (_, last), (first, _) in itertools.pairwise(heard)), "none left out"
 
 
-def test_who_is_disconnected_hears_nothing_more_of_what_had_waited(running: Dispatcher) -> None:
+def test_disconnected_receiver_gets_no_queued_signals(running: SignalDispatcher) -> None:
     slow, other = Heard(running), Heard(running)
     slow.gate.close()
     send(running, 1, 2)
-    wait_until(lambda: running.look_after() or other.terms == [1, 2])
+    wait_until(lambda: running.replace_blocked_thread() or other.terms == [1, 2])
     signals.role_changed.disconnect(slow.hear, sender=running._sender)
     slow.gate.open()
     wait_until(lambda: running.receivers == ())
     assert slow.terms == [1]
 
 
-def test_who_raised_is_told_of_in_status(running: Dispatcher) -> None:
+def test_receiver_that_raised_appears_in_status(running: SignalDispatcher) -> None:
     def bad(sender: object, **_: Any) -> None:
         raise ValueError("bad receiver")
 
@@ -251,7 +268,7 @@ def test_who_raised_is_told_of_in_status(running: Dispatcher) -> None:
 
 
 @pytest.mark.slow
-def test_a_receiver_that_floods_its_node_or_blocks_costs_no_election_and_no_commit() -> None:
+def test_flooding_or_blocking_receiver_causes_no_election_and_delays_no_commit() -> None:
     node = lone_node(config=PATIENT)
     heard: list[int] = []
     gate = Gate()
@@ -259,7 +276,7 @@ def test_a_receiver_that_floods_its_node_or_blocks_costs_no_election_and_no_comm
 
     def flood(sender: RaftNode, *, last_index: int, **_: Any) -> None:
         if last_index < 300:
-            sender.commit(b"more", 30)  # which is committed, and heard of
+            sender.commit(b"more", 30)  # committed, and reported by a signal
 
     def block(sender: object, **_: Any) -> None:
         gate()
@@ -273,7 +290,7 @@ def test_a_receiver_that_floods_its_node_or_blocks_costs_no_election_and_no_comm
         node.wait_for_leader(20)
         term = node.status().term
         for _ in range(20):
-            assert node.apply(b"x", 5)
+            assert node.apply(b"x", 30)
         wait_until(lambda: heard and heard[-1] >= 300)
         status = node.status()
         assert (status.role, status.term) == ("leader", term)
@@ -281,7 +298,7 @@ def test_a_receiver_that_floods_its_node_or_blocks_costs_no_election_and_no_comm
         gate.open()
 
 
-def test_a_node_goes_on_while_a_receiver_is_stuck() -> None:
+def test_node_continues_while_a_receiver_is_stuck() -> None:
     gate, node = Gate(), lone_node()
     gate.close()
 

@@ -1,4 +1,4 @@
-"""What is kept of snapshots, what is thrown away and when, and in which order the store and the app are told."""
+"""Which snapshots are kept or deleted and when, and in which order the store and the app are called."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import pytest
+from runtime_parts import wait_until
 
 from geraft.app import MakeSnapshot, RaftApp
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
-from geraft.core.events import SnapshotDamaged, SnapshotMade
+from geraft.core.events import SnapshotCreated, SnapshotDamaged
 from geraft.core.membership import initial_configuration
 from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageCorrupt, StorageFailed
 from geraft.replicated.encoding import encode_session_write
-from geraft.replicated.sessions import Limits, SessionTable, commands_applied, opening
-from geraft.runtime.logged_commands import LoggedCommands
+from geraft.replicated.sessions import SessionLimits, SessionTable, commands_for_app, open_session_command
 from geraft.runtime.snapshot_catalogue import measure
-from geraft.runtime.snapshot_manager import BATCH_BYTES, SnapshotManager
+from geraft.runtime.snapshot_manager import BATCH_BYTES, LoggedCommands, SnapshotManager
 from geraft.storage import MemoryStorage
 from geraft.threads.waiters import Waiter
 
 
 class Shelf(RaftApp):
-    """Holds snapshots by index, and notes what it is told to do."""
+    """Holds snapshots by index, and records its calls."""
 
     def __init__(self) -> None:
         self.held: dict[int, bytes] = {}
@@ -61,43 +61,45 @@ class Shelf(RaftApp):
 
 
 class Desk:
-    """A snapshot manager whose store forgets when the test says so."""
+    """A snapshot manager whose store forgets snapshots when the test says so."""
 
     def __init__(self) -> None:
         self.app = Shelf()
         self.storage = MemoryStorage()
         self.storage.open()
-        self.made: list[SnapshotMade] = []
+        self.made: list[SnapshotCreated] = []
         self.damaged: list[int] = []
         self.crashes: list[BaseException] = []
         self.failures: list[tuple[int, Exception]] = []
         self.applied = 0
         self.answer_at_once = True
+        self.is_wrong = False  # whether the app's state is in quarantine
         self.after_writes: Callable[[Callable[[], None]], object] = lambda then: then()
         self.snapshot_manager = SnapshotManager(
             self.app,
             self.storage,
             tell=self.tell,
             forget=lambda index: self.app.said.append(("forget", index)),
-            ask_app=self.ask_app,
+            request_applied_state=self.request_applied_state,
             after_writes=lambda then: self.after_writes(then),
             failed=lambda index, error: self.failures.append((index, error)),
+            renew=lambda asked: self.is_wrong,
             on_crash=self.crashes.append,
         )
         self.snapshot_manager.start()
 
-    def tell(self, event: SnapshotMade | SnapshotDamaged) -> None:
-        if isinstance(event, SnapshotMade):
+    def tell(self, event: SnapshotCreated | SnapshotDamaged) -> None:
+        if isinstance(event, SnapshotCreated):
             self.made.append(event)
         else:
             self.damaged.append(event.last_entry.index)
 
-    def ask_app(self, answer: Callable[[int, bytes], None]) -> None:
+    def request_applied_state(self, answer: Callable[[int, bytes], None]) -> None:
         if self.answer_at_once:
             answer(self.applied, b"sessions")
 
     def record(self, index: int) -> Snapshot:
-        """As the node loop does it, once the store has it."""
+        """Report a snapshot as recorded, as the node loop does."""
         size_bytes, checksum = measure(iter([self.app.held[index]]))
         snapshot = Snapshot(
             last_entry=EntryId(1, index),
@@ -110,7 +112,7 @@ class Desk:
         return snapshot
 
     def settle(self) -> None:
-        """Until the snapshot manager has done all that it was given."""
+        """Wait until the snapshot manager has done its queued work."""
         self.snapshot_manager.run(lambda: None, 20, lambda: TimeoutError("the snapshot manager hangs"))
 
 
@@ -122,7 +124,7 @@ def desk() -> Iterator[Desk]:
     assert not desk.crashes
 
 
-def test_the_two_newest_stay_and_the_store_forgets_before_the_bytes_go(desk: Desk) -> None:
+def test_two_newest_snapshots_are_kept_and_the_store_forgets_others_before_they_are_deleted(desk: Desk) -> None:
     for index in (10, 20, 30):
         desk.app.held[index] = b"%d" % index
         desk.record(index)
@@ -135,8 +137,8 @@ def test_the_two_newest_stay_and_the_store_forgets_before_the_bytes_go(desk: Des
     assert sorted(desk.app.held) == [20, 30]
 
 
-def test_a_snapshot_that_is_being_read_stays(desk: Desk) -> None:
-    """The original deletes the file under a follower that reads it."""
+def test_snapshot_is_kept_while_it_is_read(desk: Desk) -> None:
+    """Without this, a file could be deleted while a follower reads it."""
     desk.app.held[10] = b"ten"
     first = desk.record(10)
     with desk.snapshot_manager.reading(first.last_entry) as (snapshot, chunks):
@@ -154,7 +156,7 @@ def test_a_snapshot_that_is_being_read_stays(desk: Desk) -> None:
         pass
 
 
-def test_of_copies_that_wait_only_the_newest_is_read(desk: Desk) -> None:
+def test_only_the_newest_of_queued_copies_is_read(desk: Desk) -> None:
     begun, gate = threading.Event(), threading.Event()
 
     def before_open(index: int) -> None:
@@ -175,8 +177,8 @@ def test_of_copies_that_wait_only_the_newest_is_read(desk: Desk) -> None:
     assert sorted(desk.app.held) == [1, 5]
 
 
-def test_copies_that_wait_take_the_room_of_one(desk: Desk) -> None:
-    """The disk is slower than the app asks: only the newest copy is held, and stored."""
+def test_queued_copies_take_the_memory_of_one(desk: Desk) -> None:
+    """The disk is slower than the app's requests: only the newest copy is held and stored."""
     begun, gate = threading.Event(), threading.Event()
     stored = []
 
@@ -201,7 +203,7 @@ def test_copies_that_wait_take_the_room_of_one(desk: Desk) -> None:
     assert stored == [made.index for made in desk.made] == [1, 5]
 
 
-def test_a_copy_that_cannot_be_stored_is_told_and_the_next_one_is_tried(desk: Desk) -> None:
+def test_copy_that_can_not_be_stored_is_reported_and_the_next_one_is_tried(desk: Desk) -> None:
     def full() -> None:
         desk.app.held[3] = b"a part"
         raise StorageFailed("no room")
@@ -217,18 +219,18 @@ def test_a_copy_that_cannot_be_stored_is_told_and_the_next_one_is_tried(desk: De
     assert (desk.snapshot_manager.error, len(desk.made)) == ("", 1)
 
 
-def test_an_app_whose_copies_fail_for_days_does_no_harm(desk: Desk) -> None:
-    """It may ask after every write, and the disk is full: thousands of failures."""
+def test_app_whose_copies_keep_failing_does_no_harm(desk: Desk) -> None:
+    """It may ask after every write while the disk is full: thousands of failures."""
     desk.snapshot_manager.tune(1000)
     for index in range(1, 1100):
         desk.snapshot_manager.failed(index, StorageFailed("no room"))
     desk.app.copy_snapshot = lambda index: lambda: desk.app.held.update({index: b"whole"})  # type: ignore[method-assign, assignment]
     desk.applied = 1100
-    assert grow(desk, 10_000_000) == [1100]  # as the log has grown by much more than it may
+    assert grow(desk, 10_000_000) == [1100]  # the log has grown by much more than its limit
 
 
-def test_a_copy_is_not_stored_again_while_its_record_is_on_its_way(desk: Desk) -> None:
-    """The bytes may differ each time, as those of gzip do, and the record tells of the first ones."""
+def test_copy_is_not_stored_again_while_it_is_being_recorded(desk: Desk) -> None:
+    """The bytes may differ each time, as with gzip, and the record has the checksum of the first ones."""
     begun, gate, stored = threading.Event(), threading.Event(), []
 
     def store() -> None:
@@ -254,11 +256,14 @@ def test_a_copy_is_not_stored_again_while_its_record_is_on_its_way(desk: Desk) -
     assert (len(desk.made), sorted(desk.app.held)) == (1, [3])
 
 
-def test_who_asks_while_a_copy_waits_to_be_stored_gets_its_index_too(desk: Desk) -> None:
-    """Of the same entry, or of a later one. Found by the simulator."""
+def test_request_while_a_copy_is_stored_gets_the_next_one(desk: Desk) -> None:
+    """The app never has to hold two copies, and the callers of all these requests share the second one."""
     begun, gate = threading.Event(), threading.Event()
+    copied = []
 
     def copy(index: int) -> Callable[[], None]:
+        copied.append(index)
+
         def store() -> None:
             begun.set()
             assert gate.wait(20)
@@ -273,13 +278,31 @@ def test_who_asks_while_a_copy_waits_to_be_stored_gets_its_index_too(desk: Desk)
         assert begun.wait(20)
     gate.set()
     desk.settle()
+    desk.settle()  # the second copy is queued once the first one is stored
+    assert copied == [3, 5]
     for made in desk.made:
         desk.record(made.index)
     assert [waiter.result(20, TimeoutError) for waiter in waiters] == [3, 5, 5, 5]
 
 
+def test_copy_begins_once_the_app_has_prepared_it(desk: Desk) -> None:
+    steps = [False, False, True]
+    desk.app._geraft_prepare_snapshot = lambda: steps.pop(0)  # type: ignore[attr-defined]
+
+    def copy(index: int) -> Callable[[], None]:
+        assert not steps
+        return lambda: desk.app.held.update({index: b"%d" % index})
+
+    desk.app.copy_snapshot = copy  # type: ignore[method-assign, assignment]
+    waiter, desk.applied = Waiter(), 3
+    desk.snapshot_manager.make(waiter)
+    wait_until(lambda: desk.made, 20)
+    desk.record(3)
+    assert waiter.result(20, TimeoutError) == 3
+
+
 def grow(desk: Desk, size_bytes: int) -> list[int]:
-    """The app applies so much more of the log; the indexes of the snapshots that come of it."""
+    """Apply so many more bytes of the log; returns the indexes of the resulting snapshots."""
     before = len(desk.made)
     batches = 4
     for _ in range(batches):
@@ -290,14 +313,14 @@ def grow(desk: Desk, size_bytes: int) -> list[int]:
     return [made.index for made in desk.made[before:]]
 
 
-def test_a_snapshot_is_made_when_the_log_has_grown_by_as_much_as_the_state_has(desk: Desk) -> None:
+def test_snapshot_is_made_when_the_log_has_grown_by_the_size_of_the_state(desk: Desk) -> None:
     desk.app.copy_snapshot = lambda index: lambda: desk.app.held.update({index: b"x" * 5000})  # type: ignore[assignment]
     desk.applied = 1
     assert grow(desk, 10**9) == [], "it is off until it is told"
     desk.snapshot_manager.tune(2000)
     assert grow(desk, 1200) == [1], "much has grown by then"
     desk.applied = 2
-    assert grow(desk, 4000) == []  # and 900 since
+    assert grow(desk, 4000) == []  # and 900 since then
     assert grow(desk, 1200) == [2], "no more is written of snapshots than of the log"
     desk.applied = 3
     desk.snapshot_manager.copied(3, b"", lambda: desk.app.held.update({3: b"x" * 1000}))
@@ -310,10 +333,10 @@ def test_a_snapshot_is_made_when_the_log_has_grown_by_as_much_as_the_state_has(d
 
 
 @pytest.mark.parametrize("kind", ["raises", "is empty", "folds nothing"])
-def test_an_app_that_makes_no_snapshots_keeps_its_log_and_is_left_in_peace(
+def test_app_without_snapshots_keeps_its_log_and_is_asked_rarely(
     desk: Desk, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Were the log cut behind an empty one, the state would be lost in the next restart."""
+    """If the log was compacted behind an empty snapshot, the next restart would lose the state."""
     asked = []
 
     def copy(index: int) -> Callable[[], None]:
@@ -339,7 +362,7 @@ def test_an_app_that_makes_no_snapshots_keeps_its_log_and_is_left_in_peace(
     assert sum(record.levelname == "WARNING" for record in caplog.records) == 1
 
 
-def test_who_asks_for_a_snapshot_gets_an_empty_one_also_if_the_log_had_asked_before(desk: Desk) -> None:
+def test_requested_snapshot_may_be_empty_even_if_the_log_had_caused_one_before(desk: Desk) -> None:
     begun, gate = threading.Event(), threading.Event()
 
     def copy(index: int) -> Callable[[], None]:
@@ -367,7 +390,7 @@ def test_who_asks_for_a_snapshot_gets_an_empty_one_also_if_the_log_had_asked_bef
 
 
 def damaged_desk(desk: Desk) -> None:
-    """Snapshots 10 and 20 are recorded; a bit of 20 has turned. The log goes on from 10, the app is at 25."""
+    """Snapshots 10 and 20 are recorded, and 20 is damaged. The log goes on from 10, and the app is at 25."""
     desk.storage.write(None, [commands(1, *[b"%d;" % index for index in range(1, 26)])])
     for index in (10, 20):
         desk.app.held[index] = b"".join(b"%d;" % each for each in range(1, index + 1))
@@ -376,7 +399,7 @@ def damaged_desk(desk: Desk) -> None:
     desk.app.held[20] = desk.app.held[20][:-1] + b"?"
 
 
-def test_damage_that_a_reader_finds_is_told_and_another_snapshot_is_made(desk: Desk) -> None:
+def test_damage_found_by_a_reader_is_reported_and_a_new_snapshot_is_made(desk: Desk) -> None:
     damaged_desk(desk)
     with pytest.raises(StorageCorrupt), desk.snapshot_manager.reading(EntryId(1, 20)) as (_, chunks):
         list(chunks)
@@ -396,7 +419,7 @@ def test_damage_that_a_reader_finds_is_told_and_another_snapshot_is_made(desk: D
     assert (desk.snapshot_manager.error, desk.snapshot_manager.newest.index) == ("", 25)
 
 
-def test_a_fold_never_builds_on_a_damaged_snapshot(desk: Desk) -> None:
+def test_fold_never_uses_a_damaged_snapshot(desk: Desk) -> None:
     damaged_desk(desk)
     waiter = Waiter()
     desk.snapshot_manager.make(waiter)
@@ -407,8 +430,8 @@ def test_a_fold_never_builds_on_a_damaged_snapshot(desk: Desk) -> None:
     assert waiter.result(20, TimeoutError) == 25
 
 
-def test_a_snapshot_is_made_again_in_the_place_of_the_damaged_one(desk: Desk) -> None:
-    """Nothing was applied since, so the new one has the same index."""
+def test_new_snapshot_replaces_a_damaged_one_of_the_same_index(desk: Desk) -> None:
+    """No entry was applied since, so the new one has the same index."""
     damaged_desk(desk)
     desk.applied = 20
     with pytest.raises(StorageCorrupt), desk.snapshot_manager.reading(EntryId(1, 20)) as (_, chunks):
@@ -421,7 +444,7 @@ def test_a_snapshot_is_made_again_in_the_place_of_the_damaged_one(desk: Desk) ->
     assert desk.snapshot_manager.error == ""
 
 
-def test_a_reader_that_goes_away_early_tells_nothing(desk: Desk) -> None:
+def test_reader_that_stops_early_reports_no_damage(desk: Desk) -> None:
     damaged_desk(desk)
     with desk.snapshot_manager.reading(EntryId(1, 20)) as (_, chunks):
         next(chunks)
@@ -429,7 +452,7 @@ def test_a_reader_that_goes_away_early_tells_nothing(desk: Desk) -> None:
     assert not desk.damaged
 
 
-def test_a_fetched_one_that_comes_too_late_does_not_take_the_apps_own_with_it(desk: Desk) -> None:
+def test_late_fetched_snapshot_does_not_delete_the_apps_own(desk: Desk) -> None:
     desk.app.held[10] = b"made here"
     desk.snapshot_manager.copied(10, b"", None)
     desk.settle()
@@ -454,7 +477,7 @@ def commands(first_index: int, *given: bytes, kind: EntryKind = EntryKind.COMMAN
     return EntryBatch(term=1, first_index=first_index, kind=kind, commands=given)
 
 
-def test_a_fold_reads_the_commands_since_the_last_one_and_no_others(desk: Desk) -> None:
+def test_fold_reads_exactly_the_commands_since_the_last_snapshot(desk: Desk) -> None:
     desk.storage.write(
         None, [commands(1, b"a", b"b"), commands(3, b"", kind=EntryKind.NOOP), commands(4, b"c", b"d", b"e")]
     )
@@ -470,9 +493,9 @@ def test_a_fold_reads_the_commands_since_the_last_one_and_no_others(desk: Desk) 
     assert desk.app.held[6] == b"abcde"
 
 
-def test_a_write_that_a_client_repeated_is_folded_once(desk: Desk) -> None:
-    """Its first attempt may be part of the older snapshot, whose sessions tell of it."""
-    opened = opening(Limits(sessions_max=10, writes_max=10, answer_bytes_max=1000))
+def test_repeated_client_write_is_folded_once(desk: Desk) -> None:
+    """Its first attempt may be before the older snapshot, whose session table shows that."""
+    opened = open_session_command(SessionLimits(sessions_max=10, writes_max=10, answer_bytes_max=1000))
     first, second = (encode_session_write(1, number, 1, b"write %d;" % number) for number in (1, 2))
     desk.storage.write(
         None,
@@ -484,13 +507,13 @@ def test_a_write_that_a_client_repeated_is_folded_once(desk: Desk) -> None:
     )
     assert list(LoggedCommands(desk.storage, None, 6)) == [b"write 1;", b"plain;", b"write 2;"]
     table = SessionTable()
-    commands_applied(table, desk.storage.read(1, 2, 10**9))
+    commands_for_app(table, desk.storage.read(1, 2, 10**9))
     desk.app.held[2] = b"write 1;"
     older = dataclasses.replace(desk.record(2), sessions=table.encode())
     assert list(LoggedCommands(desk.storage, older, 6)) == [b"plain;", b"write 2;"]
 
 
-def test_commands_that_are_cut_off_under_a_fold_end_it(desk: Desk) -> None:
+def test_fold_ends_if_its_commands_are_compacted(desk: Desk) -> None:
     desk.storage.write(None, [commands(1, b"a"), commands(2, b"b"), commands(3, b"c")])
     requests = LoggedCommands(desk.storage, None, 3)
     assert list(requests) == list(requests) == [b"a", b"b", b"c"]
@@ -504,17 +527,17 @@ def test_commands_that_are_cut_off_under_a_fold_end_it(desk: Desk) -> None:
         list(requests)
 
 
-def test_a_fold_of_what_was_copied_leaves_the_copy_alone(desk: Desk) -> None:
-    """The record of the copy is on its way to the store: other bytes, or none, must not take its place.
+def test_fold_does_not_change_a_copied_snapshot(desk: Desk) -> None:
+    """The copy is being recorded in the store: it must not be changed or deleted.
 
-    Found by the simulator: a fold that failed took the copy with it, and the node could not start again.
+    Found by the simulator: a failed fold deleted the copy, and the node could not start again.
     """
     desk.app.held[3] = b"copied"
     desk.snapshot_manager.copied(3, b"sessions", None)
     desk.settle()
     desk.applied = 3
     waiter = Waiter()
-    desk.snapshot_manager.make(waiter)  # of commands that the store does not have
+    desk.snapshot_manager.make(waiter)  # a fold of commands that the store does not have
     desk.settle()
     assert desk.app.held == {3: b"copied"}
     assert not waiter.done
@@ -524,7 +547,7 @@ def test_a_fold_of_what_was_copied_leaves_the_copy_alone(desk: Desk) -> None:
 
 
 def fold_what_arrives(desk: Desk) -> Waiter:
-    """Of entry 3: the app has become the state of what was fetched, whose record is not in the catalogue yet."""
+    """Of entry 3: the app has installed the fetched snapshot, which is not in the catalogue yet."""
     desk.snapshot_manager.arrives(3)
     desk.app.held[3] = b"the leader's"
     desk.applied = 3
@@ -536,14 +559,14 @@ def fold_what_arrives(desk: Desk) -> Waiter:
     return waiter
 
 
-def test_a_fold_leaves_alone_what_has_come_from_the_leader(desk: Desk) -> None:
-    """Found by the simulator: it failed, took the bytes along, and the catalogue told of a snapshot without any."""
+def test_fold_does_not_change_a_fetched_snapshot(desk: Desk) -> None:
+    """Found by the simulator: the fold failed and deleted the bytes, so the catalogue had a snapshot without any."""
     waiter = fold_what_arrives(desk)
     desk.record(3)
     assert waiter.result(20, TimeoutError) == 3
 
 
-def test_who_waits_for_what_arrives_is_told_when_it_is_discarded(desk: Desk) -> None:
+def test_waiters_for_a_fetched_snapshot_get_an_error_when_it_is_discarded(desk: Desk) -> None:
     waiter = fold_what_arrives(desk)
     desk.snapshot_manager.discard(3, fetched=True)
     with pytest.raises(SnapshotFailed, match="ask again"):
@@ -552,25 +575,37 @@ def test_who_waits_for_what_arrives_is_told_when_it_is_discarded(desk: Desk) -> 
     assert not desk.app.held
 
 
-def test_who_waits_is_not_told_so_while_another_fetch_of_it_is_under_way(desk: Desk) -> None:
+def test_request_while_another_nodes_state_is_being_installed_gets_its_index(desk: Desk) -> None:
+    """No other record follows, as the core has no reason to fetch the snapshot again."""
+    desk.is_wrong, desk.applied = True, 20
+    early, late = Waiter(), Waiter()
+    desk.snapshot_manager.make(early)
+    assert not early.done
+    desk.app.held[30] = b"another's"
+    desk.record(30)
+    desk.snapshot_manager.make(late)
+    assert [early.value, late.value] == [30, 30]
+
+
+def test_waiters_get_no_error_while_another_fetch_is_in_progress(desk: Desk) -> None:
     waiter = fold_what_arrives(desk)
     desk.snapshot_manager.arrives(3)
-    desk.snapshot_manager.discard(3, fetched=True)  # the first
+    desk.snapshot_manager.discard(3, fetched=True)  # the first one
     desk.record(3)
     assert waiter.result(20, TimeoutError) == 3
 
 
-def test_what_is_fetched_again_outlives_the_end_of_the_fetch_before(desk: Desk) -> None:
+def test_snapshot_fetched_again_survives_the_end_of_the_previous_fetch(desk: Desk) -> None:
     desk.snapshot_manager.arrives(3)
     desk.app.held[3] = b"of one leader"
     desk.snapshot_manager.arrives(3)
-    desk.snapshot_manager.discard(3, fetched=True)  # the first
+    desk.snapshot_manager.discard(3, fetched=True)  # the first one
     desk.app.held[3] = b"of another one"
     desk.settle()
     assert desk.app.held == {3: b"of another one"}
     desk.record(3)
     desk.snapshot_manager.arrives(3)
-    desk.snapshot_manager.discard(3, fetched=True)  # a third one that was given up
+    desk.snapshot_manager.discard(3, fetched=True)  # a third one, which was cancelled
     desk.settle()
     assert desk.app.held == {3: b"of another one"}
     for index in (20, 30):
@@ -581,7 +616,7 @@ def test_what_is_fetched_again_outlives_the_end_of_the_fetch_before(desk: Desk) 
     assert sorted(desk.app.held) == [20, 30]
 
 
-def test_nothing_arrives_while_the_one_before_is_being_deleted(desk: Desk) -> None:
+def test_fetch_waits_while_the_previous_snapshot_is_being_deleted(desk: Desk) -> None:
     deleting, gate = threading.Event(), threading.Event()
     delete = desk.app.delete_snapshot
 
@@ -609,8 +644,8 @@ def test_nothing_arrives_while_the_one_before_is_being_deleted(desk: Desk) -> No
     assert desk.app.held == {3: b"fetched"}
 
 
-def test_a_snapshot_that_is_made_again_outlives_the_damaged_one_of_its_index(desk: Desk) -> None:
-    """The app asks for one at the same entry when it is replayed; the store forgets the damaged one meanwhile."""
+def test_new_snapshot_survives_the_deletion_of_the_damaged_one_with_its_index(desk: Desk) -> None:
+    """The app asks for one at the same entry during a replay, while the store forgets the damaged one."""
     desk.app.held[10] = b"made again"
     desk.snapshot_manager.copied(10, b"", None)
     desk.settle()
@@ -619,8 +654,8 @@ def test_a_snapshot_that_is_made_again_outlives_the_damaged_one_of_its_index(des
     assert desk.app.held == {10: b"made again"}
 
 
-def test_a_fold_comes_after_the_writes_that_wait_for_the_disk(desk: Desk) -> None:
-    """What is committed and applied need not be on this node's disk yet. Found by the simulator."""
+def test_fold_runs_after_earlier_writes_to_the_log(desk: Desk) -> None:
+    """Entries may be committed and applied before they are durable on this node. Found by the simulator."""
     desk.applied = 3
     waiting: list[Callable[[], None]] = []
     desk.after_writes = waiting.append
@@ -635,8 +670,8 @@ def test_a_fold_comes_after_the_writes_that_wait_for_the_disk(desk: Desk) -> Non
     assert desk.app.held == {3: b"abc"}
 
 
-def test_who_asked_for_a_snapshot_is_told_that_the_node_ends() -> None:
-    """Wherever the snapshot request is by then: with the applier, at the disk, or not handed on at all."""
+def test_snapshot_request_gets_an_error_when_the_node_ends() -> None:
+    """Wherever the request is by then: at the applier, at the disk, or still with the snapshot manager."""
     desk = Desk()
     at_the_applier, at_the_disk, too_late = Waiter(), Waiter(), Waiter()
     desk.answer_at_once = False
@@ -651,7 +686,9 @@ def test_who_asked_for_a_snapshot_is_told_that_the_node_ends() -> None:
             waiter.result(0, TimeoutError)
 
 
-def test_what_can_not_be_deleted_is_left_for_the_next_start(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_that_can_not_be_deleted_is_left_for_the_next_start(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fail(*_: Any) -> None:
         raise OSError("read-only file system")
 
@@ -665,8 +702,8 @@ def test_what_can_not_be_deleted_is_left_for_the_next_start(desk: Desk, monkeypa
     assert desk.app.held == {}
 
 
-def test_a_damaged_snapshot_that_is_being_made_again_is_not_forgotten(desk: Desk) -> None:
-    """The store would forget the new one with it, whose record is on its way."""
+def test_damaged_snapshot_is_not_forgotten_while_it_is_being_replaced(desk: Desk) -> None:
+    """The store would also forget the new one, which is being recorded."""
     damaged_desk(desk)
     desk.applied = 20
     with pytest.raises(StorageCorrupt), desk.snapshot_manager.reading(EntryId(1, 20)) as (_, chunks):

@@ -1,4 +1,4 @@
-"""A node's status travels whole: the record and the dataclass have the same fields."""
+"""A node's status is sent completely: the record and the dataclass have the same fields."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ RECEIVER = ReceiverStatus(name="site.tell", waiting=3, busy_seconds=1.5, dropped
 
 
 def status() -> NodeStatus:
-    """Another value in each field."""
+    """A status with a different value in each field."""
     values = {
         each.name: each.name if each.type == "str" else number for number, each in enumerate(fields(NodeStatus), 1)
     }
@@ -30,12 +30,12 @@ def status() -> NodeStatus:
     return NodeStatus(**values | {"peers": peers, "receivers": (RECEIVER,), "feeds": (FEED,)})  # type: ignore[arg-type]
 
 
-def test_a_status_comes_back_from_its_record_as_it_was() -> None:
+def test_status_survives_encoding_and_decoding() -> None:
     told = status()
     assert decode_status(pb.StatusRep.FromString(encode_status(told).SerializeToString())) == told
 
 
-def test_the_record_has_the_fields_of_the_dataclass_and_no_others() -> None:
+def test_status_record_has_exactly_the_fields_of_the_dataclass() -> None:
     for kind, record in (
         (NodeStatus, pb.StatusRep),
         (PeerStatus, pb.PeerStatus),

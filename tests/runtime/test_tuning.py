@@ -1,4 +1,4 @@
-"""Settings change while a node runs: all of what was asked or nothing, between two steps of the core."""
+"""Settings change while a node runs: all of a request or none, between two steps of the core."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def node() -> Iterator[RaftNode]:
         yield node
 
 
-def test_a_tuned_setting_is_in_force_when_the_call_returns(node: RaftNode) -> None:
+def test_changed_setting_is_in_force_when_the_call_returns(node: RaftNode) -> None:
     before = node.config
     after = node.tune(
         heartbeat_interval_seconds=0.04, storage_stall_seconds=7, apply_retry_seconds=0.5, phi_threshold=9
@@ -36,7 +36,7 @@ def test_a_tuned_setting_is_in_force_when_the_call_returns(node: RaftNode) -> No
     assert runtime.parts.applier.retry_seconds == 0.5
 
 
-def test_a_wrong_value_is_refused_and_nothing_is_changed(node: RaftNode) -> None:
+def test_invalid_value_is_rejected_and_changes_nothing(node: RaftNode) -> None:
     with pytest.raises(ConfigError, match="at least four times"):
         node.tune(phi_threshold=11, election_timeout_seconds=0.1)
     with pytest.raises(ConfigError, match="no setting 'colour'"):
@@ -47,14 +47,14 @@ def test_a_wrong_value_is_refused_and_nothing_is_changed(node: RaftNode) -> None
     assert node._runtime.parts.raft.settings == core_settings(QUICK)
 
 
-def test_bounds_bite_at_once(node: RaftNode) -> None:
+def test_changed_limits_apply_at_once(node: RaftNode) -> None:
     node.tune(command_bytes_max=10)
     with pytest.raises(CommandTooLarge, match="more than the 10"):
         node.apply(b"x" * 11)
     assert node.apply(b"x" * 10)
 
 
-def test_callers_who_tune_at_once_do_not_undo_each_other(node: RaftNode) -> None:
+def test_concurrent_changes_of_settings_do_not_undo_each_other(node: RaftNode) -> None:
     names = ["phi_threshold", "acceptable_pause_seconds", "apply_retry_max_seconds", "stop_timeout_seconds"]
 
     def tune(name: str) -> None:
@@ -69,15 +69,15 @@ def test_callers_who_tune_at_once_do_not_undo_each_other(node: RaftNode) -> None
     assert {name: getattr(node.config, name) for name in names} == dict.fromkeys(names, 50.0)
 
 
-def test_a_node_that_does_not_run_is_not_tuned() -> None:
+def test_settings_of_a_stopped_node_can_not_be_changed() -> None:
     node = RaftNode(Journal(), MemoryStorage(), id="n1", listen="127.0.0.1:0", bootstrap={"n1": "127.0.0.1:0"})
     with pytest.raises(NodeStopped, match="call start"):
         node.tune(phi_threshold=9)
 
 
 @pytest.mark.slow
-def test_a_cluster_is_tuned_node_by_node_under_load_without_an_election() -> None:
-    """Both cluster-wide settings grow fourfold and come back, followers and leader in the order of `config set`."""
+def test_settings_of_a_cluster_are_changed_under_load_without_an_election() -> None:
+    """Both cluster-wide settings are quadrupled and restored, in the order in which `config set` goes through nodes."""
     servers = Servers(3)
     try:
         for node in servers.nodes:
@@ -114,5 +114,8 @@ def test_settings_are_read_and_changed_over_the_wire(node: RaftNode) -> None:
             with pytest.raises(ConfigError):
                 client.tune_config({"acceptable_pause_seconds": 3, **wrong}, node.address)
         assert node.config.acceptable_pause_seconds == QUICK.acceptable_pause_seconds
-    with Client("127.0.0.1:1") as client, pytest.raises(Unreachable):  # nobody listens: it was certainly not tuned
+    with (
+        Client("127.0.0.1:1") as client,
+        pytest.raises(Unreachable),
+    ):  # no server listens there, so the settings are certainly unchanged
         client.tune_config({"phi_threshold": 9}, "127.0.0.1:1", timeout_seconds=20)

@@ -1,4 +1,4 @@
-"""uWSGI must be started so that threads run between two requests, and Python hears of forks."""
+"""uWSGI must be started so that threads run between requests, and Python's fork hooks are called."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from runtime_parts import lone_node
 
 from geraft import Client, RaftHost
 from geraft.errors import ConfigError
+
+pytestmark = pytest.mark.interpreter
 
 
 @pytest.mark.parametrize(
@@ -28,7 +30,7 @@ from geraft.errors import ConfigError
         ({"opt": {}, "has_threads": 1}, True),
     ],
 )
-def test_a_node_starts_only_where_its_threads_run(
+def test_node_starts_only_where_its_threads_run(
     monkeypatch: pytest.MonkeyPatch, module: dict[str, Any], runs: bool
 ) -> None:
     monkeypatch.setitem(sys.modules, "uwsgi", SimpleNamespace(**module))  # type: ignore[arg-type]
@@ -51,7 +53,7 @@ def test_a_node_starts_only_where_its_threads_run(
         (True, 1, 2, {"lazy-apps": True}, True),
     ],
 )
-def test_nothing_starts_in_a_process_that_forks_in_silence(
+def test_node_does_not_start_in_a_process_that_forks_without_hooks(
     monkeypatch: pytest.MonkeyPatch, master: bool, worker: int, processes: int, options: dict[str, Any], runs: bool
 ) -> None:
     module = SimpleNamespace(

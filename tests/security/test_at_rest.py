@@ -1,4 +1,4 @@
-"""Snapshots that lie where others may look: nobody reads them, and nobody changes them unnoticed."""
+"""Encrypted snapshots: their content is unreadable, and every change is detected."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def below() -> MemoryRepository:
     return MemoryRepository()
 
 
-def test_what_lies_there_tells_nothing_and_is_another_each_time(below: MemoryRepository) -> None:
+def test_stored_bytes_reveal_nothing_and_differ_each_time(below: MemoryRepository) -> None:
     repository = EncryptedRepository(below, lambda: [OLD])
     stored = []
     for _ in range(2):
@@ -50,7 +50,7 @@ DAMAGE = {
 
 
 @pytest.mark.parametrize("case", DAMAGE)
-def test_any_change_is_noticed(below: MemoryRepository, case: str) -> None:
+def test_any_change_is_detected(below: MemoryRepository, case: str) -> None:
     repository = EncryptedRepository(below, lambda: [OLD])
     repository.save(7, [SNAPSHOT])
     below.save(7, [DAMAGE[case](b"".join(below.open(7)))])
@@ -58,7 +58,7 @@ def test_any_change_is_noticed(below: MemoryRepository, case: str) -> None:
         b"".join(repository.open(7))
 
 
-def test_a_snapshot_is_not_taken_for_another(below: MemoryRepository) -> None:
+def test_one_snapshot_cannot_replace_another(below: MemoryRepository) -> None:
     repository = EncryptedRepository(below, lambda: [OLD])
     repository.save(7, [SNAPSHOT])
     below.save(8, below.open(7))
@@ -66,12 +66,12 @@ def test_a_snapshot_is_not_taken_for_another(below: MemoryRepository) -> None:
         b"".join(repository.open(8))
 
 
-def test_keys_are_exchanged_by_a_new_line_on_top(below: MemoryRepository, tmp_path: Path) -> None:
+def test_a_new_key_is_added_as_the_first_line(below: MemoryRepository, tmp_path: Path) -> None:
     keys = tmp_path / "snapshots.key"
     with pytest.raises(ConfigError, match="must have keys of 64 hexadecimal digits"):
         EncryptedRepository(below, keys)
     keys.write_text("")
-    with pytest.raises(ConfigError, match="there must be a key"):
+    with pytest.raises(ConfigError, match="there must be at least one key"):
         EncryptedRepository(below, keys)
     keys.write_text(f"{OLD.hex()}\n")
     repository = EncryptedRepository(below, keys)

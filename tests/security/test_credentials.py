@@ -1,4 +1,4 @@
-"""Files with credentials: what is wrong with them is told, and new ones are used without a restart."""
+"""Files with credentials: errors are explained, and changed files are used without a restart."""
 
 from __future__ import annotations
 
@@ -17,34 +17,34 @@ from cryptography.hazmat.primitives import serialization
 
 from geraft import Client, MemoryStorage, RaftNode
 from geraft.cli import main
-from geraft.doctor.certificate import judge
-from geraft.errors import ConfigError
+from geraft.doctor.certificate import check
+from geraft.errors import AccessDenied, ConfigError
 from geraft.kv import KeyValueApp
-from geraft.security.authority import Authority, described, write_credentials
-from geraft.security.identity import Identity, Role, Unnamed, identity_in, member_name
+from geraft.security.authority import CertificateAuthority, described, write_credentials
+from geraft.security.identity import InvalidIdentity, SecurityRole, TlsIdentity, identity_from_uris, member_dns_name
 from geraft.security.tls import DAY, Tls
 from geraft.simple import to_raft_app
 from geraft.testing.certificates import Certificates
 from geraft.testing.cluster import free_addresses
 
-N1 = Identity("bank", Role.MEMBER, "n1")
+N1 = TlsIdentity("bank", SecurityRole.MEMBER, "n1")
 
 
 # Names
 
 
 @pytest.mark.parametrize("name", ["n1", "http://127.0.0.1:7001", "a%2Fb", "N1", "-"])
-def test_any_id_can_stand_in_a_certificate(certificates: Certificates, tmp_path: Path, name: str) -> None:
-    identity = Identity("the bank/1", Role.MEMBER, name)
-    assert identity_in([identity.uri, "https://example.org"]) == identity
+def test_a_certificate_can_name_any_id(certificates: Certificates, tmp_path: Path, name: str) -> None:
+    identity = TlsIdentity("the bank/1", SecurityRole.MEMBER, name)
+    assert identity_from_uris([identity.uri, "https://example.org"]) == identity
     tls = Tls(certificates.write(tmp_path, identity))
     tls.check_member(name)
     assert tls.credentials.identity == identity
 
 
-def test_no_two_ids_have_the_same_name_for_dns() -> None:
+def test_each_id_has_its_own_dns_name() -> None:
     ids = ["n1", "N1", "n1.", "n-1", "n_1", "x--" + "0" * 40, "n" * 63, "n" * 64, "n1.bank"]
-    names = [member_name("bank", id) for id in ids]
+    names = [member_dns_name("bank", id) for id in ids]
     assert len(set(names)) == len(ids)
     assert names[0] == "n1.bank.geraft"
     assert all(len(label) <= 63 for name in names for label in name.split("."))
@@ -53,15 +53,15 @@ def test_no_two_ids_have_the_same_name_for_dns() -> None:
 @pytest.mark.parametrize(
     "uris", [[], ["geraft://bank/boss/ann"], ["geraft://bank/read"], [N1.uri, N1.uri], ["geraft://bank/member/n1/x"]]
 )
-def test_a_certificate_that_names_nobody_of_ours_is_none(uris: list[str]) -> None:
-    with pytest.raises(Unnamed, match="geraft://CLUSTER/ROLE/NAME"):
-        identity_in(uris)
+def test_a_certificate_without_a_geraft_identity_is_invalid(uris: list[str]) -> None:
+    with pytest.raises(InvalidIdentity, match="geraft://CLUSTER/ROLE/NAME"):
+        identity_from_uris(uris)
 
 
 # Files
 
 
-def test_what_is_wrong_with_the_files_is_told(certificates: Certificates, tmp_path: Path) -> None:
+def test_errors_in_credential_files_are_explained(certificates: Certificates, tmp_path: Path) -> None:
     good = Path(certificates.member("n1"))
     with pytest.raises(ConfigError, match=f"{tmp_path}/none/tls.crt can't be read: No such file"):
         Tls(tmp_path / "none")
@@ -83,20 +83,20 @@ def test_what_is_wrong_with_the_files_is_told(certificates: Certificates, tmp_pa
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.BestAvailableEncryption(b"x")
         )
     )
-    with pytest.raises(ConfigError, match="the key is encrypted: give one that is not"):
+    with pytest.raises(ConfigError, match="the key is encrypted: use an unencrypted one"):
         Tls(good, key=locked)
 
 
-def test_new_files_are_used_once_they_are_sound(certificates: Certificates, tmp_path: Path) -> None:
+def test_changed_files_are_used_once_they_are_valid(certificates: Certificates, tmp_path: Path) -> None:
     tls = Tls(certificates.write(tmp_path, N1))
     tls.check_member("n1")
     first = tls.credentials
     assert not tls.refresh()
-    certificates.write(tmp_path, Identity("bank", Role.MEMBER, "n2"))  # somebody else's
+    certificates.write(tmp_path, TlsIdentity("bank", SecurityRole.MEMBER, "n2"))  # of another identity
     assert not tls.refresh()
-    certificates.write(tmp_path, N1, days=-0.02)  # ended
+    certificates.write(tmp_path, N1, days=-0.02)  # expired
     assert not tls.refresh()
-    certificates.write(tmp_path, N1, by=Authority.new("bank"))  # no other member would believe it
+    certificates.write(tmp_path, N1, by=CertificateAuthority.new("bank"))  # other members would reject it
     assert not tls.refresh()
     (tmp_path / "tls.key").write_text("half a k")
     assert not tls.refresh()
@@ -107,49 +107,62 @@ def test_new_files_are_used_once_they_are_sound(certificates: Certificates, tmp_
     assert tls.credentials.identity == N1
 
 
-def test_a_certificate_that_ends_soon_is_told_once_a_day(
+def test_a_certificate_that_expires_soon_is_logged_once_a_day(
     certificates: Certificates, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     tls = Tls(certificates.write(tmp_path, N1, days=100))
-    tls.warn(time.time() + 90 * DAY)  # nobody has asked yet whether it is a member's
+    tls.warn(time.time() + 90 * DAY)  # until then the certificate was not checked as a member's
     tls.check_member("n1")
     now = time.time()
     for days, lines in ((0, 0), (69, 0), (71, 1), (71.5, 1), (72.1, 2), (99.9, 3), (100.1, 4), (100.2, 4)):
         tls.warn(now + days * DAY)
         assert len(caplog.records) == lines, days
-    assert "ends in 29.0 days" in caplog.messages[0]
-    assert "has ended, and nobody lets us in any more" in caplog.messages[3]
+    assert "expires in 29.0 days" in caplog.messages[0]
+    assert "has expired, and other members reject it" in caplog.messages[3]
 
 
-def test_the_doctor_looks_at_the_certificate(certificates: Certificates, tmp_path: Path) -> None:
-    assert not list(judge(Tls(certificates.client("read")), time.time()))
+def test_a_client_learns_that_its_own_certificate_has_expired(certificates: Certificates, tmp_path: Path) -> None:
+    """Otherwise the other end would close the connection without a reason, and the client would report that no server
+    answers."""
+    ann = TlsIdentity("bank", SecurityRole.WRITE, "ann")
+    others = Certificates(tmp_path / "others").authority  # an authority for clients, which this client does not trust
+    for made_by in (None, others):
+        tls = Tls(certificates.write(tmp_path / "ann", ann, days=-0.02, by=made_by))
+        with pytest.raises(AccessDenied, match="the certificate of this process has expired"):
+            _ = tls.credentials.dialling
+        certificates.write(tmp_path / "ann", ann, days=1, by=made_by)
+        assert tls.refresh() and tls.credentials.dialling
+
+
+def test_the_doctor_checks_the_certificate(certificates: Certificates, tmp_path: Path) -> None:
+    assert not list(check(Tls(certificates.client("read")), time.time()))
     tls = Tls(certificates.write(tmp_path, N1, days=100))
-    assert not list(judge(tls, time.time()))
-    (found,) = judge(tls, time.time() + 80 * DAY)
-    assert "ends in 20 days" in found.sentence and not found.serious
+    assert not list(check(tls, time.time()))
+    (found,) = check(tls, time.time() + 80 * DAY)
+    assert "expires in 20 days" in found.sentence and not found.serious
     (tmp_path / "tls.key").chmod(0o644)
-    (found,) = judge(tls, time.time())
-    assert "others can read" in found.sentence
+    (found,) = check(tls, time.time())
+    assert "other users of this machine can read" in found.sentence
     (tmp_path / "web").mkdir()
     (tmp_path / "web/token").write_text("geraft_abc")
     (tmp_path / "web/ca.crt").write_bytes((tmp_path / "ca.crt").read_bytes())
     (tmp_path / "web/token").chmod(0o640)
-    (found,) = judge(Tls(tmp_path / "web"), time.time())
+    (found,) = check(Tls(tmp_path / "web"), time.time())
     assert "web/token" in found.sentence
-    certificates.write(tmp_path, N1, by=Authority.new("bank"))
-    (found,) = judge(Tls(tmp_path), time.time())
-    assert "the other members would not believe" in found.sentence and found.serious
+    certificates.write(tmp_path, N1, by=CertificateAuthority.new("bank"))
+    (found,) = check(Tls(tmp_path), time.time())
+    assert "the other members would reject" in found.sentence and found.serious
 
 
-def test_a_node_shows_the_certificate_of_its_own_id(certificates: Certificates) -> None:
-    with pytest.raises(ConfigError, match="is that of member n2, and this node is n1"):
+def test_a_node_needs_the_certificate_of_its_own_id(certificates: Certificates) -> None:
+    with pytest.raises(ConfigError, match="belongs to member n2, but this node is n1"):
         RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), id="n1", tls=certificates.member("n2"))
 
 
-# Without
+# Without TLS
 
 
-def test_without_tls_a_node_listens_where_others_reach_it_only_if_it_is_told_to(
+def test_a_node_without_tls_is_reachable_from_other_machines_only_with_insecure(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     (address,) = free_addresses(1)
@@ -175,53 +188,54 @@ def run(*arguments: str) -> str:
     return f"{done.exit_code} {done.output}"
 
 
-def test_certs_makes_what_members_and_clients_need(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_certs_creates_credentials_for_members_and_clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert "make an authority by `geraft certs ca`" in run("member", "n1")
     assert run("ca", "--cluster", "bank").startswith("0 ")
-    assert "what it made would be worth nothing" in run("ca")
+    assert "its certificates would become invalid" in run("ca")
     assert run("member", "n1", "http://n2").startswith("0 ")
     assert run("client", "ann", "--role", "admin").startswith("0 ")
-    assert "is that of member n1: choose another name" in run("client", "n1")
-    assert "no directory can be called .." in run("client", "..")
+    assert "belongs to member n1: choose another name" in run("client", "n1")
+    assert "no directory can have the name .." in run("client", "..")
     Tls("certs/n1").check_member("n1")
     Tls("certs/http:__n2").check_member("http://n2")
-    assert [found.identity for found in described("certs/ann/tls.crt")] == [Identity("bank", Role.ADMIN, "ann")]
+    assert [found.identity for found in described("certs/ann/tls.crt")] == [
+        TlsIdentity("bank", SecurityRole.ADMIN, "ann")
+    ]
     for path in Path("certs").rglob("*"):
         assert stat.S_IMODE(os.stat(path).st_mode) == (0o700 if path.is_dir() else 0o600), path
 
 
-def test_certs_writes_over_nothing_that_somebody_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_certs_overwrites_no_credentials_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert "name the cluster" in run("ca", "--cluster", "")
     assert run("ca", "--days", "99999999").startswith("2 ")
     assert run("ca", "--cluster", "bank").startswith("0 ")
     believed = Path("certs/ca.crt").read_bytes()
-    Path("certs/ca.key").rename("ca.key")  # as its owner is told to
-    assert "certs has an authority" in run("ca", "--cluster", "bank")
+    Path("certs/ca.key").rename("ca.key")  # as its owner learns from the command
+    assert "certs already has an authority" in run("ca", "--cluster", "bank")
     assert Path("certs/ca.crt").read_bytes() == believed
     Path("ca.key").rename("certs/ca.key")
     for name in ("ca.crt", "ca.key", "clients-ca.crt", "tokens", "tokens.new"):
-        assert f"no directory can be called {name}" in run("member", name)
-        assert f"no directory can be called {name}" in run("token", name)
+        assert f"no directory can have the name {name}" in run("member", name)
+        assert f"no directory can have the name {name}" in run("token", name)
     assert run("client", "web").startswith("0 ")
-    assert "certs/web has a certificate, which would be shown" in run("token", "web")
+    assert "certs/web has a certificate, which would be used instead of a token" in run("token", "web")
 
 
-def test_a_certificate_ends_with_its_authority(tmp_path: Path) -> None:
+def test_a_certificate_expires_no_later_than_its_authority(tmp_path: Path) -> None:
     path = str(tmp_path / "n1/tls.crt")
-    authority = Authority.new("bank", 20)
+    authority = CertificateAuthority.new("bank", 20)
     write_credentials(str(tmp_path / "n1"), *authority.issue(N1, 365), authority.pem)
     assert described(path)[0].days_left == 19
-    with pytest.raises(ConfigError, match="the authority ended 20"):
-        Authority.new("bank", -0.02).issue(N1)
+    with pytest.raises(ConfigError, match="the authority expired on 20"):
+        CertificateAuthority.new("bank", -0.02).issue(N1)
 
 
 @pytest.mark.slow
-def test_an_authority_takes_the_place_of_another_by_the_commands_of_the_page(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_authority_is_replaced_by_the_commands_in_the_docs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("geraft.security.tls.WATCH_SECONDS", 1e6)  # no background thread reloads the files
     run("ca", "--cluster", "bank")
     run("member", "n1", "n2")
     old, other = Tls("certs/n1"), Tls("certs/n2")
@@ -231,7 +245,7 @@ def test_an_authority_takes_the_place_of_another_by_the_commands_of_the_page(
     for step in steps:
         commands = step.removeprefix("sh\n").replace("geraft ", f"{sys.executable} -m geraft ").replace(" n3", "")
         subprocess.run(["sh", "-ec", commands], check=True, stdout=subprocess.DEVNULL)
-        for tls, seen in ((old, other), (other, old)):  # each believes the other, who has not looked at his files yet
+        for tls, seen in ((old, other), (other, old)):  # each trusts the other before it has reloaded its own files
             assert tls.refresh()
             assert believes(tls, seen) and believes(seen, tls)
     roots = {root for tls in (old, other) for root in tls.credentials.roots}
@@ -240,7 +254,7 @@ def test_an_authority_takes_the_place_of_another_by_the_commands_of_the_page(
 
 
 def believes(one: Tls, another: Tls) -> bool:
-    """Whether they get through a handshake, in which both look at the certificate of the other."""
+    """Whether both ends accept each other's certificate in a handshake."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     dialling = one.credentials.dialling.wrap_bio(back, there)
     listening = another.credentials.listening.wrap_bio(there, back, server_side=True)
@@ -251,15 +265,15 @@ def believes(one: Tls, another: Tls) -> bool:
     return bool(dialling.getpeercert() and listening.getpeercert())
 
 
-def test_certs_show_warns_before_one_ends(tmp_path: Path) -> None:
-    authority = Authority.new("bank")
+def test_certs_show_warns_before_a_certificate_expires(tmp_path: Path) -> None:
+    authority = CertificateAuthority.new("bank")
     write_credentials(str(tmp_path / "n1"), *authority.issue(N1, 365), authority.pem)
     assert run("show", str(tmp_path)).startswith("0 ")
     write_credentials(str(tmp_path / "n1"), *authority.issue(N1, 20), authority.pem)
     shown = run("show", str(tmp_path))
-    assert "member n1 of cluster bank, until" in shown and "19 days" in shown
-    assert shown.startswith("1 ") and f"to be made anew soon: {tmp_path}/n1/tls.crt" in shown
+    assert "member n1 of cluster bank, valid until" in shown and "19 days" in shown
+    assert shown.startswith("1 ") and f"replace these soon: {tmp_path}/n1/tls.crt" in shown
     write_credentials(str(tmp_path / "n1"), *authority.issue(N1, -0.02), authority.pem)
-    assert ", ended 20" in run("show", str(tmp_path / "n1/tls.crt"))
+    assert ", expired on 20" in run("show", str(tmp_path / "n1/tls.crt"))
     (tmp_path / "empty").mkdir()
     assert "there is no certificate in" in run("show", str(tmp_path / "empty"))

@@ -1,4 +1,4 @@
-"""Tokens: for clients to whom certificates are too much."""
+"""Tokens for clients without a certificate."""
 
 from __future__ import annotations
 
@@ -13,19 +13,22 @@ from geraft import Client, MemoryStorage, RaftNode
 from geraft.cli import main
 from geraft.errors import AccessDenied
 from geraft.kv import KeyValueApp, get, put
-from geraft.security.identity import Identity, Role
+from geraft.security.identity import SecurityRole, TlsIdentity
 from geraft.security.tls import Tls
-from geraft.security.tokens import Token, digest_of, read_token, read_tokens, valid_token, write_tokens
+from geraft.security.tokens import ClientToken, digest_of, read_token, read_tokens, valid_token, write_tokens
 from geraft.simple import to_raft_app
 from geraft.testing.cluster import free_addresses, wait_until
-from geraft.transport.authorization import ProvenAccess, token_in
+from geraft.transport.authorization import TlsAuthorizer, token_in
 
 
-def test_tokens_are_read_as_they_were_written() -> None:
+def test_tokens_survive_writing_and_reading() -> None:
     later = time.time() // 1 + 50
-    tokens = Token(digest_of("a"), Role.READ, 5.0, "ann"), Token(digest_of("b"), Role.ADMIN, later, "bob")
+    tokens = (
+        ClientToken(digest_of("a"), SecurityRole.READ, 5.0, "ann"),
+        ClientToken(digest_of("b"), SecurityRole.ADMIN, later, "bob"),
+    )
     assert read_tokens("# digests\n\n" + write_tokens(tokens)) == tokens
-    assert valid_token(tokens, digest_of("a")) is None  # it has ended
+    assert valid_token(tokens, digest_of("a")) is None  # expired
     assert valid_token(tokens, digest_of("b")) is tokens[1]
     assert valid_token(tokens, digest_of("c")) is None
 
@@ -33,7 +36,7 @@ def test_tokens_are_read_as_they_were_written() -> None:
 @pytest.mark.parametrize(
     "wrong", ["x read 5 ann", "{0} member 5 n1", "{0} read soon ann", "{0} read 5", "{0}00 read 5 a"]
 )
-def test_no_line_makes_a_member_or_is_passed_over(wrong: str) -> None:
+def test_invalid_token_lines_and_the_role_member_are_rejected(wrong: str) -> None:
     with pytest.raises(ValueError, match="line 1 of the tokens"):
         read_tokens(wrong.format(digest_of("a")))
 
@@ -43,7 +46,7 @@ def certs(directory: Path, *arguments: str) -> None:
     assert done.exit_code == 0, done.output
 
 
-def test_it_is_shown_when_a_token_ends(tmp_path: Path) -> None:
+def test_certs_show_lists_when_tokens_expire(tmp_path: Path) -> None:
     def show() -> Any:
         return CliRunner().invoke(main, ["certs", "show", str(tmp_path)])
 
@@ -51,21 +54,21 @@ def test_it_is_shown_when_a_token_ends(tmp_path: Path) -> None:
     certs(tmp_path, "member", "n1")
     certs(tmp_path, "token", "web")
     shown = show()
-    assert shown.exit_code == 0 and shown.output.count("token of client web with the role write, until") == 1
+    assert shown.exit_code == 0 and shown.output.count("token of client web with the role write, valid until") == 1
     certs(tmp_path, "token", "page", "--days", "20")
     shown = show()
-    assert shown.exit_code == 1 and f"to be made anew soon: {tmp_path}/tokens" in shown.output
+    assert shown.exit_code == 1 and f"replace these soon: {tmp_path}/tokens" in shown.output
 
 
 @pytest.mark.parametrize("wrong", [b"\n", b"one\ntwo\n", b"one two", b"one\x01", "schön".encode()])
-def test_a_file_with_a_token_has_one_word(wrong: bytes) -> None:
+def test_a_token_file_must_have_exactly_one_word(wrong: bytes) -> None:
     assert read_token(b"geraft_abc\r\n") == "geraft_abc"
     assert read_token(b"") == ""
-    with pytest.raises(ValueError, match="must have one word of printable ASCII"):
+    with pytest.raises(ValueError, match="must contain one word of printable ASCII"):
         read_token(wrong)
 
 
-def test_a_member_made_later_takes_the_same_tokens(tmp_path: Path) -> None:
+def test_a_member_created_later_accepts_the_same_tokens(tmp_path: Path) -> None:
     certs(tmp_path, "ca")
     certs(tmp_path, "member", "n1")
     certs(tmp_path, "token", "web")
@@ -77,24 +80,24 @@ def test_a_member_made_later_takes_the_same_tokens(tmp_path: Path) -> None:
     assert {path.name for path in (tmp_path / "ann").iterdir()} == {"ca.crt", "tls.crt", "tls.key"}
 
 
-def test_only_a_token_that_there_is_can_be_withdrawn(tmp_path: Path) -> None:
+def test_withdrawing_an_unknown_token_fails(tmp_path: Path) -> None:
     certs(tmp_path, "ca")
     certs(tmp_path, "token", "web")
     done = CliRunner().invoke(main, ["certs", "token", "wbe", "--withdraw", "--ca", str(tmp_path)])
-    assert done.exit_code == 1 and "no token of wbe, and nothing was withdrawn: it has those of web" in done.output
+    assert done.exit_code == 1 and "no token of wbe, so nothing was withdrawn: it has tokens of web" in done.output
     certs(tmp_path, "token", "web", "--withdraw")
     assert (tmp_path / "tokens").read_text() == ""
 
 
-def test_a_connection_ends_with_the_token_that_was_shown_and_with_the_role_of_that(tmp_path: Path) -> None:
+def test_a_connection_ends_when_its_token_is_withdrawn_or_changes_its_role(tmp_path: Path) -> None:
     certs(tmp_path, "ca")
     certs(tmp_path, "member", "n1")
     certs(tmp_path, "token", "web", "--role", "write")
     certs(tmp_path, "token", "page", "--role", "read")
     tls = Tls(tmp_path / "n1")
-    access, web, page = ProvenAccess(tls), Somebody(), Somebody()
+    access, web, page = TlsAuthorizer(tls), Somebody(), Somebody()
     word = (tmp_path / "web/token").read_text().strip()
-    assert access.identity_of(web, word) == Identity("geraft", Role.WRITE, "web")
+    assert access.identity_of(web, word) == TlsIdentity("geraft", SecurityRole.WRITE, "web")
     access.identity_of(page, (tmp_path / "page/token").read_text().strip())
     tokens = tmp_path / "n1/tokens"
     tokens.write_text(tokens.read_text().replace("write", "read"))
@@ -109,12 +112,12 @@ class Somebody:
     identity = None
 
 
-def test_the_word_before_a_token_may_be_written_in_any_way() -> None:
+def test_the_authorization_scheme_is_case_insensitive() -> None:
     assert [token_in(f"{word} abc") for word in ("Bearer", "bearer", "BEARER", "Basic")] == ["abc"] * 3 + [""]
 
 
 @pytest.mark.slow
-def test_a_token_does_what_its_role_allows_until_it_is_withdrawn(tmp_path: Path) -> None:
+def test_a_token_has_its_role_until_it_is_withdrawn(tmp_path: Path) -> None:
     certs(tmp_path, "ca")
     certs(tmp_path, "member", "n1")
     tls = Tls(tmp_path / "n1")
@@ -142,10 +145,10 @@ def test_a_token_does_what_its_role_allows_until_it_is_withdrawn(tmp_path: Path)
                 try:
                     web.read(get("color"))
                 except AccessDenied as error:
-                    return "the token has ended, or is none of this cluster" in str(error)
+                    return "the token has expired, or does not belong to this cluster" in str(error)
                 return False
 
             wait_until("the token is worth nothing", is_turned_away)
             assert page.read(get("color"))
-        access: Any = node._runtime.transport._server._access  # type: ignore[union-attr]
+        access: Any = node._runtime.transport._server._authorizer  # type: ignore[union-attr]
         wait_until("nothing is kept of those who are gone", lambda: not access._tokens)

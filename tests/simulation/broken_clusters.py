@@ -1,9 +1,9 @@
-"""Simulate clusters whose code is broken in one place: python broken_clusters.py FILE, which holds a JSON list of
-[file below geraft/, old text, new text, first seed, last seed, nodes, step, quiescent, the seed to try first or null,
-CPU seconds for which to look on for a seed that finds it sooner]. A step of 5 from 4 on plays those seeds in which
-members come and go; quiescent: whether the nodes are of one group among many, and quiesce when idle.
+"""Simulate clusters whose code is broken in one place: python broken_clusters.py FILE.
 
-Prints a JSON line for each, in order: [the seed that found it or null, what it found, CPU seconds].
+FILE has a JSON list of [file below geraft/, old text, new text, first seed, last seed, nodes, step, other arguments of
+Simulation, seed to try first or null, CPU seconds for the search of a seed that finds the fault sooner]. A step of 5
+from 4 on selects the seeds in which the members change. Prints a line of JSON for each, in order: [the seed that found
+the fault or null, the violation, CPU seconds].
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from broken_package import ROOT, break_in_one_place, in_a_fork, may_be_broken
 
 
 class TooLate(BaseException):
-    """Another seed has found the mistake in less time. No Exception: a simulation may catch those."""
+    """Another seed has found the fault in less time. Not an Exception, as a simulation may catch those."""
 
 
 def give_up(*_: object) -> None:
@@ -36,12 +36,12 @@ def campaign(
     last: int,
     nodes: int,
     step: int,
-    quiescent: bool,
+    arguments: dict[str, bool],
     likely: int | None,
     search_seconds: float,
 ) -> tuple[int | None, str, float]:
-    """The seed that finds the mistake: the likely one, or the first that does; or the quickest of all that there is
-    time for."""
+    """Return the seed that finds the fault: the likely one, or else the first; or the fastest one that can be found in
+    the time for the search."""
     break_in_one_place(file, old, new)
     from geraft.testing.simulation import Simulation, SimulationFailed
 
@@ -51,9 +51,9 @@ def campaign(
     seeds = range(first, last + 1, step)
     for seed in [likely, *seeds] if likely in seeds else seeds:
         began = time.process_time()
-        signal.setitimer(signal.ITIMER_VIRTUAL, least_seconds)  # none before one is found
+        signal.setitimer(signal.ITIMER_VIRTUAL, least_seconds)  # no limit until a first seed is found
         try:
-            Simulation(seed, nodes=nodes, quiescent=quiescent).run(replay=False)
+            Simulation(seed, nodes=nodes, **arguments).run(replay=False)
         except SimulationFailed as failure:
             found, least_seconds = (seed, failure.reason), time.process_time() - began
         except TooLate:

@@ -1,8 +1,10 @@
-"""Which seeds the campaign of test_simulation.py plays: campaign.json has those that together meet what all would.
+"""Chooses the seeds for the campaign of test_simulation.py. Those in campaign.json together reach all required
+situations.
 
-Most seeds meet what others have met: some thirty run all that two hundred do, but for one step from line to line in
-250. When the code has changed, they may lack a rare situation, and the test plays many others until it has met all:
-`python tests/simulation/campaign.py` chooses better ones and writes the file anew, in some ten minutes.
+Most seeds reach what others have reached: some thirty run the same lines in the same order as two hundred do, except
+for one step in 250. After a change of the code the chosen seeds may miss a rare situation, and the test then tries
+others until it has reached all. `python tests/simulation/campaign.py` chooses better seeds and writes the file anew, in
+some ten minutes.
 """
 
 from __future__ import annotations
@@ -32,13 +34,13 @@ WANTED = (
     "leader whose node ended while all were quiescent",
     "leader that stood still while all were quiescent",
 )
-"""What the campaign must meet to mean anything."""
+"""Situations that the campaign must reach."""
 ENOUGH = 0.996
-"""Of those steps; the last ones would take as much time as all before them."""
+"""Required share of the steps between lines. The last ones would take as much time as all others."""
 
 
 class Play(NamedTuple):
-    """One cluster and what befalls it. members: servers come and go all the time."""
+    """One simulation with its faults. members: whether members change all the time."""
 
     seed: int
     nodes: int = 3
@@ -65,7 +67,7 @@ def chosen() -> list[Play]:
 
 
 def met_in(play: Play) -> tuple[float, frozenset[Any]]:
-    """CPU seconds, and what was met: situations, and each step from one line to the next."""
+    """Return the CPU seconds, and what was reached: situations, and steps from one line to the next."""
     seen: set[Any] = set()
 
     def called(frame: FrameType, event: str, _: object) -> Any:
@@ -93,7 +95,7 @@ def met_in(play: Play) -> tuple[float, frozenset[Any]]:
 
 
 def choose(met: dict[Play, tuple[float, frozenset[Any]]]) -> Iterable[Play]:
-    """Always the one that adds most for its time, until that is enough."""
+    """Choose the simulation that adds most for its time, again and again until the share is reached."""
     everything = frozenset().union(*(seen for _, seen in met.values()))
     left = set(everything)
     while left & set(WANTED) or len(left) > (1 - ENOUGH) * len(everything):

@@ -1,6 +1,7 @@
-"""Ways to break what runs around the core, as tests/core/mutations.py breaks the core. The simulator must find them.
+"""Mutations of the code around the core, as tests/core/mutations.py has them for the core. The simulator must find
+them.
 
-`old` must occur exactly once in its file, so a change that moves it asks for a look here.
+`old` must occur exactly once in its file, so update it when that line changes.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from typing import NamedTuple
 
 
 class Mutation(NamedTuple):
-    """rule: by its number in docs/hazards.md. file: below geraft/."""
+    """rule: its number in docs/hazards.md. file: below geraft/."""
 
     rule: int
     name: str
@@ -22,7 +23,7 @@ MUTATIONS = (
     Mutation(
         10,
         "who waits for an index gets the answer of whatever is there",
-        "runtime/pending.py",
+        "runtime/callers.py",
         "        for proposal in self._uncommitted:\n"
         "            fail(proposal.calls, error)\n"
         "        self._uncommitted.clear()",
@@ -60,20 +61,20 @@ MUTATIONS = (
         10,
         "a node that stops forgets who waits for commitment",
         "runtime/callers.py",
-        "        return [*room.take_all()]",
+        "        return [*waiting.take_all()]",
         "        return []",
     ),
     Mutation(
         10,
         "a node that stops forgets what it has not looked at",
         "runtime/callers.py",
-        "        self.untaken = chain(self.untaken, untaken)",
-        "        self.untaken = iter(())",
+        "        self.unprocessed = chain(self.unprocessed, unprocessed)",
+        "        self.unprocessed = iter(())",
     ),
     Mutation(
         10,
         "callers who wait for the commit are answered by the app too",
-        "runtime/answers.py",
+        "runtime/callers.py",
         "    if proposal.wait_for_commit:\n        pairs",
         "    if False:\n        pairs",
     ),
@@ -81,13 +82,13 @@ MUTATIONS = (
         10,
         "an entry that the app refuses with an exception is skipped",
         "runtime/applier.py",
-        'answer = self._retry("process_write", lambda: self._app.process_write(command, index), index, error)',
+        "answer = self._process_again(command, index, error)",
         "answer = b'0 0', MakeSnapshot.NONE",
     ),
     Mutation(
         10,
         "answers are given to the callers before them",
-        "runtime/answers.py",
+        "runtime/callers.py",
         "    start = proposal.first_index - first_index",
         "    start = 0",
     ),
@@ -101,7 +102,7 @@ MUTATIONS = (
     Mutation(
         6,
         "confirmed reads do not wait for the app",
-        "runtime/pending.py",
+        "runtime/callers.py",
         "        while self._confirmed and self._confirmed[0][0] <= last_applied:",
         "        while self._confirmed:",
     ),
@@ -116,7 +117,7 @@ MUTATIONS = (
         6,
         "a linearizable read is content with a lease, whatever the clocks",
         "runtime/call_handler.py",
-        "            self._engine.step(ReadRequested(token=token))",
+        "            self._driver.step(ReadRequested(token=token))",
         "            self._read_confirmed(ReadConfirmed(tokens=(token,), read_index=self._raft.commit_index))",
     ),
     Mutation(
@@ -159,8 +160,8 @@ MUTATIONS = (
         5,
         "a store drops nothing when it is written over",
         "storage/memory.py",
-        "            while kept and kept[-1].first_index >= settled[0].first_index:\n                kept.pop()",
-        "            while kept and kept[-1].first_index > settled[0].first_index:\n                kept.pop()",
+        "            while kept and kept[-1].first_index >= resolved[0].first_index:\n                kept.pop()",
+        "            while kept and kept[-1].first_index > resolved[0].first_index:\n                kept.pop()",
     ),
     Mutation(
         1,
@@ -173,29 +174,27 @@ MUTATIONS = (
         13,
         "a copy is stored while its write is being applied",
         "simple.py",
-        "        return answer if isinstance(answer, tuple) else (answer, MakeSnapshot.NONE)",
-        "        if isinstance(answer, tuple) and answer[1] is MakeSnapshot.COPY:\n"
-        "            self.copy_snapshot(entry_index)()\n"
-        "        return answer if isinstance(answer, tuple) else (answer, MakeSnapshot.NONE)",
+        "            self._copy(entry_index)",
+        "            self.copy_snapshot(entry_index)()",
     ),
     Mutation(
         4,
         "a feed gives what is not committed",
-        "runtime/applied_log.py",
+        "runtime/feeds.py",
         "min(oldest - 1 if oldest else applied_index, self._durable_index())",
         "self._durable_index()",
     ),
     Mutation(
         8,
         "a feed passes over what is gone from the log",
-        "runtime/applied_log.py",
-        "        return Page((), after, Compacted(newest.index))",
-        "        return Page((), newest.index)",
+        "runtime/feeds.py",
+        "        return FeedPage((), after, Compacted(newest.index))",
+        "        return FeedPage((), newest.index)",
     ),
     Mutation(
         10,
         "a feed gives a repeated write once more",
-        "runtime/applied_log.py",
+        "runtime/feeds.py",
         "        if index > after and write is not None and table.was_applied(index):",
         "        if index > after and write is not None:",
     ),
@@ -203,19 +202,19 @@ MUTATIONS = (
         6,
         "a read where it is asked does not wait for the app",
         "runtime/inline_reads.py",
-        "applied_index >= claim.commit_index and ",
+        "applied_index >= lease_view.commit_index and ",
         "",
     ),
     Mutation(
         6,
         "a node vouches for the step before while it answers",
         "runtime/raft_driver.py",
-        "            self.claim = Claim(sole_until_seconds, raft.commit_index)\n"
+        "            self.lease_view = LeaseView(sole_until_seconds, raft.commit_index)\n"
         "        for effect in effects:\n"
-        "            carry_out[type(effect)](effect)",
-        "            claim = Claim(sole_until_seconds, raft.commit_index)\n"
+        "            handlers[type(effect)](effect)",
+        "            lease_view = LeaseView(sole_until_seconds, raft.commit_index)\n"
         "        for effect in effects:\n"
-        "            carry_out[type(effect)](effect)\n"
-        "        self.claim = claim",
+        "            handlers[type(effect)](effect)\n"
+        "        self.lease_view = lease_view",
     ),
 )

@@ -1,4 +1,4 @@
-"""The simulator notices whoever applies a numbered write twice, or answers it in two ways."""
+"""The simulator detects a numbered write that is applied twice, or answered in two ways."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import pytest
 
 from geraft.errors import GeraftError, SessionExpired
 from geraft.replicated.encoding import decode_session_write
-from geraft.replicated.sessions import Answer, SessionTable, _Session
+from geraft.replicated.sessions import SessionAnswer, SessionTable, _Session
 from geraft.testing.simulation import Simulation, SimulationFailed
 
 Write = Callable[[bytes, int], bytes]
 sound_apply = SessionTable.apply
 
 
-def forget_everything(table: SessionTable, index: int, encoded: bytes, write: Write) -> Answer | GeraftError:
+def forget_everything(table: SessionTable, index: int, encoded: bytes, write: Write) -> SessionAnswer | GeraftError:
     for session in table._sessions.values():
         session.answers.clear()
     return sound_apply(table, index, encoded, write)
@@ -24,8 +24,8 @@ def forget_everything(table: SessionTable, index: int, encoded: bytes, write: Wr
 
 def forget_when_somebody_else_writes(
     table: SessionTable, index: int, encoded: bytes, write: Write
-) -> Answer | GeraftError:
-    """The mistake of keeping only the newest answer of all."""
+) -> SessionAnswer | GeraftError:
+    """Wrong: keeps only the newest answer of all sessions."""
     apart = decode_session_write(encoded)
     for id, session in table._sessions.items():
         if apart is not None and apart[0] != id:
@@ -33,22 +33,24 @@ def forget_when_somebody_else_writes(
     return sound_apply(table, index, encoded, write)
 
 
-def answer_anew(table: SessionTable, index: int, encoded: bytes, write: Write) -> Answer | GeraftError:
-    """The mistake of answering a repeated write with its own index."""
+def answer_anew(table: SessionTable, index: int, encoded: bytes, write: Write) -> SessionAnswer | GeraftError:
+    """Wrong: answers a repeated write with its own index."""
     outcome = sound_apply(table, index, encoded, write)
-    return outcome._replace(index=index) if isinstance(outcome, Answer) else outcome
+    return outcome._replace(index=index) if isinstance(outcome, SessionAnswer) else outcome
 
 
-def apply_in_expired_sessions(table: SessionTable, index: int, encoded: bytes, write: Write) -> Answer | GeraftError:
+def apply_in_expired_sessions(
+    table: SessionTable, index: int, encoded: bytes, write: Write
+) -> SessionAnswer | GeraftError:
     outcome = sound_apply(table, index, encoded, write)
     apart = decode_session_write(encoded)
     if isinstance(outcome, SessionExpired) and apart is not None:
-        return Answer(index, write(apart[3], index))
+        return SessionAnswer(index, write(apart[3], index))
     return outcome
 
 
-def keep_nothing_over_the_limit(session: _Session, number: int, answer: Answer) -> None:
-    """The mistake of forgetting a write together with its answer."""
+def keep_nothing_over_the_limit(session: _Session, number: int, answer: SessionAnswer) -> None:
+    """Wrong: deletes the write together with its answer."""
     if session.answer_bytes_max > 0:
         session.answers[number] = answer
 
@@ -62,7 +64,7 @@ MUTATIONS: dict[str, tuple[type, str, Any, int]] = {
 }
 """Each with the seed that found it last, which is tried first."""
 SEEDS = 60
-"""When the code has changed, another one may be needed: one of so many."""
+"""Number of seeds to try, as a change of the code may require another one."""
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Apps with disks of their own, in whole clusters: no crash has an entry applied twice, or left out."""
+"""Apps with their own disks, in whole clusters: no crash makes an entry be applied twice, or omitted."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from geraft.runtime.app_disk import AppDisk, Found
+from geraft.runtime.app_disk import AppDisk, AppDiskState
 from geraft.storage.base import StoredState
 from geraft.testing.simulation import Simulation, SimulationFailed
 
@@ -22,15 +22,15 @@ def test_state_and_log_stay_together_through_crashes() -> None:
 
 def one_of_them_fails() -> None:
     with pytest.raises(SimulationFailed):
-        for seed in (10, *range(1, 100)):  # the one that found it last, and soon, is tried first
+        for seed in (10, *range(1, 100)):  # 10 found it last, and soon
             Simulation(seed, seconds=8, own_disks=True).run(replay=False)
 
 
 @pytest.mark.slow
-def test_a_table_of_sessions_that_does_not_come_back_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lost_session_table_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     opened = AppDisk.open
 
-    def without_sessions(self: AppDisk, state: StoredState) -> Found | None:
+    def without_sessions(self: AppDisk, state: StoredState) -> AppDiskState | None:
         found = opened(self, state)
         return None if found is None else found._replace(sessions=b"")
 
@@ -39,6 +39,6 @@ def test_a_table_of_sessions_that_does_not_come_back_is_found(monkeypatch: pytes
 
 
 @pytest.mark.slow
-def test_a_state_that_the_log_does_not_lead_to_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_of_another_log_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("geraft.runtime.app_disk._why_not", lambda reached, held, state: "")
     one_of_them_fails()

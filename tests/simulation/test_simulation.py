@@ -1,4 +1,4 @@
-"""The simulator keeps its promises: equal seeds, equal histories; sound clusters pass, broken ones do not."""
+"""The simulator: equal seeds give equal histories, correct clusters pass, and broken ones fail."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from geraft.calls.requests import CallKind, Consistency, RemoteCall
 from geraft.core import raft as core
 from geraft.core import reads
 from geraft.objects.snapshots import items_of
-from geraft.runtime.pending import PendingReads
+from geraft.runtime.callers import PendingReads
 from geraft.testing.objects import record
 from geraft.testing.simulation import Faults, Simulation, SimulationFailed
 
@@ -40,6 +40,7 @@ def simulate(root: Path, *arguments: str, hash_seed: str = "0") -> subprocess.Co
     )
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize(
     ("nodes", "seeds"),
     [
@@ -48,13 +49,20 @@ def simulate(root: Path, *arguments: str, hash_seed: str = "0") -> subprocess.Co
         pytest.param(5, range(1, 4), marks=pytest.mark.slow),
     ],
 )
-def test_clusters_keep_their_promises_and_recover(nodes: int, seeds: range) -> None:
-    """A few, to know soon; the campaign below has more."""
+def test_clusters_pass_and_recover(nodes: int, seeds: range) -> None:
+    """A few seeds for a quick result; the campaign below has more."""
     for seed in seeds:
         Simulation(seed, nodes=nodes, seconds=10).run()
 
 
-def test_the_first_step_of_a_life_is_judged_like_any_other() -> None:
+def test_resting_is_another_name_of_quiescent() -> None:
+    assert Simulation(1, resting=True).keepalives is not None
+    assert Simulation(1).keepalives is None
+    ended = simulate(ROOT, "--resting", "--nodes", "1", "--seconds", "1", "--seeds", "1")
+    assert ended.returncode == 0, ended.stderr
+
+
+def test_first_step_after_a_start_is_checked() -> None:
     simulation = Simulation(1, nodes=3)
     server = simulation.servers["1"]
     server.start(simulation.settings)
@@ -68,8 +76,9 @@ def test_a_hub_in_the_thread_makes_no_difference() -> None:
     assert Simulation(2, nodes=3, seconds=10).run().counters == alone
 
 
+@pytest.mark.essential
 @pytest.mark.slow
-def test_members_come_and_go_and_all_can_be_let_in_again() -> None:
+def test_members_change_and_can_all_be_added_again() -> None:
     met: Counter[str] = Counter()
     for seed, nodes in ((1, 1), (2, 3), (5, 3), (4, 5)):
         faults = replace(Faults.drawn(random.Random(seed)), members=True)
@@ -79,8 +88,8 @@ def test_members_come_and_go_and_all_can_be_let_in_again() -> None:
 
 
 @pytest.mark.slow
-def test_without_faults_everyone_is_served() -> None:
-    # A seed under which nobody is cut off in the end, while callers are served.
+def test_without_faults_every_call_succeeds() -> None:
+    # With this seed no server is isolated at the end, while callers are served.
     simulation = Simulation(1, seconds=10, faults=Faults(per_second=0)).run()
     assert min(client.done for client in simulation.clients) > 10
     assert simulation.counters["write with an unknown outcome"] == 0
@@ -88,8 +97,8 @@ def test_without_faults_everyone_is_served() -> None:
 
 
 @pytest.mark.parametrize("seed", [2, 5, 12])
-def test_a_call_that_came_back_is_looked_at_though_heartbeats_arrive(seed: int) -> None:
-    """They put off what a follower does by itself, and what is parked there is looked at by ticks alone."""
+def test_returned_call_is_handled_between_heartbeats(seed: int) -> None:
+    """Heartbeats delay the timers of a follower, and only ticks examine a waiting call."""
     simulation = Simulation(seed, faults=Faults(per_second=0))
     for server in simulation.servers.values():
         server.start(simulation.settings)
@@ -104,8 +113,8 @@ def test_a_call_that_came_back_is_looked_at_though_heartbeats_arrive(seed: int) 
     assert call.error is None
 
 
-def test_a_leader_that_stands_still_answers_no_read_once_another_may_lead() -> None:
-    """Threads of its process go on, and may read before its node loop learns how late it is."""
+def test_paused_leader_answers_no_read_once_another_may_lead() -> None:
+    """Other threads of the process continue, and may read before the node loop learns how long it was paused."""
     simulation = Simulation(3, faults=Faults(per_second=0))
     for server in simulation.servers.values():
         server.start(simulation.settings)
@@ -128,7 +137,7 @@ def test_a_seed_gives_the_same_trace_in_every_process() -> None:
     one, other = (simulate(ROOT, "--trace", "7", "--seconds", "5", hash_seed=hash_seed) for hash_seed in "12")
     assert one.returncode == 0, one.stdout[-3000:] + one.stderr
     assert len(one.stdout.splitlines()) > 1000
-    assert one.stdout.splitlines()[:-1] == other.stdout.splitlines()[:-1]  # the last line tells the time it took
+    assert one.stdout.splitlines()[:-1] == other.stdout.splitlines()[:-1]  # the last line has the elapsed time
 
 
 @pytest.mark.slow
@@ -138,7 +147,7 @@ def test_a_trace_changes_nothing() -> None:
     assert Simulation(3, seconds=5).run().counters == traced.counters
 
 
-def test_a_violation_tells_the_seed_the_history_and_how_to_replay_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_violation_reports_seed_history_and_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
     def confirm_at_once(raft: core.Raft, request: reads.ReadRequested) -> None:
         raft.emit(reads.ReadConfirmed(tokens=(request.token,), read_index=raft.commit_index))
 
@@ -158,7 +167,7 @@ def reads_requested() -> type:
 
 
 @pytest.mark.slow
-def test_the_command_says_what_it_did() -> None:
+def test_command_reports_its_result() -> None:
     done = simulate(ROOT, "--seeds", "1:2", "--seconds", "3", "--verbose")
     assert done.returncode == 0, done.stderr
     *_, situation, last = done.stdout.splitlines()
@@ -167,7 +176,7 @@ def test_the_command_says_what_it_did() -> None:
 
 
 @pytest.mark.slow
-def test_the_command_takes_an_app(tmp_path: Path) -> None:
+def test_command_accepts_an_app(tmp_path: Path) -> None:
     commands = tmp_path / "commands"
     commands.write_bytes(b"deposit 10\nwithdraw 5\n")
     app = ("--app", "geraft.kv:KeyValueApp", "--commands", str(commands))
@@ -179,24 +188,24 @@ def test_the_command_takes_an_app(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(500)
-def test_a_campaign_meets_the_rare_situations() -> None:
-    """And every promise is kept in them, by groups that are quiescent too: faults befall these, and wake them."""
+def test_campaign_reaches_the_rare_situations() -> None:
+    """Every rule holds in these situations, also for quiescent groups, which faults wake."""
     met: Counter[str] = Counter()
     plays = chosen()
     for number, play in enumerate(dict.fromkeys([*plays, *CANDIDATES])):
         if number >= len(plays) and all(met[situation] for situation in WANTED):
-            break  # the others are for code that has changed since these were chosen
+            break  # the other seeds are for code that has changed since these were chosen
         met += play.simulation().run().counters
     assert [situation for situation in WANTED if not met[situation]] == []
 
 
-def test_a_group_that_nobody_disturbs_stays_quiescent() -> None:
+def test_undisturbed_group_stays_quiescent() -> None:
     still = Simulation(26, quiescent=True, faults=Faults(per_second=0.0), seconds=30.0).run()
     assert still.counters["a node is quiescent"] > 20
 
 
 class Seats(geraft.ReplicatedObject):
-    """Seats that are held for a while."""
+    """Seats that are reserved for a while."""
 
     def __init__(self) -> None:
         self.held: dict[str, float] = {}
@@ -225,8 +234,8 @@ def hold_seats(seats: Seats) -> None:
 
 @pytest.mark.parametrize("quiescent", [False, True])
 @pytest.mark.slow
-def test_what_expires_does_so_at_the_same_entry_everywhere(quiescent: bool) -> None:
-    """Whoever leads, whoever is cut off or starts again, and in the end nothing that is due is left."""
+def test_items_expire_at_the_same_entry_on_all_nodes(quiescent: bool) -> None:
+    """Whichever server leads, is isolated or restarts. At the end no expired item is left."""
     for seed in range(1, 7):
         commands = record(Seats, hold_seats).commands
         simulation = Simulation(seed, seconds=8, app_factory=Seats, commands=commands, quiescent=quiescent).run()
@@ -234,13 +243,14 @@ def test_what_expires_does_so_at_the_same_entry_everywhere(quiescent: bool) -> N
         assert any(items_of(app.snapshot())["freed"] for app in apps)
 
 
+@pytest.mark.essential
 @pytest.mark.slow
 def test_followers_answer_linearizable_reads_themselves(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader names the index that a read needs; who answers sooner is found out."""
+    """The leader returns the index that a read needs. A server that answers earlier is detected."""
     for seed in range(1, 7):
         Simulation(seed, seconds=8, followers_read=True).run()
     wait_for = PendingReads.wait_for
     monkeypatch.setattr(PendingReads, "wait_for", lambda self, index, call: wait_for(self, 0, call))
     with pytest.raises(SimulationFailed, match="read"):
-        for seed in (12, *range(1, 150)):  # the one that found it last, and soon, is tried first
+        for seed in (56, *range(1, 150)):  # 56 found it last, and soon
             Simulation(seed, seconds=8, followers_read=True).run(replay=False)

@@ -1,8 +1,8 @@
-"""Look for seeds that find the broken clusters of test_found_mutations.py, and write found_by.json anew: a few minutes.
+"""Search for seeds that find the mutations of test_found_mutations.py, and write found_by.json: a few minutes.
 
---all: also those that only many seeds find, another ten minutes. Where the seed of the file still finds it, it stays;
---quickest: unless another one does so in less time. That takes a quarter of an hour, and spares every run of the tests
-some of its own.
+--all: include mutations that only many seeds find, another ten minutes. A seed in the file is kept if it still works;
+with --quickest only if no other one is faster. That takes a quarter of an hour, and makes each run of the tests
+shorter.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from test_found_mutations import FOUND_BY, FOUND_BY_MANY_SEEDS, MUTATIONS, all_campaigns, campaigns, jobs_of
 
 SEARCH_SECONDS = 10.0
-"""CPU time for each of them, with --quickest."""
+"""CPU time for each mutation, with --quickest."""
 
 
 def main() -> None:

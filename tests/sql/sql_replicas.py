@@ -1,4 +1,4 @@
-"""Nodes of a database without a cluster: each applies the log in groups, crashes, starts again, and gets snapshots."""
+"""Replicas of a database without a cluster. Each applies the log, crashes, restarts, and gets snapshots on command."""
 
 from __future__ import annotations
 
@@ -14,11 +14,15 @@ WALL_ZERO = 1_800_000_000.0
 
 
 class Replica:
-    """One node. It applies entry after entry of the log that it is given; applied: how many."""
+    """One replica, which applies the given log entry by entry. applied: number of applied entries.
 
-    def __init__(self, directory: Path, log: list[bytes]) -> None:
+    level: feature level of the cluster, reached before the entry raised_at.
+    """
+
+    def __init__(self, directory: Path, log: list[bytes], *, level: int = 1, raised_at: int = 1) -> None:
         self._directory = directory
         self._log = log
+        self._level, self._raised_at = level, raised_at
         self._start()
         if not self.applied:
             self.app.install_snapshot(None)
@@ -28,9 +32,16 @@ class Replica:
         self.app.keep_beside(str(self._directory / "snapshots"))
         records = self.app.open()
         self.applied = int(records.get("position", b"0"))
+        self._raise_level()
+
+    def _raise_level(self) -> None:
+        if self._level > 1 and self.applied + 1 >= self._raised_at:
+            self.app.feature_level_raised(self._level)
 
     def apply(self) -> bytes:
-        """The next entry."""
+        """Apply the next entry and return its answer."""
+        if self.applied + 1 == self._raised_at:
+            self._raise_level()
         self.applied += 1
         self.app.time_passed(LogTime(float(self.applied), WALL_ZERO + self.applied), self.applied)
         return self.app.process_write(self._log[self.applied - 1], self.applied)[0]
@@ -39,7 +50,7 @@ class Replica:
         self.app.commit({"position": b"%d" % self.applied}, self.applied)
 
     def restart(self, *, commit: bool) -> None:
-        """After an end in order, or a crash that leaves it with the state of the last commit."""
+        """Restart after an orderly end, or after a crash that returns the database to its last commit."""
         if commit:
             self.commit()
         self.app.close()
@@ -51,13 +62,14 @@ class Replica:
         self.commit()
 
     def send_snapshot_to(self, other: Replica) -> None:
-        """As a leader does to a follower that lags; the follower is behind."""
+        """Install a snapshot on a replica that is behind, as a leader does."""
         self.commit()
         store = self.app.copy_snapshot(self.applied)
         store()
         other.app.save_snapshot(self.app.open_snapshot(self.applied), self.applied)
         other.app.install_snapshot(self.applied)
         other.applied = self.applied
+        other._raise_level()
         other.commit()
 
     def content(self) -> dict[str, Any]:
@@ -73,7 +85,7 @@ class Replica:
 
 
 def outcome_of(answer: bytes) -> list[Result] | str:
-    """The results, or the error in words."""
+    """Decode an answer into results, or into the text of its error."""
     try:
         return read_results(answer)
     except Exception as error:

@@ -1,4 +1,4 @@
-"""Three nodes of a database are killed again and again while all of them write. In the end they hold the same."""
+"""Three nodes of a database are killed at random while all of them write. In the end their databases are equal."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ for n in range(1, 1_000_000):
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [1, 2])
-def test_all_nodes_hold_the_same_after_many_deaths(tmp_path: Path, seed: int) -> None:
+def test_databases_are_equal_after_random_kills(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     members = dict(zip(IDS, free_addresses(3), strict=True))
     told: list[Path] = []
@@ -90,7 +90,7 @@ def test_all_nodes_hold_the_same_after_many_deaths(tmp_path: Path, seed: int) ->
     rows, totals = found[0]
     written = Counter(who for _, who, *_ in rows)
     assert written == dict(totals)
-    assert len({(who, n) for _, who, n, *_ in rows}) == len(rows), "none of them twice"
-    # Who is killed while he writes may leave a part of his last line.
+    assert len({(who, n) for _, who, n, *_ in rows}) == len(rows), "no write was applied twice"
+    # A killed writer may leave an incomplete last line.
     acknowledged = dict(line.split() for path in told for line in path.read_text().split("\n")[:-1])
-    assert acknowledged and all(written[who] >= int(n) for who, n in acknowledged.items()), "none is lost"
+    assert acknowledged and all(written[who] >= int(n) for who, n in acknowledged.items()), "no write is lost"

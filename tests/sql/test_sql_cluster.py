@@ -1,4 +1,4 @@
-"""A database on three nodes: written through any of them, read from the file of each, also by who came late."""
+"""A database on three nodes: written through each of them, read from each file, also of a node added later."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from geraft.testing.cluster import Cluster, free_addresses, wait_until
 from geraft.testing.disk_apps import assert_survives_crashes, cut_wal
 
 PATIENT = Config(acceptable_pause_seconds=3.0, compaction_log_bytes=20_000, trailing_entries=0)
-"""With snapshots often, which let go of log."""
+"""With frequent snapshots, so that the log is truncated."""
 IDS = ("n1", "n2", "n3")
 
 
@@ -45,7 +45,7 @@ def opened(directory: Path, id: str, members: dict[str, str]) -> Database:
 
 
 @pytest.mark.slow
-def test_three_nodes_have_the_same_database(tmp_path: Path, members: dict[str, str]) -> None:
+def test_three_nodes_replicate_a_database(tmp_path: Path, members: dict[str, str]) -> None:
     with contextlib.ExitStack() as stack:
         one, two = (stack.enter_context(opened(tmp_path, id, members)) for id in ("n1", "n2"))
         one.execute("create table dogs (id integer primary key, name text unique, chance default (random()))")
@@ -61,7 +61,7 @@ def test_three_nodes_have_the_same_database(tmp_path: Path, members: dict[str, s
         )
         assert two.query("select count(*) as n from dogs") == [{"n": 501}]
 
-        # A tool reads while others write, in a transaction that sees one moment.
+        # A read transaction sees one state while others write.
         with contextlib.closing(two.connect()) as reader:
             reader.execute("begin")
             (before,) = reader.execute("select count(*) from dogs").fetchone()
@@ -75,7 +75,7 @@ def test_three_nodes_have_the_same_database(tmp_path: Path, members: dict[str, s
         rows = two.sqlite_utils()["dogs"]
         assert rows.count == 1501
 
-        # Who comes late gets a snapshot, as the log of before is gone.
+        # A node that is added later gets a snapshot, as the log was truncated.
         for _ in range(2):
             one.node.take_snapshot(60.0)
             one.execute("update dogs set name = name || '!' where id = 1")
@@ -87,7 +87,7 @@ def test_three_nodes_have_the_same_database(tmp_path: Path, members: dict[str, s
             assert [tuple(one.values()) for one in expected] == reader.execute(everything).fetchall()
             assert reader.execute("pragma integrity_check").fetchone() == ("ok",)
 
-        # From a machine without a node.
+        # A client without a node.
         with Client(list(members.values()), timeout_seconds=60.0) as client:
             remote = Database.over(client)
             assert remote.execute("delete from dogs where id > 2").rowcount == 1499
@@ -100,8 +100,8 @@ def test_three_nodes_have_the_same_database(tmp_path: Path, members: dict[str, s
 
 
 @pytest.mark.slow
-def test_a_node_of_ones_own_has_it_as_well(tmp_path: Path) -> None:
-    """And goes on from its file, without the log."""
+def test_raft_node_runs_a_database_app(tmp_path: Path) -> None:
+    """The node continues from its file after a restart."""
     (address,) = free_addresses(1)
     for count in (1, 2):
         with RaftNode(DatabaseApp(), SqliteStorage(tmp_path / "log.db"), id="n1", bootstrap={"n1": address}) as node:
@@ -117,11 +117,11 @@ def test_a_node_of_ones_own_has_it_as_well(tmp_path: Path) -> None:
                 db.execute("insert into t values (?)", [b"x" * (65 << 20)])
             with pytest.raises(ArgumentRefused):
                 db.execute("insert into t values (?)", "ab" and 5)  # type: ignore[arg-type]
-    assert not (tmp_path / "data.db-wal").exists(), "it was closed in order"
+    assert not (tmp_path / "data.db-wal").exists(), "the database was closed properly"
 
 
 @pytest.mark.slow
-def test_the_database_survives_crashes_at_any_point(tmp_path: Path) -> None:
+def test_database_survives_a_crash_at_any_point(tmp_path: Path) -> None:
     calls = ["create table t (id integer primary key, at default current_timestamp, chance default (random()))"]
     calls += ["insert into t default values", "insert into t (id) values (1)", "update t set chance = chance / 2"] * 4
     commands = [pack_statements([Statement(call)]) for call in calls]
@@ -150,8 +150,9 @@ for n in range(first["n"] + 1, 1_000_000):
 """
 
 
+@pytest.mark.essential
 @pytest.mark.slow
-def test_nothing_answered_is_lost_with_kill_9(tmp_path: Path) -> None:
+def test_sigkill_loses_no_acknowledged_write(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     answered = 0
     for turn in range(3):
@@ -168,9 +169,9 @@ def test_nothing_answered_is_lost_with_kill_9(tmp_path: Path) -> None:
         finally:
             os.kill(process.pid, signal.SIGKILL)
             process.wait()
-        with contextlib.closing(sqlite3.connect(tmp_path / "n1" / "data.db")) as reader:  # what any tool would see
+        with contextlib.closing(sqlite3.connect(tmp_path / "n1" / "data.db")) as reader:  # as any tool does
             count, last = reader.execute("select count(*), max(n) from t").fetchone()
-            assert count == last >= answered, "each of them, once"
+            assert count == last >= answered, "each write was applied once"
 
 
 @pytest.fixture
@@ -181,8 +182,8 @@ def one_node(tmp_path: Path) -> Iterator[Database]:
 
 
 @pytest.mark.slow
-def test_it_is_backed_up_restored_and_recovered(one_node: Database, tmp_path: Path) -> None:
-    """And what lies in the place of another database is neither taken for its state nor overwritten."""
+def test_database_is_backed_up_restored_and_recovered(one_node: Database, tmp_path: Path) -> None:
+    """A database without its log is neither used nor overwritten."""
     one_node.execute("create table t (id integer primary key, a default (random()))")
     one_node.executemany("insert into t (id) values (?)", [[number] for number in range(100)])
     expected = one_node.query("select * from t")
@@ -212,7 +213,7 @@ def test_it_is_backed_up_restored_and_recovered(one_node: Database, tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_nodes_run_without_a_program(tmp_path: Path) -> None:
+def test_serve_runs_a_database(tmp_path: Path) -> None:
     options = ("--app", "geraft.sql:Database")
     with (
         Cluster(tmp_path, 1, options=options) as cluster,
@@ -225,7 +226,7 @@ def test_nodes_run_without_a_program(tmp_path: Path) -> None:
             Database.over(client, path=tmp_path / "n1" / "data.db")
 
 
-def test_a_feed_tells_what_was_done(one_node: Database) -> None:
+def test_feed_returns_statements_and_results(one_node: Database) -> None:
     one_node.execute("create table t (a)")
     one_node.executemany("insert into t values (?)", [[1], [2]])
     with one_node.node.feed("audit", timeout_seconds=0.5) as feed:
@@ -240,7 +241,7 @@ def test_a_feed_tells_what_was_done(one_node: Database) -> None:
 
 
 def command_of(tool: str, path: str, query: str) -> list[str]:
-    """What has the tool print the rows as JSON."""
+    """Command line with which the tool prints the rows as JSON."""
     if tool == "sqlite3":
         return [tool, "-readonly", "-json", path, query]
     options = [query] if tool == "sqlite_utils" else ["--get", f"/data.json?sql={quote(query)}&_shape=array"]
@@ -248,7 +249,7 @@ def command_of(tool: str, path: str, query: str) -> list[str]:
 
 
 @pytest.mark.slow
-def test_tools_read_the_file_of_a_follower_while_it_is_written(tmp_path: Path, members: dict[str, str]) -> None:
+def test_tools_read_a_follower_database_during_writes(tmp_path: Path, members: dict[str, str]) -> None:
     tools = [tool for tool in ("sqlite3", "sqlite_utils", "datasette") if shutil.which(tool) or find_spec(tool)]
     pair = {id: members[id] for id in IDS[:2]}
     with opened(tmp_path, "n1", pair) as one, opened(tmp_path, "n2", pair) as two:
@@ -274,7 +275,7 @@ def test_tools_read_the_file_of_a_follower_while_it_is_written(tmp_path: Path, m
                 done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
                 assert done.returncode == 0, (tool, done.stderr)
                 (row,) = json.loads(done.stdout)
-                assert before <= row["dogs"] == row["cats"], "it has a whole moment"
+                assert before <= row["dogs"] == row["cats"], "the tool sees one state"
                 wait_until("the writer goes on", lambda before=before: written[0] > before)
         finally:
             ended.set()

@@ -1,4 +1,4 @@
-"""What would differ between nodes comes from the log, or is refused by name."""
+"""Values that could differ between nodes come from the log, and statements that would differ are refused."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from geraft.sql import Database
 from geraft.sql.result import Result
 from geraft.sql.scripts import split_script
 from geraft.sql.statements import (
-    OWN_SQLITE,
-    Malformed,
+    LOCAL_SQLITE_VERSION,
+    MalformedStatements,
     Statement,
-    check_statement,
-    checked_statement,
-    is_read,
+    check_replicable,
+    is_read_only,
+    make_statement,
     pack_statements,
     read_results,
     read_statements,
@@ -34,14 +34,14 @@ from geraft.testing.memory import MemoryCluster
 
 
 class Nodes:
-    """Two of them, which apply the same log."""
+    """Two replicas that apply the same log."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, level: int = 1) -> None:
         self.log: list[bytes] = []
-        self.both = [Replica(directory / name, self.log) for name in ("n1", "n2")]
+        self.both = [Replica(directory / name, self.log, level=level) for name in ("n1", "n2")]
 
     def write(self, *statements: str) -> Any:
-        """The results, the same on both; or the error in words."""
+        """Apply the statements on both replicas, and return their common results or error text."""
         self.log.append(pack_statements(map(Statement, statements)))
         first, second = (outcome_of(node.apply()) for node in self.both)
         assert str(first) == str(second)
@@ -55,9 +55,9 @@ class Nodes:
         return first
 
 
-@pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[Nodes]:
-    nodes = Nodes(tmp_path)
+@pytest.fixture(params=[1, 2], ids=["level1", "level2"])
+def nodes(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Nodes]:
+    nodes = Nodes(tmp_path, request.param)
     yield nodes
     for node in nodes.both:
         node.app.close()
@@ -66,7 +66,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 NOW = "2027-01-15 08:00:0"  # WALL_ZERO, and a second for each entry
 
 
-def test_time_and_chance_come_from_the_log_wherever_they_stand(nodes: Nodes) -> None:
+def test_time_and_random_numbers_come_from_the_log(nodes: Nodes) -> None:
     nodes.write(
         "CREATE TABLE t (id INTEGER PRIMARY KEY, at TEXT DEFAULT CURRENT_TIMESTAMP, day DEFAULT (date('now')),"
         " chance INT DEFAULT (random()))",
@@ -78,7 +78,7 @@ def test_time_and_chance_come_from_the_log_wherever_they_stand(nodes: Nodes) -> 
     nodes.write("INSERT INTO t DEFAULT VALUES", "INSERT INTO t (id) VALUES (10), (11)")
     rows = nodes.rows("SELECT at, day, chance FROM t")
     assert {row[:2] for row in map(tuple, rows)} == {(NOW + "2", "2027-01-15")}
-    assert len({row[2] for row in rows}) == 3, "each row has a chance of its own"
+    assert len({row[2] for row in rows}) == 3, "each row has its own random number"
     assert len({(row[1], row[2]) for row in nodes.rows("SELECT * FROM told")}) == 3
     nodes.write("INSERT INTO told SELECT at, chance, time FROM moment")
     (row,) = nodes.rows("SELECT at, bytes FROM told WHERE rowid = 4")
@@ -99,7 +99,7 @@ VALUES = [
 ]
 
 
-def test_functions_of_time_are_those_of_sqlite(nodes: Nodes) -> None:
+def test_time_functions_return_the_results_of_sqlite(nodes: Nodes) -> None:
     (result,) = nodes.write(f"SELECT {', '.join(expression for expression, _ in VALUES)}")
     assert list(result.rows[0]) == [value for _, value in VALUES]
 
@@ -130,12 +130,12 @@ REFUSED = [
 ]
 
 
-def test_what_can_not_be_the_same_is_refused_by_name(nodes: Nodes) -> None:
+def test_statements_that_can_not_be_replicated_are_refused(nodes: Nodes) -> None:
     nodes.write("CREATE TABLE t (a)", "INSERT INTO t VALUES (1)")
     for statement, name in REFUSED:
         refused = nodes.write("INSERT INTO t VALUES (2)", statement)
         assert isinstance(refused, str) and refused.startswith("Refused: ") and name in refused, (statement, refused)
-        assert len(nodes.rows("SELECT * FROM t")) == 1, "nothing of the call is done"
+        assert len(nodes.rows("SELECT * FROM t")) == 1, "the whole call is undone"
 
 
 ALLOWED = [
@@ -150,13 +150,13 @@ ALLOWED = [
 ]
 
 
-def test_what_can_be_is_not(nodes: Nodes) -> None:
+def test_replicable_statements_are_allowed(nodes: Nodes) -> None:
     nodes.write("CREATE TABLE t (a)")
     for statement in ALLOWED:
         assert not isinstance(outcome := nodes.write(statement), str), (statement, outcome)
 
 
-def test_a_query_tells_of_its_node_and_is_refused_by_name(nodes: Nodes) -> None:
+def test_queries_may_read_the_state_of_a_node(nodes: Nodes) -> None:
     nodes.write("CREATE TABLE t (a)")
     for name, answer in (("integrity_check", "ok"), ("foreign_keys", 1), ("encoding", "UTF-8")):
         assert list(map(list, nodes.rows(f"PRAGMA {name}"))) == [[answer]]
@@ -170,7 +170,7 @@ def test_a_query_tells_of_its_node_and_is_refused_by_name(nodes: Nodes) -> None:
             nodes.rows(statement)
 
 
-def test_search_and_ids_that_come_again(nodes: Nodes) -> None:
+def test_full_text_search_and_reused_ids(nodes: Nodes) -> None:
     nodes.write("CREATE VIRTUAL TABLE search USING fts5 (body)", "CREATE TABLE t (id INTEGER PRIMARY KEY)")
     nodes.write("INSERT INTO search VALUES ('a dog'), ('a cat')", "INSERT INTO t VALUES (1), (2)")
     assert list(map(list, nodes.rows("SELECT body FROM search WHERE search MATCH 'dog'"))) == [["a dog"]]
@@ -178,11 +178,12 @@ def test_search_and_ids_that_come_again(nodes: Nodes) -> None:
     assert nodes.write("INSERT INTO t DEFAULT VALUES")[0].lastrowid == 2
 
 
-def test_no_id_left_is_an_answer_and_a_full_disk_is_none(nodes: Nodes) -> None:
-    """SQLite calls both the same. The node asks again until there is room."""
+def test_exhausted_ids_are_a_result_and_a_full_disk_is_retried(nodes: Nodes) -> None:
+    """SQLite raises the same error for both."""
     nodes.write("CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, a)")
-    answer = nodes.write("INSERT INTO t VALUES (9223372036854775807, 1), (NULL, 2)")
-    assert answer == "OperationalError: database or disk is full"
+    all_drawn = "INSERT INTO sqlite_sequence VALUES ('t', 9223372036854775807)"
+    answer = nodes.write(all_drawn, "INSERT INTO t VALUES (NULL, 2)")
+    assert answer.startswith("OperationalError: database or disk is full")
     node = nodes.both[0]
     nodes.log += [pack_statements([Statement(f"INSERT INTO t (a) VALUES ({number})")]) for number in range(3)]
     node.apply()
@@ -201,10 +202,10 @@ def test_no_id_left_is_an_answer_and_a_full_disk_is_none(nodes: Nodes) -> None:
     assert list(map(list, nodes.rows("SELECT * FROM t"))) == [[1, 0], [2, 1], [3, 2]]
 
 
-def test_a_long_reader_is_told_of(
+def test_growing_wal_is_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("geraft.sql.app.WAL_BYTES_TOLD", 1_000_000)
+    monkeypatch.setattr("geraft.sql.app.WAL_BYTES_WARNED", 1_000_000)
     log = [pack_statements([Statement("CREATE TABLE t (a)")])]
     log += [pack_statements([Statement("INSERT INTO t VALUES (zeroblob(100000))")])] * 20
     node = Replica(tmp_path, log)
@@ -216,7 +217,7 @@ def test_a_long_reader_is_told_of(
 
 
 @pytest.mark.slow
-def test_other_clocks_time_zones_and_full_disks_make_no_difference() -> None:
+def test_database_app_is_deterministic() -> None:
     calls = [
         "CREATE TABLE t (id INTEGER PRIMARY KEY, at DEFAULT CURRENT_TIMESTAMP, chance DEFAULT (random()), a UNIQUE)",
         *["INSERT INTO t (a) VALUES (abs(random()) % 5), (strftime('%s', 'now', '-1 month'))"] * 8,
@@ -228,8 +229,8 @@ def test_other_clocks_time_zones_and_full_disks_make_no_difference() -> None:
     assert outcome.copies > 10 and outcome.states > 10
 
 
-def test_nobody_else_writes_to_the_file(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """It would be on one node alone. Between two transactions somebody might slip in, and that is told."""
+def test_other_programs_can_not_write_to_the_file(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """A write would exist on one node only. One that slips in between two transactions is logged."""
     node = Replica(tmp_path, [pack_statements([Statement("CREATE TABLE t (a)")])] * 2)
     node.apply()
     for _ in range(2):
@@ -239,7 +240,7 @@ def test_nobody_else_writes_to_the_file(tmp_path: Path, caplog: pytest.LogCaptur
                 other.execute("INSERT INTO t VALUES (1)")
             assert other.execute("SELECT count(*) FROM t").fetchone() == (0,)
     assert not caplog.messages
-    node.app._writer._give_up()
+    node.app._writer._roll_back()
     with contextlib.closing(sqlite3.connect(node.app.path, isolation_level=None)) as other:
         other.execute("INSERT INTO t VALUES (1)")
     node.apply()
@@ -247,16 +248,18 @@ def test_nobody_else_writes_to_the_file(tmp_path: Path, caplog: pytest.LogCaptur
     assert len([one for one in caplog.messages if "written to by another program" in one]) == 1
 
 
-def test_a_node_with_another_sqlite_is_told_of(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_other_sqlite_version_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     one = Statement("SELECT 1")
-    node = Replica(tmp_path, [pack_statements([one], number) for number in (0, OWN_SQLITE, 3_099_000, 3_099_000)])
+    node = Replica(
+        tmp_path, [pack_statements([one], number) for number in (0, LOCAL_SQLITE_VERSION, 3_099_000, 3_099_000)]
+    )
     node.catch_up()
     node.app.close()
     assert len([one for one in caplog.messages if "another node has SQLite 3.99" in one]) == len(caplog.messages) == 1
 
 
-def test_a_text_that_can_not_be_read_locks_nothing(nodes: Nodes) -> None:
-    """Whoever has the error has the statement as well, which must not stay under way."""
+def test_undecodable_text_leaves_no_locked_table(nodes: Nodes) -> None:
+    """The traceback of the error references the statement, which must not stay open."""
     nodes.write("CREATE TABLE t (a)", "INSERT INTO t VALUES (CAST(x'ff' AS TEXT)), (1)")
     gc.disable()
     try:
@@ -268,7 +271,7 @@ def test_a_text_that_can_not_be_read_locks_nothing(nodes: Nodes) -> None:
 
 
 @pytest.mark.slow
-def test_an_answer_has_bounds(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_answers_are_limited_in_rows_and_time(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes.write("CREATE TABLE t (a)")
     numbers = "WITH RECURSIVE r(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM r LIMIT 100001)"
     answer = nodes.write(f"{numbers} INSERT INTO t SELECT i FROM r RETURNING a")
@@ -280,12 +283,14 @@ def test_an_answer_has_bounds(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> 
         nodes.rows("WITH RECURSIVE r(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM r) SELECT max(i) FROM r")
 
 
-def test_a_statement_that_never_ends_is_refused_at_the_same_step_everywhere(
+def test_endless_statement_is_refused_at_the_same_step_on_all_nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Or no restart would help: it stands in the log. One node has used the statement before, and the other one not."""
-    monkeypatch.setattr("geraft.sql.writer.STEPS", 1000)
-    monkeypatch.setattr("geraft.sql.writer.LOOKS_MAX", 3)
+    """Otherwise no restart would help, as the entry stays in the log. One replica reuses a prepared statement, the
+    other one does not.
+    """
+    monkeypatch.setattr("geraft.sql.writer.STEPS_PER_CHECK", 1000)
+    monkeypatch.setattr("geraft.sql.writer.CHECKS_MAX", 3)
     nodes = Nodes(tmp_path)
     count_to = "INSERT INTO t WITH RECURSIVE r(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM r LIMIT ?) SELECT i FROM r"
     nodes.write("CREATE TABLE t (a)")
@@ -303,14 +308,14 @@ def test_a_statement_that_never_ends_is_refused_at_the_same_step_everywhere(
         outcomes.add(first[:20])
     assert len(outcomes) > 1 and any("Refused: it takes" in one for one in outcomes), outcomes
     ((before,),) = nodes.rows("SELECT count(*) FROM t WHERE a = 'before'")
-    assert before == 80, "what was done before in the same transaction stays"
+    assert before == 80, "earlier entries of the same transaction are kept"
     endless = "INSERT INTO t WITH RECURSIVE r(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM r) SELECT i FROM r"
     assert "steps" in nodes.write(endless)
     for node in nodes.both:
         node.app.close()
 
 
-def test_a_damaged_file_is_made_again_once_it_is_gone(tmp_path: Path) -> None:
+def test_removed_damaged_file_is_created_again(tmp_path: Path) -> None:
     log = [pack_statements([Statement("CREATE TABLE t (a)")])]
     node = Replica(tmp_path, log)
     node.catch_up()
@@ -331,7 +336,7 @@ def test_a_damaged_file_is_made_again_once_it_is_gone(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_wal_is_used_again(tmp_path: Path) -> None:
+def test_wal_space_is_reused(tmp_path: Path) -> None:
     log = [pack_statements([Statement("CREATE TABLE t (id INTEGER PRIMARY KEY, a)")])]
     log += [pack_statements([Statement("REPLACE INTO t VALUES (1, zeroblob(1000000))")])] * 40
     node = Replica(tmp_path, log)
@@ -342,33 +347,33 @@ def test_the_wal_is_used_again(tmp_path: Path) -> None:
     node.app.close()
 
 
-# At the door ----------------------------------------------------------------------------------------------------------
+# Checks before sending -----------------------------------------------------------------------------------------------
 
 
-def test_parameters_are_those_of_sqlite3() -> None:
-    assert checked_statement("x", (1, True, 1.5, "a", bytearray(b"b"), None)).parameters == [1, 1, 1.5, "a", b"b", None]
-    assert checked_statement("x", {"a": 1}).parameters == {"a": 1}
+def test_parameters_are_converted_as_by_sqlite3() -> None:
+    assert make_statement("x", (1, True, 1.5, "a", bytearray(b"b"), None)).parameters == [1, 1, 1.5, "a", b"b", None]
+    assert make_statement("x", {"a": 1}).parameters == {"a": 1}
     with pytest.raises(OverflowError):
-        checked_statement("x", [2**63])
+        make_statement("x", [2**63])
     for wrong in ([object()], "ab", 5):
         for kind in (ArgumentRefused, sqlite3.ProgrammingError):
             with pytest.raises(kind):
-                checked_statement("x", wrong)  # type: ignore[arg-type]
+                make_statement("x", wrong)  # type: ignore[arg-type]
     with pytest.raises(ArgumentRefused, match="list of them"):
         Database.over(MemoryCluster(ReplicatedObject)).transaction("select 1")
     with pytest.raises(ArgumentRefused, match="can't be sent"):
-        pack_statements([checked_statement("x", ["\ud800"])])
+        pack_statements([make_statement("x", ["\ud800"])])
 
 
-def test_a_result_is_used_as_a_cursor() -> None:
+def test_result_has_the_methods_of_a_cursor() -> None:
     result = Result(["a", "a"], [(1, 2), (3, 4), (5, 6)])
     assert (next(result), result.fetchone(), result.fetchall(), result.fetchone()) == ((1, 2), (3, 4), [(5, 6)], None)
     with pytest.raises(StopIteration):
         next(result)
-    assert result.dicts()[0] == {"a": 1, "a_2": 2}, "as sqlite_utils has it: a join loses no column"
+    assert result.dicts()[0] == {"a": 1, "a_2": 2}, "renamed as by sqlite_utils, so that a join loses no column"
 
 
-def test_a_script_is_split_as_sqlite_does() -> None:
+def test_script_is_split_into_statements() -> None:
     with contextlib.closing(sqlite3.connect(":memory:")) as plain:
         plain.executescript(
             "create table t (a); insert into t values ('a;b');"
@@ -378,7 +383,7 @@ def test_a_script_is_split_as_sqlite_does() -> None:
     statements = split_script(dump + "\n-- the end")
     assert len(statements) == 3 and "select 2" in statements[2]
     assert split_script("select 1; ; -- nothing\n select 2") == ["select 1;", "-- nothing\n select 2"]
-    page = "<p style='color: red;'>&nbsp;</p>".replace("'", "''") * 50_000  # took minutes once
+    page = "<p style='color: red;'>&nbsp;</p>".replace("'", "''") * 50_000  # must take linear time
     assert split_script(f"insert into t values ('{page}'); select 1") == [
         f"insert into t values ('{page}');",
         "select 1",
@@ -387,8 +392,8 @@ def test_a_script_is_split_as_sqlite_does() -> None:
         split_script("insert into t values ('a")
 
 
-def test_an_old_database_moves_in_though_its_keys_refer_to_later_tables(nodes: Nodes) -> None:
-    """A dump has the tables by name, for a database that does not look at foreign keys meanwhile."""
+def test_dump_with_forward_references_is_imported(nodes: Nodes) -> None:
+    """A dump lists the tables by name, for a database that does not check foreign keys meanwhile."""
     with contextlib.closing(sqlite3.connect(":memory:")) as plain:
         plain.executescript(
             "create table dogs (id integer primary key autoincrement, owner references owners(id), name);"
@@ -416,13 +421,13 @@ def test_an_old_database_moves_in_though_its_keys_refer_to_later_tables(nodes: N
     ],
     ids=["of-the-shell", "of-older-Pythons"],
 )
-def test_a_dump_brings_no_virtual_tables(table: str) -> None:
+def test_dump_with_virtual_tables_is_refused(table: str) -> None:
     behind_it = "CREATE TABLE 'search_config'(k PRIMARY KEY, v) WITHOUT ROWID;"
     with pytest.raises(Refused, match="virtual tables"):
         split_script(f"BEGIN TRANSACTION;\n{table}\n{behind_it}\nCOMMIT;")
 
 
-def test_what_only_looks_like_a_dump_with_virtual_tables_is_none() -> None:
+def test_names_like_those_of_virtual_tables_are_imported() -> None:
     own = [
         "CREATE VIRTUAL TABLE docs USING fts5 (body);",
         "CREATE TABLE docs_authors (a);",
@@ -437,7 +442,7 @@ def test_what_only_looks_like_a_dump_with_virtual_tables_is_none() -> None:
     assert split_script(f"BEGIN;{''.join(told)}COMMIT;") == told
 
 
-def test_the_tables_of_one_cluster_move_into_another(nodes: Nodes) -> None:
+def test_dump_of_another_cluster_loses_the_internal_table(nodes: Nodes) -> None:
     nodes.write("CREATE TABLE t (a)", "INSERT INTO t VALUES ('x')")
     with contextlib.closing(sqlite3.connect(nodes.both[0].app.path)) as file:
         dump = "\n".join(file.iterdump())
@@ -445,35 +450,33 @@ def test_the_tables_of_one_cluster_move_into_another(nodes: Nodes) -> None:
     assert split_script(dump) == ["CREATE TABLE t (a);", "INSERT INTO \"t\" VALUES('x');"]
 
 
-def test_a_script_of_ones_own_stays_in_its_order() -> None:
+def test_script_that_is_no_dump_keeps_its_order() -> None:
     own = ["CREATE TABLE a (b REFERENCES c);", "CREATE TABLE c (d);", "DELETE FROM a;", "INSERT INTO a VALUES (1);"]
     assert split_script("BEGIN;" + "".join(own) + "COMMIT;") == own
 
 
-def test_reads_are_known_by_their_look() -> None:
+def test_read_only_statements_are_recognised() -> None:
     reads = ["select 1", " -- x\nVALUES (1)", "explain delete from t", "pragma user_version", "pragma table_info(t)"]
     reads.append("with x as (select 'delete') select * from x -- update")
-    assert all(map(is_read, reads))
+    assert all(map(is_read_only, reads))
     writes = ["with x as (select 1) insert into t select 1", "pragma user_version = 1", "", "insert into t values (1)"]
-    assert not any(map(is_read, writes))
+    assert not any(map(is_read_only, writes))
 
 
-def test_a_long_comment_takes_no_time_to_pass() -> None:
-    """Nor does a name that is never closed, at which every node would have looked for hours."""
-    check_statement("deferred" + "[" * 1_000_000)
-    assert is_read("with " + "[" * 1_000_000)
+def test_checks_take_linear_time() -> None:
+    """Also for a name that is never closed. Every node would spend hours on it."""
+    check_replicable("deferred" + "[" * 1_000_000)
+    assert is_read_only("with " + "[" * 1_000_000)
     with pytest.raises(ArgumentRefused, match="ends within"):
         split_script("x; select " + "[;" * 500_000)
-    check_statement("/*" * 50_000 + " " * 50_000 + "-")
+    check_replicable("/*" * 50_000 + " " * 50_000 + "-")
     with pytest.raises(Refused):
-        check_statement(" \n" * 50_000 + "pragma" + " " * 50_000 + "!")
+        check_replicable(" \n" * 50_000 + "pragma" + " " * 50_000 + "!")
 
 
-def test_bytes_that_are_no_statements_are_refused_on_every_node(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_malformed_statements_are_refused_on_all_nodes(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for wrong in (b"", b"\x91\x02", b"\x93\x01\x01\x01", b"\x92\x01\x92\x01\x90", b"\xff" * 9):
-        with pytest.raises(Malformed):
+        with pytest.raises(MalformedStatements):
             read_statements(wrong)
     node = Replica(tmp_path, [b"\x91\x02"] * 2)
     for _ in "ab":

@@ -1,4 +1,4 @@
-"""The same statements lead to the same as on a plain SQLite, over crashes, restarts and snapshots, on every node."""
+"""Random statements have the same results as on plain SQLite, on every node, across crashes, restarts and snapshots."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from sql_replicas import Replica, outcome_of
 
-from geraft.sql.queries import result_of
+from geraft.sql.queries import fetch_result
 from geraft.sql.result import Result
 from geraft.sql.statements import Statement, pack_statements
 
@@ -72,12 +72,12 @@ event = st.sampled_from(["commit", "commit", "crash", "restart", "snapshot"])
 
 
 def on_plain_sqlite(plain: sqlite3.Connection, statements: list[Statement]) -> list[Result] | str:
-    """All of them as one transaction, or nothing."""
+    """Execute the statements as one transaction on a plain connection."""
     plain.execute("BEGIN")
     results = []
     try:
         for sql, parameters, many in statements:
-            results.append(result_of((plain.executemany if many else plain.execute)(sql, parameters)))
+            results.append(fetch_result((plain.executemany if many else plain.execute)(sql, parameters)))
         plain.execute("COMMIT")
     except (sqlite3.Error, OverflowError) as error:
         if plain.in_transaction:
@@ -87,7 +87,7 @@ def on_plain_sqlite(plain: sqlite3.Connection, statements: list[Statement]) -> l
 
 
 def shown(outcome: list[Result] | str, statements: list[Statement]) -> Any:
-    """What must be equal. lastrowid means something behind an INSERT alone; a connection keeps it for ever."""
+    """The comparable parts of an outcome. lastrowid counts after an INSERT only, as a connection keeps it."""
     if isinstance(outcome, str):
         return outcome
     rows = []
@@ -97,12 +97,12 @@ def shown(outcome: list[Result] | str, statements: list[Statement]) -> Any:
     return rows
 
 
-def check(steps: list[Any]) -> int:
+def check(steps: list[Any], level: int = 1) -> int:
     log: list[bytes] = []
     with tempfile.TemporaryDirectory(prefix="geraft-sql-") as directory, contextlib.ExitStack() as stack:
         plain = stack.enter_context(contextlib.closing(sqlite3.connect(":memory:", isolation_level=None)))
         plain.execute("PRAGMA foreign_keys = ON")
-        leader, follower = Replica(Path(directory, "n1"), log), Replica(Path(directory, "n2"), log)
+        leader, follower = (Replica(Path(directory, id), log, level=level) for id in ("n1", "n2"))
         stack.callback(leader.app.close)
         first = [Statement(sql) for sql in SCHEMA]
         for step in [first, *steps]:
@@ -135,13 +135,13 @@ histories = st.lists(st.one_of(call, call, call, call, event), max_size=60)
 
 @pytest.mark.slow
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
-@given(histories)
-def test_random_statements_lead_to_the_same_as_on_plain_sqlite(steps: list[Any]) -> None:
-    check(steps)
+@given(histories, st.sampled_from([1, 2]))
+def test_random_statements_have_the_results_of_sqlite(steps: list[Any], level: int) -> None:
+    check(steps, level)
 
 
 @pytest.mark.long
-def test_ten_thousand_random_statements_do() -> None:
+def test_ten_thousand_random_statements_have_the_results_of_sqlite() -> None:
     count = 0
 
     @settings(max_examples=600, suppress_health_check=list(HealthCheck))

@@ -1,4 +1,4 @@
-"""Hashes of a database: the same on nodes that have the same, however they came to it."""
+"""State hashes of databases: equal for equal content, however it came about."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Nodes:
         self.one, self.other = (Replica(directory / name, self.log) for name in ("n1", "n2"))
 
     def hashes(self, node: Replica, *, anew: bool = False, entries: int = 10) -> bytes | None:
-        """After the next entries."""
+        """Apply the next entries and return the state hash."""
         for _ in range(entries):
             node.apply()
         if anew:
@@ -51,7 +51,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 
 
 def test_equal_databases_have_equal_hashes(nodes: Nodes) -> None:
-    assert nodes.hashes(nodes.one) is nodes.hashes(nodes.other) is None, "it has not seen all since the last check"
+    assert nodes.hashes(nodes.one) is nodes.hashes(nodes.other) is None, "there was no check before"
     seen = set()
     for _ in range(6):
         one, other = nodes.hashes(nodes.one), nodes.hashes(nodes.other)
@@ -66,10 +66,20 @@ def test_equal_databases_have_equal_hashes(nodes: Nodes) -> None:
     assert nodes.hashes(nodes.one, anew=True) == nodes.hashes(nodes.other, anew=True)
 
 
-def test_what_one_node_alone_has_is_found(nodes: Nodes) -> None:
+def test_hash_includes_entries_that_are_executed_again(nodes: Nodes) -> None:
+    """SQLite has rolled back the whole transaction on one node, with the entries since its last commit."""
+    nodes.log.insert(19, pack_statements([Statement("INSERT OR ROLLBACK INTO t (id) VALUES (0), (0)")]))
+    nodes.hashes(nodes.one), nodes.hashes(nodes.other)
+    for _ in range(9):
+        nodes.other.apply()
+    nodes.other.commit()
+    assert nodes.hashes(nodes.one) == nodes.hashes(nodes.other, entries=1) is not None
+
+
+def test_hash_finds_a_change_on_one_node(nodes: Nodes) -> None:
     nodes.hashes(nodes.one), nodes.hashes(nodes.other)
     writer = nodes.other.app._writer.connection
     writer.execute("UPDATE t SET name = 'another' WHERE id = (SELECT max(id) FROM t)")
     found = [nodes.hashes(nodes.one, entries=3) != nodes.hashes(nodes.other, entries=3) for _ in range(30)]
-    assert any(found), "each table has its turn"
+    assert any(found), "the samples cover all tables in time"
     assert nodes.hashes(nodes.one, anew=True) != nodes.hashes(nodes.other, anew=True)

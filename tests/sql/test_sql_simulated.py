@@ -1,4 +1,4 @@
-"""geraft.sql in clusters on virtual time: crashes, elections and snapshots leave the same database everywhere."""
+"""geraft.sql in clusters in virtual time: after crashes, elections and snapshots all nodes have the same database."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from geraft.sql import Database, Statement
-from geraft.sql.functions import LogFunctions
+from geraft.sql.functions import DeterministicFunctions
 from geraft.sql.statements import pack_statements
 from geraft.testing.simulation import Simulation, SimulationFailed
 
@@ -41,7 +41,7 @@ def play(*seeds: int) -> Counter[str]:
 
 
 @pytest.mark.slow
-def test_all_servers_come_to_the_same_database() -> None:
+def test_simulated_nodes_have_equal_databases() -> None:
     counters = play(8, 9, 10)
     assert counters["snapshot installed"] and counters["restart from a snapshot"]
     assert counters["restart from the app's own disk"]
@@ -49,12 +49,12 @@ def test_all_servers_come_to_the_same_database() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_they_do_through_many_histories() -> None:
+def test_simulated_nodes_have_equal_databases_in_many_histories() -> None:
     play(*range(11, 26))
 
 
 @pytest.mark.slow
-def test_a_server_that_draws_by_itself_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LogFunctions, "_chance", lambda _: random.Random(time.perf_counter_ns()))
+def test_simulation_finds_a_node_with_its_own_random_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(DeterministicFunctions, "_rng", lambda _: random.Random(time.perf_counter_ns()))
     with pytest.raises(SimulationFailed, match="not deterministic"):
         play(*range(1, 9))

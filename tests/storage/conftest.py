@@ -1,4 +1,4 @@
-"""What the tests of stores share."""
+"""Fixtures and markers for the tests of stores."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Of the suite for all stores, which marks nothing itself as users run it too, this takes seconds a store."""
+    """Mark the slow tests of the common suite for stores, which users also run and which has no markers itself."""
     slow = ("test_any_sequence_of_calls", "test_threads_read_while", "test_an_entry_of_64_mib")
     for item in items:
         if item.name.startswith(slow):

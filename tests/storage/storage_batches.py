@@ -1,4 +1,4 @@
-"""Batches for the tests of a store, without what the suite imports: children start faster."""
+"""Batches for tests of stores. Imports little, so that child processes start fast."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ UNLIMITED = 2**62
 
 
 def commands(term: int, first_index: int, last_index: int, command_bytes: int = 0) -> EntryBatch:
-    """A batch of commands each of which tells its own term and index, filled up to command_bytes."""
+    """Return a batch of commands that contain their own term and index, padded to command_bytes."""
     return EntryBatch(
         term=term,
         first_index=first_index,

@@ -1,4 +1,4 @@
-"""Processes of their own for the tests of a store: to be locked out by, to be killed, to run out of disk."""
+"""Child processes for tests of stores: they hold a lock, are killed, or run out of disk space."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def check_refused_and_readable(storage, last_index, what_fails="writing"):
         try:
             use()
         except StorageFailed as error:
-            assert "takes no writes any more" in str(error) and what_fails + " failed" in str(error), error
+            assert "accepts no more writes" in str(error) and what_fails + " failed" in str(error), error
         else:
             sys.exit("a write was taken after one had failed")
     assert entry_ids(storage.read(1, last_index + 99, UNLIMITED)) == [(1, index) for index in range(1, last_index + 1)]
@@ -47,11 +47,11 @@ def check_whole(state, last_index):
         (last_index - 2, last_index), (last_index + 1, last_index + 3)), (state, last_index)
     return state.last_entry.index
 """
-"""For a store on a disk that becomes full, or a file that may not grow. Its path is the first argument."""
+"""Code for a store on a disk that fills up, or with a file size limit. Its path is the first argument."""
 
 
 def start(code: str, *arguments: object) -> subprocess.Popen[str]:
-    """A child that runs the code after PRELUDE, its input and output being pipes."""
+    """Start a child that runs the code after PRELUDE, with pipes as input and output."""
     return subprocess.Popen(
         [sys.executable, "-c", PRELUDE + code, *map(str, arguments)],
         env={**os.environ, "PYTHONPATH": os.pathsep.join([str(HERE.parents[1]), str(HERE)])},
@@ -62,7 +62,7 @@ def start(code: str, *arguments: object) -> subprocess.Popen[str]:
 
 
 def run(code: str, *arguments: object) -> str:
-    """What the child printed; it must end with exit code 0."""
+    """Return the child's output. Fails unless it ends with exit code 0."""
     done = run_script(PRELUDE + code, [*map(str, arguments)], python_path=[HERE.parents[1], HERE])
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

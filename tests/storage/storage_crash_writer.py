@@ -58,7 +58,7 @@ RECOVER_EVERY = 7
 
 
 def plan(seed: int) -> Iterator[Step]:
-    """An endless list of steps: writes that are small, large, or cut off a tail, snapshots, compaction, recovery."""
+    """Yield an endless list of steps: small and large writes, truncations, snapshots, compaction, recovery."""
     rng = random.Random(seed)
     last_index, term, base = 0, 1, 0
     for number in count(1):
@@ -101,7 +101,7 @@ def make_sqlite(path: str) -> RaftStorage:
 
 
 def make_file(path: str) -> RaftStorage:
-    return FileStorage(path, segment_bytes=20_000)  # so that some die while a segment begins
+    return FileStorage(path, segment_bytes=20_000)  # so that some processes are killed while a segment begins
 
 
 def make_rocksdb(path: str) -> RaftStorage:
@@ -120,7 +120,7 @@ def run(kind: str, path: str, seed: int, steps: int) -> None:
 
 
 def main() -> None:
-    sqlite_store.WAL_BYTES_MAX = 300_000  # so that some die while the WAL is moved into the file
+    sqlite_store.WAL_BYTES_MAX = 300_000  # so that some processes are killed while the WAL is moved into the file
     for line in sys.stdin:
         kind, path, seed, steps = line.split()
         child = os.fork()

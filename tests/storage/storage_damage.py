@@ -1,4 +1,4 @@
-"""A store with all that can be damaged in it."""
+"""A store that contains everything that can be damaged."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from geraft.testing.storage_suite import commands, membership, noop, snapshot_of
 
 
 def fill(storage: RaftStorage, rng: random.Random, *, steps: int, kept_entries: int) -> None:
-    """Entries of a few bytes and of several pages, some of them cut off again, and snapshots with cuts behind them."""
+    """Write small and large entries, truncations, and snapshots with compaction."""
     storage.initialise(Identity("cluster", "n1", "store-1"), [membership(1, 1)])
     next_index, term = 2, 1
     for step in range(steps):

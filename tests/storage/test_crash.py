@@ -1,4 +1,4 @@
-"""kill -9 in the middle of writes, again and again: what was acknowledged is there, and nothing else is."""
+"""Writers killed by SIGKILL at random moments: a reopened store holds exactly the acknowledged writes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Content = tuple[StoredState, list[tuple[EntryId, bytes]]]
 
 
 class Model:
-    """What a store must hold after the first `steps` steps of a plan: a MemoryStorage that takes the same steps."""
+    """The expected contents after the first `steps` steps of a plan, from a MemoryStorage that runs the same steps."""
 
     def __init__(self, seed: int) -> None:
         self.plan = plan(seed)
@@ -43,14 +43,14 @@ class Model:
 
 
 def content_of(storage: RaftStorage) -> Content:
-    """Open the store, and give all that it holds."""
+    """Open the store and return all its contents."""
     state = storage.open()
     return state, entries_of(storage.read(state.first_index, UNLIMITED, UNLIMITED))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_was_acknowledged_before_a_kill_is_there_and_nothing_else(tmp_path: Path, kind: str) -> None:
+def test_killed_store_holds_exactly_the_acknowledged_writes(tmp_path: Path, kind: str) -> None:
     if kind == "rocksdb":
         pytest.importorskip("rocksdict")
     path, seed = tmp_path / "store", 20_001
@@ -70,7 +70,7 @@ def test_what_was_acknowledged_before_a_kill_is_there_and_nothing_else(tmp_path:
             parent.stdin.write(f"{kind} {path} {seed} {model.steps}\n".encode())
             writer = int(parent.stdout.readline())
             acknowledged = 0
-            # Some die as soon as they have opened the store, some after a while, at any moment of a write.
+            # Some writers are killed right after they open the store, others later, at any moment of a write.
             wanted = rng.choice((0, 1, rng.randint(2, 60)))
             while acknowledged < wanted:
                 assert parent.stdout.read(1) == b"."
@@ -86,7 +86,7 @@ def test_what_was_acknowledged_before_a_kill_is_there_and_nothing_else(tmp_path:
             found = content_of(storage)
             storage.close()
             if found != model.content():
-                # The write that was under way may be there too, whole.
+                # The interrupted write may be there as well, but only completely.
                 unacknowledged_writes_found += 1
                 model.advance()
                 assert found == model.content(), f"crash {crash}, after {model.steps} steps"

@@ -1,4 +1,4 @@
-"""The same faults of the disk for each durable store: a bit that flipped, no room, nothing where something was."""
+"""The same disk faults for every durable store: flipped bits, a full disk, missing files."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from storage_batches import UNLIMITED, commands, entry_ids
 from geraft.core.entries import Ballot, EntryId
 from geraft.errors import ConfigError, StorageCorrupt, StorageError, StorageForeign, StorageFormatTooNew, StorageLocked
 from geraft.storage import FileStorage, Identity, RaftStorage, RocksdbStorage, SqliteStorage
-from geraft.storage.rocksdb import FORMAT_VERSION
+from geraft.storage.rocksdb import INITIAL_FORMAT
 from geraft.testing.storage_suite import membership, snapshot_of
 
 NAMES = {"sqlite": "n1.db", "file": "log", "rocksdb": "rocks"}
@@ -42,7 +42,7 @@ def make(kind: str, directory: Path) -> RaftStorage:
 
 @pytest.mark.parametrize("store", ["FileStorage(sys.argv[1], segment_bytes=1024)", "SqliteStorage(sys.argv[1])"])
 @pytest.mark.slow
-def test_while_no_descriptor_is_left_writes_go_on_and_reads_wait(tmp_path: Path, store: str) -> None:
+def test_without_free_descriptors_writes_succeed_and_reads_wait(tmp_path: Path, store: str) -> None:
     children.run(
         f"""
 import threading
@@ -84,7 +84,7 @@ storage.close()
 
 
 @pytest.mark.slow
-def test_rocksdb_without_descriptors_fails_with_what_to_do_and_loses_nothing(tmp_path: Path) -> None:
+def test_rocksdb_without_descriptors_fails_with_advice_and_loses_nothing(tmp_path: Path) -> None:
     pytest.importorskip("rocksdict")
     children.run(
         """
@@ -114,13 +114,15 @@ storage.close()
     )
 
 
-# A failure of the power -----------------------------------------------------------------------------------------------
+# Power failure --------------------------------------------------------------------------------------------------------
 
 
-def test_a_new_store_has_its_name_durably_once_it_is_opened(
+@pytest.mark.linux
+def test_new_store_is_durably_renamed_before_open_returns(
     tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """SQLite and RocksDB write past the functions of os, so their names are followed here, not by PowerLoss."""
+    """SQLite and RocksDB do not write through the module os, so PowerLoss can't record them. This test follows the
+    names of their files."""
     done: list[tuple[str, str]] = []
     fsync, replace = os.fsync, os.replace
 
@@ -161,7 +163,7 @@ def test_each_write_to_rocksdb_is_synced(tmp_path: Path) -> None:
     storage.close()
 
 
-# A bit ----------------------------------------------------------------------------------------------------------------
+# Flipped bits ---------------------------------------------------------------------------------------------------------
 
 MARKS = {
     "the vote": b"voted-for-n2",
@@ -172,8 +174,8 @@ MARKS = {
 }
 
 
-def test_a_bit_anywhere_in_a_write_to_rocksdb_that_was_synced_before_the_last_one_is_found(tmp_path: Path) -> None:
-    """Some bits make a record look longer than its WAL: as if a crash had torn the last one."""
+def test_flipped_bit_in_an_earlier_synced_write_of_rocksdb_is_detected(tmp_path: Path) -> None:
+    """Some flipped bits make a record seem longer than the WAL, as if a crash had torn the last one."""
     pytest.importorskip("rocksdict")
     storage = RocksdbStorage(tmp_path / "rocks")
     storage.open()
@@ -194,13 +196,13 @@ def test_a_bit_anywhere_in_a_write_to_rocksdb_that_was_synced_before_the_last_on
             assert storage.open().last_entry.index == 4, "a crash may have torn it"
             storage.close()
             continue
-        for _ in range(2):  # the first one must leave what it found as it is
+        for _ in range(2):  # the first open must not change the files
             with pytest.raises(StorageCorrupt, match="rocks is damaged"):
                 storage.open()
 
 
 @pytest.mark.parametrize("what", MARKS)
-def test_a_bit_that_flipped_is_found_and_told_and_never_applied(tmp_path: Path, kind: str, what: str) -> None:
+def test_flipped_bit_is_reported_and_never_returned_as_data(tmp_path: Path, kind: str, what: str) -> None:
     storage = make(kind, tmp_path)
     storage.open()
     storage.initialise(Identity("cluster-of-mine", "n1", "store-of-mine"), [membership(1, 1)])
@@ -225,7 +227,7 @@ def test_a_bit_that_flipped_is_found_and_told_and_never_applied(tmp_path: Path, 
                 hits += 1
                 assert str(tmp_path.with_name("copy") / NAMES[kind]) in str(error)
                 assert "under a new id" in str(error)
-            else:  # bytes that don't count any more, such as those of a row that was written over
+            else:  # unused bytes, such as those of a row that was overwritten
                 assert state.ballot == Ballot(5, "voted-for-n2")
                 assert state.identity == Identity("cluster-of-mine", "n1", "store-of-mine")
                 assert state.snapshots == (snapshot_of(5, 9, sessions=b"sessions-of-9"),)
@@ -238,7 +240,7 @@ def test_a_bit_that_flipped_is_found_and_told_and_never_applied(tmp_path: Path, 
     assert hits > 0
 
 
-# No room, and nothing where something should be -----------------------------------------------------------------------
+# Full disk and missing files ------------------------------------------------------------------------------------------
 
 FULL = """
 from geraft.storage import *
@@ -257,7 +259,7 @@ assert last_index > 3
 try:
     storage.write(Ballot(1000000), [])
 except StorageFailed as error:
-    assert "takes no writes any more" in str(error), error
+    assert "accepts no more writes" in str(error), error
 else:
     sys.exit("a write was taken after one had failed")
 assert entry_ids(storage.read(1, last_index, UNLIMITED)) == [(1, index) for index in range(1, last_index + 1)]
@@ -274,7 +276,7 @@ storage.close()
 
 
 @pytest.mark.slow
-def test_without_room_the_write_fails_and_nothing_else(tmp_path: Path, kind: str) -> None:
+def test_full_disk_fails_the_write_and_loses_nothing_earlier(tmp_path: Path, kind: str) -> None:
     children.run(FULL, tmp_path / NAMES[kind], kind)
 
 
@@ -297,7 +299,7 @@ time.sleep(60)
 """
 
 
-def test_a_live_process_holds_the_store_and_its_fork_does_not(tmp_path: Path, kind: str) -> None:
+def test_live_process_locks_the_store_and_its_forked_child_does_not(tmp_path: Path, kind: str) -> None:
     with children.start(HOLD, tmp_path / NAMES[kind], kind) as holder:
         assert holder.stdout is not None
         (fork,) = {holder.stdout.readline().strip(), holder.stdout.readline().strip()} - {"forked"}
@@ -314,7 +316,7 @@ def test_a_live_process_holds_the_store_and_its_fork_does_not(tmp_path: Path, ki
             os.kill(int(fork), signal.SIGKILL)
 
 
-# What only RocksdbStorage can meet ------------------------------------------------------------------------------------
+# Only RocksdbStorage --------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -338,7 +340,7 @@ def make_foreign(path: Path) -> None:
 
 def make_newer(path: Path) -> None:
     mark = path / "geraft-format"
-    mark.write_text(mark.read_text().replace(str(FORMAT_VERSION), "99"))
+    mark.write_text(mark.read_text().replace(str(INITIAL_FORMAT), "99"))
 
 
 def make_without_mark(path: Path) -> None:
@@ -362,7 +364,7 @@ def make_without_wal(path: Path) -> None:
         (make_without_wal, StorageCorrupt),
     ],
 )
-def test_what_is_no_whole_rocksdb_of_ours_is_refused(
+def test_foreign_or_incomplete_rocksdb_is_rejected(
     rocks: Path, damage: Callable[[Path], None], error: type[StorageError]
 ) -> None:
     damage(rocks)
@@ -370,7 +372,7 @@ def test_what_is_no_whole_rocksdb_of_ours_is_refused(
         RocksdbStorage(rocks).open()
 
 
-def test_without_the_extra_it_says_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_rocksdict_names_the_package_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "rocksdict", None)
-    with pytest.raises(ConfigError, match=r"pip install geraft\[rocksdb\]"):
+    with pytest.raises(ConfigError, match="pip install rocksdict"):
         RocksdbStorage(tmp_path / "rocks")

@@ -1,4 +1,4 @@
-"""What FileStorage promises beyond the suite: its files, who may open it, what it does when the disk fails."""
+"""FileStorage beyond the common suite: its files, exclusive use, and errors of the disk."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from geraft.testing.storage_suite import membership, snapshot_of
 
 
 def written(path: Path, last_index: int = 20, segment_bytes: int = 1024) -> FileStorage:
-    """An open store that holds entries 1 to last_index, in several segments if they are many."""
+    """Return an open store with entries 1 to last_index, in several segments if they are many."""
     storage = FileStorage(path, segment_bytes=segment_bytes)
     storage.open()
     storage.initialise(Identity("cluster", "n1", "store-1"), [membership(1, 1)])
@@ -47,10 +47,10 @@ def segments(directory: Path) -> list[Path]:
     return sorted(directory.glob("*.log"))
 
 
-# The files ----------------------------------------------------------------------------------------------------------
+# Files --------------------------------------------------------------------------------------------------------------
 
 
-def test_missing_directories_are_made_and_the_path_may_hold_any_character(tmp_path: Path) -> None:
+def test_missing_directories_are_created_and_any_path_works(tmp_path: Path) -> None:
     path = tmp_path / "a" / "b" / "what? #100% ü"
     storage = written(path, 3)
     storage.close()
@@ -60,12 +60,12 @@ def test_missing_directories_are_made_and_the_path_may_hold_any_character(tmp_pa
 
 
 @pytest.mark.parametrize("arguments", [{"path": ""}, {"path": "log", "segment_bytes": 100}])
-def test_what_can_not_be_is_refused(arguments: dict[str, object]) -> None:
+def test_invalid_arguments_are_rejected(arguments: dict[str, object]) -> None:
     with pytest.raises(ConfigError):
         FileStorage(**arguments)  # type: ignore[arg-type]
 
 
-def test_files_of_others_beside_the_log_are_left_alone(tmp_path: Path) -> None:
+def test_unknown_files_in_the_log_directory_are_kept(tmp_path: Path) -> None:
     written(tmp_path / "log").close()
     for name in ("notes.txt", "00000001.log.bak", "1.log", "x00000001.log"):
         (tmp_path / "log" / name).write_text("mine")
@@ -75,6 +75,7 @@ def test_files_of_others_beside_the_log_are_left_alone(tmp_path: Path) -> None:
     assert (tmp_path / "log" / "notes.txt").read_text() == "mine"
 
 
+@pytest.mark.linux
 def test_each_write_is_one_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     storage = written(tmp_path / "log", 20, segment_bytes=10_000_000)
     syncs = []
@@ -91,9 +92,7 @@ def test_each_write_is_one_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     storage.close()
 
 
-def test_a_device_that_takes_a_write_in_pieces_is_given_all_of_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_partial_writes_are_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pwritev = os.pwritev
     storage = FileStorage(tmp_path / "log")
     storage.open()
@@ -108,9 +107,8 @@ def test_a_device_that_takes_a_write_in_pieces_is_given_all_of_it(
     storage.close()
 
 
-def test_what_a_killed_process_left_in_memory_is_synced_before_it_is_believed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.linux
+def test_open_syncs_the_page_cache_of_a_killed_process_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     written(tmp_path / "log").close()
     last = segments(tmp_path / "log")[-1]
     done: list[str] = []
@@ -133,7 +131,7 @@ def test_what_a_killed_process_left_in_memory_is_synced_before_it_is_believed(
     storage.close()
 
 
-def test_segments_without_entries_that_count_are_deleted(tmp_path: Path) -> None:
+def test_segments_without_live_entries_are_deleted(tmp_path: Path) -> None:
     path = tmp_path / "log"
     storage = written(path, 60)
     assert len(segments(path)) > 5
@@ -142,7 +140,7 @@ def test_segments_without_entries_that_count_are_deleted(tmp_path: Path) -> None
     assert storage.compact(40, UNLIMITED) == EntryId(1, 40)
     assert segments(path)[0] > before[3]
     before = segments(path)
-    storage.write(None, [commands(2, 42, 42)])  # cuts off what most of them hold
+    storage.write(None, [commands(2, 42, 42)])  # truncates most of their entries
     assert len(segments(path)) <= 3 < len(before)
     storage.write(None, [commands(2, index, index, 200) for index in range(43, 80)])
     storage.reset(snapshot_of(3, 500))
@@ -152,7 +150,7 @@ def test_segments_without_entries_that_count_are_deleted(tmp_path: Path) -> None
     assert (state.base, state.last_entry) == (EntryId(3, 500), EntryId(3, 500))
 
 
-def test_what_a_crash_kept_from_being_deleted_is_deleted_when_the_store_is_opened(tmp_path: Path) -> None:
+def test_open_deletes_segments_that_a_crash_left_over(tmp_path: Path) -> None:
     path = tmp_path / "log"
     storage = written(path, 60)
     storage.record_snapshot(snapshot_of(1, 40))
@@ -172,13 +170,13 @@ def test_what_a_crash_kept_from_being_deleted_is_deleted_when_the_store_is_opene
     storage.close()
 
 
-def test_opening_a_long_log_reads_its_last_segment_only(tmp_path: Path) -> None:
+def test_open_reads_only_the_last_segment(tmp_path: Path) -> None:
     storage = written(tmp_path / "log", 2, segment_bytes=1_000_000)
     for index in range(3, 103):
         storage.write(None, [commands(1, index, index, command_bytes=100_000)])
     storage.close()
     early = segments(tmp_path / "log")[1]
-    with open(early, "r+b") as file:  # an early one is damaged, and opening does not see it
+    with open(early, "r+b") as file:  # damages an early entry, which open does not read
         file.seek(500_000)
         file.write(b"damaged!")
     assert storage.open().last_entry == EntryId(1, 102)
@@ -188,7 +186,8 @@ def test_opening_a_long_log_reads_its_last_segment_only(tmp_path: Path) -> None:
     storage.close()
 
 
-def test_few_files_are_kept_open_however_long_the_log_is(tmp_path: Path) -> None:
+@pytest.mark.linux
+def test_open_files_stay_few_for_a_long_log(tmp_path: Path) -> None:
     storage = written(tmp_path / "log", 330)
     assert len(segments(tmp_path / "log")) > 40
     for index in range(1, 331, 3):
@@ -199,15 +198,15 @@ def test_few_files_are_kept_open_however_long_the_log_is(tmp_path: Path) -> None
 
 
 def open_files(directory: Path) -> list[str]:
-    """What this process has open below the directory."""
+    """Return the files below the directory that this process has open."""
     found = []
     for name in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(FileNotFoundError):  # the one that listdir had open
+        with contextlib.suppress(FileNotFoundError):  # the descriptor of listdir itself
             found.append(os.readlink(f"/proc/self/fd/{name}"))
     return [path for path in found if path.startswith(str(directory))]
 
 
-# What is not ours, or not whole -------------------------------------------------------------------------------------
+# Foreign and incomplete stores --------------------------------------------------------------------------------------
 
 
 def make_file(path: Path) -> None:
@@ -229,7 +228,7 @@ def make_newer(path: Path) -> None:
     last = segments(path)[-1]
     content = last.read_bytes()
     fields = list(segment_format.HEADER.unpack_from(content))
-    fields[1] = 2
+    fields[1] = segment_format.FORMAT_VERSION + 1
     header = segment_format.HEADER.pack(*fields)
     last.write_bytes(header + segment_format.crc32(header).to_bytes(4, "little") + content[len(header) + 4 :])
 
@@ -296,7 +295,7 @@ def make_mixed(path: Path) -> None:
         (make_mixed, StorageForeign),
     ],
 )
-def test_what_is_no_whole_store_is_refused_by_name_and_left_as_it_is(
+def test_foreign_or_incomplete_store_is_rejected_and_unchanged(
     tmp_path: Path, make: object, error: type[StorageError]
 ) -> None:
     path = tmp_path / "log"
@@ -309,14 +308,14 @@ def test_what_is_no_whole_store_is_refused_by_name_and_left_as_it_is(
         assert (files(path) if path.is_dir() else path.read_bytes()) == before
 
 
-def test_a_directory_of_others_gets_no_lock_file(tmp_path: Path) -> None:
+def test_foreign_directory_gets_no_lock_file(tmp_path: Path) -> None:
     make_other_directory(tmp_path / "log")
     with pytest.raises(StorageForeign):
         FileStorage(tmp_path / "log").open()
     assert not (tmp_path / "log" / "lock").exists()
 
 
-def test_a_crash_while_a_store_is_made_leaves_none(tmp_path: Path) -> None:
+def test_crash_during_creation_leaves_no_store(tmp_path: Path) -> None:
     (tmp_path / "log").mkdir()
     (tmp_path / "log" / "00000001.log.new").write_bytes(b"half a file")
     storage = FileStorage(tmp_path / "log")
@@ -326,7 +325,7 @@ def test_a_crash_while_a_store_is_made_leaves_none(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kept_bytes", [1, 20, 40, 70, 200, 300])
-def test_a_torn_write_is_dropped_and_told(tmp_path: Path, caplog: pytest.LogCaptureFixture, kept_bytes: int) -> None:
+def test_torn_write_is_dropped_and_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture, kept_bytes: int) -> None:
     path = tmp_path / "log"
     storage = written(path, 10, segment_bytes=1_000_000)
     offset = storage._offset
@@ -352,12 +351,12 @@ def test_a_torn_write_is_dropped_and_told(tmp_path: Path, caplog: pytest.LogCapt
     assert not caplog.records
 
 
-# When the disk does not do its part ---------------------------------------------------------------------------------
+# Errors of the disk -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("segment_bytes", [100_000, 16_000_000])
 @pytest.mark.slow
-def test_a_file_that_may_not_grow_fails_the_write_and_nothing_else(tmp_path: Path, segment_bytes: int) -> None:
+def test_file_size_limit_fails_the_write_and_loses_nothing_earlier(tmp_path: Path, segment_bytes: int) -> None:
     children.run(
         children.FILL
         + """
@@ -384,7 +383,7 @@ storage.close()
 
 @pytest.mark.parametrize("segment_bytes", [20_000, 16_000_000])
 @pytest.mark.slow
-def test_a_full_disk_fails_the_write_and_nothing_else(small_disk: Path, segment_bytes: int) -> None:
+def test_full_disk_fails_the_write_and_keeps_the_store(small_disk: Path, segment_bytes: int) -> None:
     ballast = small_disk / "ballast"
     ballast.write_bytes(bytes(500_000))
     children.run(
@@ -407,7 +406,7 @@ storage.close()
     )
 
 
-def test_on_a_full_disk_no_store_is_made(small_disk: Path) -> None:
+def test_full_disk_prevents_a_new_store(small_disk: Path) -> None:
     ballast = small_disk / "ballast"
     ballast.write_bytes(bytes(1024 * 1024 - 4096))
     with pytest.raises(StorageFailed, match="Free space"):
@@ -417,7 +416,7 @@ def test_on_a_full_disk_no_store_is_made(small_disk: Path) -> None:
     written(small_disk / "log").close()
 
 
-def test_a_disk_that_is_read_only_is_refused_when_the_store_is_opened(small_disk: Path) -> None:
+def test_read_only_disk_is_rejected_at_open(small_disk: Path) -> None:
     written(small_disk / "log").close()
     before = files(small_disk / "log")
     subprocess.run(["mount", "-o", "remount,ro", str(small_disk)], check=True)
@@ -427,7 +426,8 @@ def test_a_disk_that_is_read_only_is_refused_when_the_store_is_opened(small_disk
     assert files(small_disk / "log") == before
 
 
-def test_a_disk_that_becomes_read_only_fails_the_write_and_nothing_else(
+@pytest.mark.linux
+def test_disk_that_becomes_read_only_fails_the_write_and_loses_nothing_earlier(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage = written(tmp_path / "log")
@@ -439,7 +439,7 @@ def test_a_disk_that_becomes_read_only_fails_the_write_and_nothing_else(
     with pytest.raises(StorageFailed, match=r"writing failed.*Read-only.*writable"):
         storage.write(Ballot(9), [])
     monkeypatch.undo()
-    with pytest.raises(StorageFailed, match="takes no writes any more"):
+    with pytest.raises(StorageFailed, match="accepts no more writes"):
         storage.write(Ballot(9), [])
     assert len(entry_ids(storage.read(1, 20, UNLIMITED))) == 20
     storage.close()
@@ -447,7 +447,7 @@ def test_a_disk_that_becomes_read_only_fails_the_write_and_nothing_else(
     storage.close()
 
 
-def test_a_read_that_a_cut_overtakes_gives_what_is_left(tmp_path: Path) -> None:
+def test_read_during_a_compaction_returns_the_remaining_entries(tmp_path: Path) -> None:
     storage = written(tmp_path / "log", 60)
     load = storage._load_sealed
     storage._loaded.clear()
@@ -463,8 +463,9 @@ def test_a_read_that_a_cut_overtakes_gives_what_is_left(tmp_path: Path) -> None:
     storage.close()
 
 
-def test_a_state_that_is_larger_than_a_segment_is_not_written_again_with_each_write(tmp_path: Path) -> None:
-    """The sessions of a snapshot may be: a segment is full when so much has come after the state at its head."""
+def test_state_larger_than_a_segment_is_not_rewritten_by_each_write(tmp_path: Path) -> None:
+    """The session table of a snapshot can make the state that large. A segment counts as full by what follows its first
+    state."""
     path = tmp_path / "log"
     storage = FileStorage(path, segment_bytes=20_000)
     storage.open()

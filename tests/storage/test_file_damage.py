@@ -1,4 +1,4 @@
-"""Bytes that changed on the disk of a FileStorage: what comes back is what was written, or an error that says where."""
+"""Damaged bytes in a FileStorage: it returns what was written, or an error that names the place."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Content = tuple[StoredState, list[Entry]]
 
 
 def content_of(path: Path) -> Content:
-    """All that a store tells, once it has been opened."""
+    """Return all that an opened store returns."""
     storage = FileStorage(path)
     state = storage.open()
     try:
@@ -32,7 +32,7 @@ def content_of(path: Path) -> Content:
 
 @pytest.fixture(scope="module")
 def closed_store(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Content]:
-    """A store that was closed, and what it holds: in several segments, the last one with several steps."""
+    """A closed store and its contents: several segments, the last one with several steps."""
     path = tmp_path_factory.mktemp("closed") / "log"
     storage = FileStorage(path, segment_bytes=12_000)
     storage.open()
@@ -44,14 +44,14 @@ def closed_store(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Conten
 
 @pytest.fixture(scope="module")
 def crashed_store(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Content, Content, int]:
-    """A store that was not closed, what it holds, what it held one step before, and where the last step begins."""
+    """A store that was not closed, its contents, those one step earlier, and the offset of the last step."""
     path = tmp_path_factory.mktemp("crashed") / "log"
     storage = FileStorage(path)
     storage.open()
     fill(storage, random.Random(2), steps=120, kept_entries=60)
     shutil.copytree(path, path.with_name("before"))
-    state, offset = storage._usable(), storage._offset
-    # A vote and a command without zeros, so that each sector ends with another byte.
+    state, offset = storage._writable_state(), storage._offset
+    # A vote and a command without zero bytes, so that no sector ends with one.
     storage.write(Ballot(state.ballot.term + 7, "n3"), [commands(9, state.last_entry.index + 1, 10**3 - 1, 1100)])
     shutil.copytree(path, path.with_name("crash"))
     storage.close()
@@ -78,7 +78,7 @@ def used_bytes(path: Path) -> int:
 
 @pytest.mark.parametrize("bits", ["one bit", "one byte", "eight bytes"])
 @pytest.mark.slow
-def test_a_change_anywhere_is_refused_with_file_and_offset_or_without_effect(
+def test_changed_byte_is_reported_with_its_place_or_has_no_effect(
     closed_store: tuple[Path, Content], tmp_path: Path, bits: str
 ) -> None:
     path, expected = closed_store
@@ -110,7 +110,7 @@ def test_a_change_anywhere_is_refused_with_file_and_offset_or_without_effect(
 
 
 @pytest.mark.slow
-def test_each_byte_of_a_header_is_refused_or_without_effect(closed_store: tuple[Path, Content], tmp_path: Path) -> None:
+def test_changed_header_byte_is_rejected_or_has_no_effect(closed_store: tuple[Path, Content], tmp_path: Path) -> None:
     path, expected = closed_store
     rng = random.Random(64)
     for segment in (sorted(path.glob("*.log"))[0], sorted(path.glob("*.log"))[-1]):
@@ -130,7 +130,7 @@ def test_each_byte_of_a_header_is_refused_or_without_effect(closed_store: tuple[
 @pytest.mark.parametrize(
     "what", ["the vote", "the identity", "the catalogue", "a configuration", "an entry", "the place of a step"]
 )
-def test_a_bit_in_what_a_node_must_not_forget_is_found_when_the_store_is_opened(
+def test_flipped_bit_in_essential_state_is_detected_at_open(
     tmp_path: Path, what: str, closed_store: tuple[Path, Content]
 ) -> None:
     path = tmp_path / "log"
@@ -157,8 +157,8 @@ def test_a_bit_in_what_a_node_must_not_forget_is_found_when_the_store_is_opened(
         storage.open()
 
 
-def test_a_step_in_the_place_of_another_is_refused(closed_store: tuple[Path, Content], tmp_path: Path) -> None:
-    """Both are whole: a disk that wrote a block to a wrong place, or lost the write of a block."""
+def test_misplaced_step_is_rejected(closed_store: tuple[Path, Content], tmp_path: Path) -> None:
+    """Both steps are valid: the disk wrote a block to the wrong place, or lost a write."""
     path, _ = closed_store
     segments = sorted(path.glob("*.log"))
     window = Window(open_segment(str(path), int(segments[-2].stem)))
@@ -181,8 +181,8 @@ def test_a_step_in_the_place_of_another_is_refused(closed_store: tuple[Path, Con
             content_of(copy)
 
 
-def test_a_segment_of_an_earlier_time_is_refused(closed_store: tuple[Path, Content], tmp_path: Path) -> None:
-    """The file of a backup, put back among newer ones."""
+def test_segment_restored_from_a_backup_is_rejected(closed_store: tuple[Path, Content], tmp_path: Path) -> None:
+    """A file from a backup among newer ones."""
     path, _ = closed_store
     shutil.copytree(path, tmp_path / "copy")
     segments = sorted((tmp_path / "copy").glob("*.log"))
@@ -196,7 +196,7 @@ def test_a_segment_of_an_earlier_time_is_refused(closed_store: tuple[Path, Conte
 
 
 @pytest.mark.slow
-def test_a_change_in_the_last_step_after_a_crash_is_told_from_a_torn_write(
+def test_damaged_last_step_is_distinguished_from_a_torn_write(
     crashed_store: tuple[Path, Content, Content, int], tmp_path: Path
 ) -> None:
     path, newest, before, start = crashed_store

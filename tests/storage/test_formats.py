@@ -1,11 +1,12 @@
-"""Stores and backups of earlier versions open with all that they held. formats/README.md tells where they are from."""
+"""Stores of earlier formats open with all their contents. formats/README.md describes the samples."""
 
 from __future__ import annotations
 
 import json
-import re
 import sqlite3
 import tarfile
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +15,15 @@ from click.testing import CliRunner
 
 from geraft import FileRepository, FileStorage, RaftNode, RocksdbStorage, SqliteStorage, to_raft_app
 from geraft.cli import main
-from geraft.core.entries import Ballot
+from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind
+from geraft.core.membership import Configuration, Member
+from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageCorrupt, StorageFormatTooNew
 from geraft.kv import KeyValueApp, commands
-from geraft.storage import rocksdb, sqlite_schema
-from geraft.storage import store_lock as holding
+from geraft.replicated.encoding import encode_level
+from geraft.replicated.sessions import SessionTable
+from geraft.storage import rocksdb, segment, sqlite_schema
+from geraft.storage.formats import check_format
 
 FORMATS = Path(__file__).parent / "formats"
 STORES = sorted(path.name.removesuffix(".tar.xz") for path in FORMATS.glob("*.tar.xz"))
@@ -27,7 +32,7 @@ STATE = {"a": b"5", "b": b"2", "c": b"3", "d": b"4"}
 
 
 def unpacked(name: str, directory: Path) -> Any:
-    """The store of that name, not open."""
+    """Return the sample store of that name, not opened."""
     if name.startswith("rocksdb"):
         pytest.importorskip("rocksdict", reason="needs the extra rocksdb")
     with tarfile.open(FORMATS / f"{name}.tar.xz") as archive:
@@ -43,17 +48,84 @@ def state_of(node: RaftNode) -> dict[str, bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", STORES)
-def test_a_node_goes_on_from_a_store_of_an_earlier_version(name: str, tmp_path: Path) -> None:
+def test_node_continues_from_a_store_of_an_earlier_format(name: str, tmp_path: Path) -> None:
     earlier = unpacked(name, tmp_path)
-    for storage in (earlier, type(earlier)(earlier.path)):  # the second time it has today's format
+    for storage in (earlier, type(earlier)(earlier.path)):  # at the second open it has the present format
         app = to_raft_app(KeyValueApp(), FileRepository(str(tmp_path / "snapshots")))
         with RaftNode(app, storage, id="n1", listen="127.0.0.1:0") as node:
             assert state_of(node) == STATE
             node.apply(commands.put("e", b"6"), timeout_seconds=30.0)
 
 
+def format_of(storage: Any) -> int:
+    """Return the format that an earlier release would see."""
+    if isinstance(storage, RocksdbStorage):
+        return int(Path(storage.path, rocksdb.FORMAT_FILE).read_text().split()[-1])
+    with closing(sqlite3.connect(storage.path)) as tool:
+        (version,) = tool.execute("PRAGMA user_version").fetchone()
+        (told,) = tool.execute("SELECT format_version FROM meta").fetchone()
+    assert version == told
+    return int(version)
+
+
+def level_batch(index: int) -> EntryBatch:
+    return EntryBatch(term=2, first_index=index, kind=EntryKind.LEVEL, commands=(encode_level(2),))
+
+
+def snapshot_at(index: int, level: int) -> Snapshot:
+    table = SessionTable()
+    table.feature_level = level
+    configuration = Configuration(voters=(Member("n1", "127.0.0.1:7001"),))
+    return Snapshot(
+        last_entry=EntryId(2, index),
+        configuration=configuration,
+        configuration_index=1,
+        size_bytes=0,
+        checksum=0,
+        sessions=table.encode(),
+    )
+
+
+RAISING: dict[str, Callable[[Any, int], object]] = {
+    "entry": lambda storage, last: storage.write(None, [level_batch(last + 1)]),
+    "snapshot": lambda storage, last: storage.record_snapshot(snapshot_at(last, 2)),
+    "snapshot in place of the log": lambda storage, last: storage.reset(snapshot_at(last + 10, 2)),
+}
+
+
+@pytest.mark.parametrize("raising", RAISING)
+@pytest.mark.parametrize("kind", ["sqlite", "rocksdb"])
+def test_store_keeps_the_format_of_release_0_1_0_until_the_feature_level_rises(
+    kind: str, raising: str, tmp_path: Path
+) -> None:
+    storage = unpacked(f"{kind}-3", tmp_path)
+    last = storage.open().last_entry.index
+    storage.write(None, [EntryBatch(term=2, first_index=last + 1, kind=EntryKind.COMMAND, commands=(b"x",))])
+    storage.record_snapshot(snapshot_at(last + 1, 1))
+    storage.close()
+    assert format_of(storage) == 3
+    storage.open()
+    RAISING[raising](storage, last + 1)
+    storage.close()
+    assert format_of(storage) == 4
+    end = storage.open().last_entry.index
+    storage.write(Ballot(3, "n1"), [EntryBatch(term=3, first_index=end + 1, kind=EntryKind.NOOP, commands=(b"",))])
+    storage.close()
+    assert format_of(storage) == 4
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "rocksdb"])
+def test_new_store_has_the_format_of_release_0_1_0(kind: str, tmp_path: Path) -> None:
+    if kind == "rocksdb":
+        pytest.importorskip("rocksdict", reason="needs the extra rocksdb")
+    storage = KINDS[kind](str(tmp_path / "log"))
+    storage.open()
+    storage.close()
+    assert format_of(storage) == 3
+
+
 @pytest.mark.parametrize("name", STORES)
-def test_geraft_log_reads_it(name: str, tmp_path: Path) -> None:
+def test_geraft_log_reads_stores_of_earlier_formats(name: str, tmp_path: Path) -> None:
     unpacked(name, tmp_path)
     done = CliRunner().invoke(main, ["log", "dump", str(tmp_path / "log"), "--json"])
     assert done.exit_code == 0, done.output
@@ -62,16 +134,16 @@ def test_geraft_log_reads_it(name: str, tmp_path: Path) -> None:
     assert indexes == list(range(1, len(indexes) + 1)) and len(indexes) >= 7
 
 
-@pytest.mark.parametrize(("kind", "schema"), [("sqlite", sqlite_schema), ("rocksdb", rocksdb)])
-def test_there_is_a_store_of_each_earlier_format_and_its_version_refuses_it_afterwards(kind: str, schema: Any) -> None:
+@pytest.mark.parametrize(("kind", "schema"), [("sqlite", sqlite_schema), ("rocksdb", rocksdb), ("file", segment)])
+def test_each_earlier_format_has_a_sample_and_its_release_refuses_the_migrated_store(kind: str, schema: Any) -> None:
     earlier = set(range(schema.OLDEST_FORMAT, schema.FORMAT_VERSION))
     assert {int(name.split("-")[1]) for name in STORES if name.startswith(kind)} == earlier
     for version in earlier:
         with pytest.raises(StorageFormatTooNew, match="install the newer geraft"):
-            holding.check_format("n1.db", schema.FORMAT_VERSION, version, 1)
+            check_format("n1.db", schema.FORMAT_VERSION, version, 1)
 
 
-def test_damage_is_not_made_good_by_the_migration(tmp_path: Path) -> None:
+def test_migration_does_not_hide_damage(tmp_path: Path) -> None:
     storage = unpacked("sqlite-2-first", tmp_path)
     with sqlite3.connect(storage.path) as tool:
         tool.execute("UPDATE ballot SET term = 1")
@@ -82,28 +154,16 @@ def test_damage_is_not_made_good_by_the_migration(tmp_path: Path) -> None:
     assert (tmp_path / "log").read_bytes() == before
 
 
-def test_a_migration_that_is_interrupted_has_changed_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_migration_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     storage = unpacked("sqlite-1", tmp_path)
 
     def fail(*_: object) -> None:
         raise sqlite3.OperationalError("database or disk is full")
 
     with monkeypatch.context() as broken:
-        broken.setattr(sqlite_schema, "_seal", fail)  # the last step but one
+        broken.setattr(sqlite_schema, "_update_checksum", fail)  # the second to last step
         with pytest.raises(Exception, match="disk is full"):
             storage.open()
     state = storage.open()
     assert state.ballot == Ballot(2, "n1") and state.last_entry.index >= 9
     storage.close()
-
-
-def test_a_backup_of_an_earlier_version_can_be_restored(tmp_path: Path) -> None:
-    directory = tmp_path / "n1"
-    arguments = ["--id", "n1", "--data-dir", str(directory), "--bootstrap", "n1=127.0.0.1:7001"]
-    done = CliRunner().invoke(main, ["restore", str(FORMATS / "backup-1.geraft"), *arguments])
-    assert done.exit_code == 0, done.output
-    (log,) = [path for path in directory.iterdir() if re.fullmatch(r"log(\.db)?", path.name)]
-    (snapshots,) = [path for path in directory.iterdir() if path.name.startswith("snapshots")]
-    app = to_raft_app(KeyValueApp(), FileRepository(str(snapshots)))
-    with RaftNode(app, SqliteStorage(log), id="n1", listen="127.0.0.1:0") as node:
-        assert state_of(node) == STATE

@@ -1,8 +1,8 @@
-"""The power fails at each point of a run: what was acknowledged is there, and nothing else is.
+"""A power failure at every point of a run: a reopened store holds exactly the acknowledged writes.
 
-FileStorage is put through geraft.testing.power_loss, and so are FileStorages that break one of their rules: each must
-be found. What SQLite writes can't be recorded from Python; so its files are copied after each call, and between two
-copies the newer bytes are there in part.
+geraft.testing.power_loss tests FileStorage, and also versions of it that break one rule each: it must detect all of
+them. Python can't record the writes of SQLite. So its files are copied after each call, and states between two copies
+are made up from parts of the newer bytes.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import pytest
 from storage_crash_writer import plan
 
 from geraft import files
+from geraft.common.platform import path_of
 from geraft.errors import StorageCorrupt
 from geraft.simple import FileRepository
 from geraft.storage import FileStorage, MemoryStorage, RaftStorage, SqliteStorage
@@ -48,7 +49,7 @@ def files_of(segment_bytes: int) -> Callable[[Path], RaftStorage]:
 
 @pytest.fixture
 def fast_path(tmp_path: Path) -> Iterator[Path]:
-    """A directory in memory if there is such a file system: thousands of disks are made and looked at."""
+    """Return a directory in memory if there is such a file system, because thousands of disks are made."""
     memory = Path("/dev/shm")
     if not memory.is_dir() or not os.access(memory, os.W_OK):
         yield tmp_path
@@ -63,7 +64,7 @@ def fast_path(tmp_path: Path) -> Iterator[Path]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "count", "segment_bytes"), [(1, 18, 4096), (2, 14, 1024), (3, 18, 200_000)])
-def test_a_file_store_survives(fast_path: Path, seed: int, count: int, segment_bytes: int) -> None:
+def test_file_store_survives_a_power_failure(fast_path: Path, seed: int, count: int, segment_bytes: int) -> None:
     survived = assert_survives_power_loss(
         files_of(segment_bytes),
         fast_path,
@@ -79,7 +80,7 @@ def test_a_file_store_survives(fast_path: Path, seed: int, count: int, segment_b
 
 
 @pytest.mark.slow
-def test_a_file_store_survives_another_loss_while_it_is_opened(fast_path: Path) -> None:
+def test_file_store_survives_a_second_power_failure_during_open(fast_path: Path) -> None:
     survived = assert_survives_power_loss(
         files_of(1024), fast_path, calls_of(4, 4), random_disks=1, second_losses=1.0, kills=0
     )
@@ -88,43 +89,83 @@ def test_a_file_store_survives_another_loss_while_it_is_opened(fast_path: Path) 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(10, 16))
-def test_a_file_store_survives_long_runs(fast_path: Path, seed: int) -> None:
+def test_file_store_survives_power_failures_in_long_runs(fast_path: Path, seed: int) -> None:
     segment_bytes = random.Random(seed).choice((1024, 3000, 20_000))
     assert_survives_power_loss(
         files_of(segment_bytes), fast_path, calls_of(seed, 80), seed=seed, second_losses=0.003, kills=0.2
     )
 
 
+def versions_in(directory: Path) -> list[int]:
+    """Return the format of each segment, in order, from its header."""
+    return [int.from_bytes(path.read_bytes()[8:12], "little") for path in sorted(directory.glob("log/*.log"))]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 6])
+def test_migration_of_a_file_store_survives_a_power_failure(
+    fast_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """At each point the store has the format of the earlier release or the present one, with the same contents."""
+    make, model = files_of(2048), MemoryStorage()
+    model.open()
+    with monkeypatch.context() as earlier:
+        for module in (segment_format, file_store):
+            earlier.setattr(module, "FORMAT_VERSION", 1)
+        storage = make(fast_path / "earlier")
+        storage.open()
+        for call in calls_of(seed, 40):
+            call(model)
+            call(storage)
+        shutil.copytree(fast_path / "earlier", fast_path / "run")  # as a killed process leaves it
+        storage.close()
+    assert set(versions_in(fast_path / "run")) == {1}
+    model.close()
+    content = content_of(model)
+
+    with PowerLoss(fast_path / "run") as power:
+        storage = make(fast_path / "run")
+        storage.open()
+        power.mark()
+        storage.close()
+    newest = set()
+    for number, disk in enumerate(power.recording.disks(random.Random(seed), random_disks=8)):
+        place = fast_path / str(number)
+        disk.write_to(place)
+        newest.add((disk.marks > 0, versions_in(place)[-1]))
+        storage = make(place)
+        assert content_of(storage) == content, f"the power failed after {disk.point} changes; on the disk: {disk.what}"
+        storage.close()
+        assert versions_in(place)[-1] == 2
+    assert newest == {(False, 1), (False, 2), (True, 2)}
+
+
 def without_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(segment_format.Segment, "sync", lambda segment: None)
 
 
-class OsWithout:
-    """The module os, but for syncs of what `skipped` says yes to."""
+def sync_except(skipped: Callable[[Path], bool]) -> Callable[[int], None]:
+    """Syncs files as geraft.files does, except those selected by `skipped`."""
 
-    def __init__(self, skipped: Callable[[Path], bool]) -> None:
-        self._skipped = skipped
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(os, name)
-
-    def fsync(self, descriptor: int) -> None:
-        if not self._skipped(Path(os.readlink(f"/proc/self/fd/{descriptor}"))):
+    def sync_file(descriptor: int) -> None:
+        if not skipped(Path(path_of(descriptor))):
             os.fsync(descriptor)
+
+    return sync_file
 
 
 def without_sync_of_names(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(files, "os", OsWithout(Path.is_dir))
+    monkeypatch.setattr(files, "sync_file", sync_except(Path.is_dir))
 
 
 def without_sync_of_a_new_segment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It gets its name before the disk has what is in it."""
-    monkeypatch.setattr(files, "os", OsWithout(Path.is_file))
+    """The segment is renamed before its contents are on the disk."""
+    monkeypatch.setattr(files, "sync_file", sync_except(Path.is_file))
 
 
 def without_cutting_off_what_is_torn(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(segment_format.Segment, "cut_off", lambda segment, end: None)
-    monkeypatch.setattr(segment_format, "AHEAD_BYTES", 0)  # zeros written ahead would cover it
+    monkeypatch.setattr(segment_format, "AHEAD_BYTES", 0)  # zeros written ahead would hide the missing sync
 
 
 def without_checksum_of_batches(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -147,7 +188,7 @@ def with_deleting_before_the_step(monkeypatch: pytest.MonkeyPatch) -> None:
     append = FileStorage._append
 
     def append_later(storage: FileStorage, step: object, batches: object, after: object) -> None:
-        view = storage._viewed()
+        view = storage._current_view()
         base = getattr(after, "base")  # noqa: B009
         storage._remove({part.sequence for part in view.parts[:-1] if part.last_index <= base.index})
         append(storage, step, batches, after)  # type: ignore[arg-type]
@@ -168,7 +209,7 @@ def with_deleting_before_the_step(monkeypatch: pytest.MonkeyPatch) -> None:
         (with_deleting_before_the_step, 60),
     ],
 )
-def test_a_file_store_that_breaks_a_rule_is_found(
+def test_power_failures_reveal_a_file_store_that_breaks_a_rule(
     fast_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     mutation: Callable[[pytest.MonkeyPatch], None],
@@ -185,7 +226,7 @@ def test_a_file_store_that_breaks_a_rule_is_found(
 
 
 def save_and_lose_power(directory: Path) -> None:
-    """A repository is made below two directories that are missing, and saves twice; whatever returned must be there."""
+    """Create a repository below two missing directories and save twice. Saved snapshots must survive."""
     (directory / "run").mkdir()
     with PowerLoss(directory / "run") as power:
         repository = FileRepository(directory / "run" / "data" / "snapshots")
@@ -202,20 +243,20 @@ def save_and_lose_power(directory: Path) -> None:
             assert b"".join(repository.open(index)) == b"%d" % index * 600 + b"end", where
 
 
-def test_a_saved_snapshot_survives(fast_path: Path) -> None:
+def test_saved_snapshot_survives_a_power_failure(fast_path: Path) -> None:
     save_and_lose_power(fast_path)
 
 
 @pytest.mark.parametrize("skipped", ["snapshot-00000000000000000002.temporary", "snapshots", "data", "run"])
-def test_a_saved_snapshot_needs_the_sync_of_its_file_and_of_each_new_directory(
+def test_saved_snapshot_depends_on_the_sync_of_its_file_and_directories(
     fast_path: Path, monkeypatch: pytest.MonkeyPatch, skipped: str
 ) -> None:
-    monkeypatch.setattr(files, "os", OsWithout(lambda path: path.name == skipped))
+    monkeypatch.setattr(files, "sync_file", sync_except(lambda path: path.name == skipped))
     with pytest.raises((AssertionError, StorageCorrupt)):
         save_and_lose_power(fast_path)
 
 
-# What is recorded ---------------------------------------------------------------------------------------------------
+# Recording ----------------------------------------------------------------------------------------------------------
 
 
 def disks_of(
@@ -229,7 +270,8 @@ def disks_of(
     ]
 
 
-def test_what_was_synced_stays_and_the_rest_may_go(tmp_path: Path) -> None:
+@pytest.mark.linux
+def test_synced_bytes_survive_and_others_may_be_lost(tmp_path: Path) -> None:
     (tmp_path / "old").write_bytes(b"old")
 
     def run(power: PowerLoss) -> None:
@@ -252,7 +294,7 @@ def test_what_was_synced_stays_and_the_rest_may_go(tmp_path: Path) -> None:
     assert len(contents) > 4, "torn anywhere"
 
 
-def test_later_writes_may_be_there_without_earlier_ones_and_sectors_without_others(tmp_path: Path) -> None:
+def test_later_writes_and_single_sectors_may_survive_alone(tmp_path: Path) -> None:
     def run(power: PowerLoss) -> None:
         descriptor = os.open(tmp_path / "file", os.O_RDWR | os.O_CREAT)
         directory = os.open(tmp_path, os.O_RDONLY)
@@ -269,7 +311,7 @@ def test_later_writes_may_be_there_without_earlier_ones_and_sectors_without_othe
     assert {len(content) for content in contents} > {0, 4096}
 
 
-def test_marks_tell_what_had_been_acknowledged(tmp_path: Path) -> None:
+def test_marks_show_the_acknowledged_writes(tmp_path: Path) -> None:
     with PowerLoss(tmp_path) as power:
         descriptor = os.open(tmp_path / "file", os.O_RDWR | os.O_CREAT)
         power.mark()
@@ -285,7 +327,7 @@ def test_marks_tell_what_had_been_acknowledged(tmp_path: Path) -> None:
     ]
 
 
-def test_what_is_not_seen_is_told(tmp_path: Path) -> None:
+def test_unrecorded_file_operations_are_reported(tmp_path: Path) -> None:
     with PowerLoss(tmp_path), pytest.raises(NotRecorded, match=r"open\(\)"):
         (tmp_path / "file").write_text("x")
     with pytest.raises(NotRecorded, match="file was changed in a way"), PowerLoss(tmp_path):
@@ -303,7 +345,7 @@ def test_what_is_not_seen_is_told(tmp_path: Path) -> None:
 
 
 def snapshots_of(path: Path, calls: list[Call]) -> list[tuple[bytes, bytes, Content]]:
-    """The file and its WAL after each call, which synced them, and what the store held then."""
+    """The file and its WAL after each call that synced them, and the contents of the store."""
     found = []
     model = MemoryStorage()
     storage = SqliteStorage(path)
@@ -319,9 +361,9 @@ def snapshots_of(path: Path, calls: list[Call]) -> list[tuple[bytes, bytes, Cont
 
 
 def torn(before: bytes, after: bytes, rng: random.Random) -> Iterator[bytes]:
-    """The bytes before, with a part of what the bytes after have anew: cut at frames and within, sectors in any order.
+    """Yield states between two copies: parts of the newer bytes, cut at and within frames, with sectors in any order.
 
-    SQLite syncs the header of a WAL, a part of one sector, before it writes frames behind it.
+    SQLite syncs the header of a WAL, which fits into one sector, before it writes frames behind it.
     """
     if before[:32] != after[:32]:
         yield before
@@ -329,7 +371,7 @@ def torn(before: bytes, after: bytes, rng: random.Random) -> Iterator[bytes]:
     start = next((at for at, pair in enumerate(zip(before, after, strict=False)) if pair[0] != pair[1]), len(before))
     for end in range(32 + FRAME_BYTES, len(after) + 1, FRAME_BYTES):
         is_commit = after[end - FRAME_BYTES + 4 : end - FRAME_BYTES + 8] != bytes(4)
-        if end > start and is_commit:  # a transaction ends, and is synced before the next one
+        if end > start and is_commit:  # the end of a transaction, which is synced before the next one
             yield from torn_between(before, after, start, end, rng)
             start = end
             before = after[:end] + before[end:]
@@ -341,24 +383,25 @@ def torn_between(before: bytes, after: bytes, start: int, end: int, rng: random.
     cuts = {start, end, *borders[:6], *(at + 24 for at in borders[:3] if at < end)}
     cuts |= {rng.randrange(start, end + 1) for _ in range(3)}
     for cut in sorted(cuts):
-        yield after[:cut] + before[cut:]  # lost from there on
-        yield after[:cut] + old[cut:] + before[end:]  # of the new size, but with nothing in it
+        yield after[:cut] + before[cut:]  # lost from here on
+        yield after[:cut] + old[cut:] + before[end:]  # of the new size, without contents
     first = start // 512 * 512
     for _ in range(4):
         pieces = (rng.choice((old, after))[at : min(at + 512, end)] for at in range(first, end, 512))
         yield b"".join([after[:first], *pieces, before[end:]])
 
 
+@pytest.mark.essential
 @pytest.mark.slow
-def test_a_sqlite_store_survives(fast_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sqlite_store_survives_a_power_failure(fast_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite_store, "WAL_BYTES_MAX", 40_000)
     (fast_path / "run").mkdir()
     calls = calls_of(5, 16)
     snapshots = snapshots_of(fast_path / "run" / "n1.db", calls)
     rng = random.Random(5)
     count = under_way = moves = 0
-    monkeypatch.setattr(os, "fsync", os.fstat)  # nothing is really at stake
-    whole: dict[tuple[bytes, bytes], Content] = {}  # the same bytes hold the same, and need not be opened twice
+    monkeypatch.setattr(os, "fsync", os.fstat)  # makes the test faster; no real power failure follows
+    whole: dict[tuple[bytes, bytes], Content] = {}  # equal files have equal contents, and are opened once
 
     def check(file: bytes, wal: bytes, allowed: list[Content], what: str) -> Content:
         known = whole.get((file, wal))
@@ -381,7 +424,7 @@ def test_a_sqlite_store_survives(fast_path: Path, monkeypatch: pytest.MonkeyPatc
             under_way += check(before[0], wal, [before[2], after[2]], what) == after[2]
             count += 1
         if before[0] != after[0]:
-            # The WAL was moved into the file, after it had been synced: the call was as good as acknowledged.
+            # The WAL was moved into the file after its sync, so the call counts as acknowledged.
             moves += 1
             pages = range(0, len(after[0]), sqlite_store.PAGE_BYTES)
             old = before[0].ljust(len(after[0]), b"\0")
@@ -395,7 +438,7 @@ def test_a_sqlite_store_survives(fast_path: Path, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.slow
-def test_a_sqlite_store_writes_again_and_syncs_what_a_killed_process_left_before_it_believes_it(
+def test_sqlite_store_rewrites_and_syncs_the_wal_of_a_killed_process_at_open(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage = SqliteStorage(tmp_path / "n1.db")
@@ -426,7 +469,7 @@ def test_a_sqlite_store_writes_again_and_syncs_what_a_killed_process_left_before
     monkeypatch.setattr(os, "fsync", sync)
     storage = SqliteStorage(tmp_path / "copy" / "n1.db")
     assert storage.open().identity == IDENTITY
-    # After a sync that failed, the system takes for synced what the disk never got, unless it is written once more.
+    # After a failed sync the system marks pages as clean that never reached the disk. Only another write saves them.
     assert written == left
     assert (str(wal), len(left)) in synced
     storage.close()

@@ -1,4 +1,4 @@
-"""A store of a cluster that lost its quorum becomes the beginning of a new one."""
+"""A store of a cluster without a quorum becomes the start of a new cluster."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ def storage(request: pytest.FixtureRequest, tmp_path: Path) -> RaftStorage:
     return storage
 
 
-def test_looking_changes_nothing(storage: RaftStorage) -> None:
+def test_reading_a_store_for_recovery_changes_nothing(storage: RaftStorage) -> None:
     for _ in range(2):
         holding = inspect(storage)
         assert (holding.identity, holding.term, holding.last_entry) == (OLD, 5, EntryId(4, 3))
         assert (holding.configuration, holding.configuration_index) == (MEMBERS, 1)
 
 
-def test_it_goes_on_alone_under_a_new_cluster_id_in_a_new_term(storage: RaftStorage) -> None:
+def test_recovered_store_starts_a_new_cluster_alone_in_a_new_term(storage: RaftStorage) -> None:
     after = recover(storage)
     assert after.identity.cluster_id not in ("", "old")
     assert after.identity[1:] == OLD[1:], "the same node, the same store"
@@ -71,8 +71,8 @@ def test_it_goes_on_alone_under_a_new_cluster_id_in_a_new_term(storage: RaftStor
     assert recover(storage).identity.cluster_id != after.identity.cluster_id
 
 
-def test_a_cluster_without_any_term_left_begins_anew_with_a_low_one(storage: RaftStorage) -> None:
-    """As one whose members believed whoever spoke of the last term that there is."""
+def test_recovery_from_the_last_term_begins_with_a_low_term(storage: RaftStorage) -> None:
+    """The members accepted the highest possible term from a faulty server."""
     storage.open()
     storage.write(Ballot(INDEX_MAX, "n2"), [])
     storage.close()
@@ -82,8 +82,8 @@ def test_a_cluster_without_any_term_left_begins_anew_with_a_low_one(storage: Raf
 
 
 @pytest.mark.parametrize("has_snapshots", [False, True])
-def test_entries_of_a_term_that_no_cluster_reaches_get_another(storage: RaftStorage, has_snapshots: bool) -> None:
-    """Somebody was elected in the last term there is, and took writes."""
+def test_recovery_replaces_unreachable_terms_of_entries(storage: RaftStorage, has_snapshots: bool) -> None:
+    """A leader was elected in the highest possible term and accepted writes."""
     storage.open()
     storage.write(Ballot(INDEX_MAX, "n1"), [entry(INDEX_MAX, 4), entry(INDEX_MAX, 5)])
     if has_snapshots:
@@ -105,7 +105,7 @@ def test_entries_of_a_term_that_no_cluster_reaches_get_another(storage: RaftStor
     storage.close()
 
 
-def test_a_log_that_begins_in_such_a_term_can_not_go_on(storage: RaftStorage) -> None:
+def test_recovery_rejects_a_log_that_begins_in_an_unreachable_term(storage: RaftStorage) -> None:
     storage.open()
     storage.write(None, [entry(INDEX_MAX, 4), entry(INDEX_MAX, 5)])
     storage.record_snapshot(snapshot(EntryId(INDEX_MAX, 4)))
@@ -124,14 +124,14 @@ def parts(batch: EntryBatch) -> list[EntryBatch]:
     return [batch.slice(index, index) for index in range(batch.first_index, batch.last_index + 1)]
 
 
-def test_it_may_go_on_with_others_that_start_anew(storage: RaftStorage) -> None:
+def test_recovered_cluster_may_have_further_new_members(storage: RaftStorage) -> None:
     after = recover(storage, voters={"n1": "127.0.0.1:9", "n4": "127.0.0.1:4"})
     assert after.configuration.voters == (Member("n1", "127.0.0.1:9", "s1"), Member("n4", "127.0.0.1:4"))
     with pytest.raises(ConfigError, match="must name the node of this store, 'n1'"):
         recover(storage, voters={"n4": "127.0.0.1:4"})
 
 
-def test_a_store_in_use_or_without_a_log_is_left_alone(storage: RaftStorage) -> None:
+def test_recovery_rejects_a_store_in_use_or_without_a_log(storage: RaftStorage) -> None:
     storage.open()
     with pytest.raises(StorageLocked):
         recover(storage)
@@ -141,7 +141,7 @@ def test_a_store_in_use_or_without_a_log_is_left_alone(storage: RaftStorage) -> 
     assert inspect(storage).identity == OLD
 
 
-def test_a_store_that_cannot_says_so() -> None:
+def test_recovery_names_a_store_that_does_not_support_it() -> None:
     class Other(MemoryStorage):
         recover = RaftStorage.recover
 
@@ -149,13 +149,13 @@ def test_a_store_that_cannot_says_so() -> None:
     other.open()
     other.initialise(OLD, [entry(1, 1, MEMBERS)])
     other.close()
-    with pytest.raises(Exception, match="Other can't be given another identity"):
+    with pytest.raises(Exception, match="Other can't take another identity"):
         recover(other)
     assert inspect(other).identity == OLD
 
 
 class Tally(SimpleRaftApp):
-    """Keeps every command that it was given, and answers with it."""
+    """Keeps every command that it applied, and returns all of them as the reply."""
 
     def __init__(self) -> None:
         self.given: list[bytes] = []
@@ -179,7 +179,7 @@ def running(path: Path, bootstrap: dict[str, str] | None = None) -> RaftNode:
     return RaftNode(app, SqliteStorage(path), id="n1", listen="127.0.0.1:0", bootstrap=bootstrap).start()
 
 
-def test_a_node_that_has_no_term_left_says_so_and_goes_on_after_a_recovery(tmp_path: Path) -> None:
+def test_node_without_terms_left_reports_it_and_works_after_a_recovery(tmp_path: Path) -> None:
     path = tmp_path / "log.db"
     with running(path, {"n1": "127.0.0.1:0"}) as node:
         node.apply(b"kept", 30)
@@ -196,14 +196,14 @@ def test_a_node_that_has_no_term_left_says_so_and_goes_on_after_a_recovery(tmp_p
 
 
 def told(node: RaftNode, session: int, number: int, command: bytes) -> bytes:
-    """Of one attempt to write, as a client makes it that knows the session from before."""
+    """Return the outcome of one write by a client that still uses its session of the old cluster."""
     name = SessionWrite(session, number, number)
     reply: bytes = node._send_of_session(CallKind.APPLY, command, name, monotonic() + 10)
     return reply
 
 
-def test_a_session_of_the_old_cluster_is_never_taken_for_one_of_the_new(tmp_path: Path) -> None:
-    """Lost indexes are given out again, and the writes of both sessions have the same numbers."""
+def test_session_of_the_old_cluster_is_invalid_after_a_recovery(tmp_path: Path) -> None:
+    """Lost indexes are used again, and the writes of both sessions have the same numbers."""
     node = running(tmp_path / "log.db", {"n1": "127.0.0.1:0"})
     node.apply(b"kept", 30)
     held = node.session()

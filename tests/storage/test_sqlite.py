@@ -1,8 +1,9 @@
-"""What SqliteStorage promises beyond the suite: who may open it, what it does when the disk does not do its part."""
+"""SqliteStorage beyond the common suite: SQL tools, the WAL, and errors of the disk."""
 
 from __future__ import annotations
 
 import _thread
+import runpy
 import shutil
 import sqlite3
 import tempfile
@@ -26,14 +27,14 @@ from geraft.errors import (
     StorageFormatTooNew,
     StorageLocked,
 )
-from geraft.storage import Identity, SqliteStorage
+from geraft.storage import Identity, SqliteStorage, sqlite_file
 from geraft.storage import sqlite as sqlite_store
 from geraft.testing.cluster import wait_until
 from geraft.testing.storage_suite import membership
 
 
 def written(path: Path, last_index: int = 20) -> SqliteStorage:
-    """An open store that holds entries 1 to last_index."""
+    """Return an open store with entries 1 to last_index."""
     storage = SqliteStorage(path)
     storage.open()
     storage.initialise(Identity("cluster", "n1", "store-1"), [membership(1, 1)])
@@ -45,10 +46,29 @@ def files(directory: Path) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for path in directory.iterdir() if path.is_file()}
 
 
-# The file -----------------------------------------------------------------------------------------------------------
+def test_store_loads_in_a_python_built_with_an_older_sqlite(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in (name for name in dir(sqlite3) if name in NEWER_CODES):
+        monkeypatch.delattr(sqlite3, name)
+    loaded = runpy.run_path(sqlite_store.__file__)
+    assert loaded["DAMAGE_ERRORS"] == sqlite_store.DAMAGE_ERRORS == {522, 8458}
 
 
-def test_any_sql_tool_can_look_at_the_log(tmp_path: Path) -> None:
+NEWER_CODES = {
+    "SQLITE_CANTOPEN_SYMLINK",
+    "SQLITE_CONSTRAINT_DATATYPE",
+    "SQLITE_CONSTRAINT_PINNED",
+    "SQLITE_CORRUPT_INDEX",
+    "SQLITE_IOERR_CORRUPTFS",
+    "SQLITE_IOERR_DATA",
+    "SQLITE_NOTICE_RBU",
+}
+"""Names that the module sqlite3 lacks if Python was built with SQLite 3.26."""
+
+
+# Files --------------------------------------------------------------------------------------------------------------
+
+
+def test_sql_tools_can_read_the_log(tmp_path: Path) -> None:
     storage = written(tmp_path / "n1.db", 20)
     storage.write(None, [commands(2, 15, 30), commands(2, 31, 31)])
     with sqlite3.connect(tmp_path / "n1.db") as tool:  # while the node is running
@@ -68,7 +88,7 @@ def test_any_sql_tool_can_look_at_the_log(tmp_path: Path) -> None:
     storage.close()
 
 
-def test_missing_directories_are_made_and_the_path_may_hold_any_character(tmp_path: Path) -> None:
+def test_missing_directories_are_created_and_any_path_works(tmp_path: Path) -> None:
     path = tmp_path / "a" / "b" / "what? #100% ü.db"
     storage = written(path)
     storage.close()
@@ -79,7 +99,7 @@ def test_missing_directories_are_made_and_the_path_may_hold_any_character(tmp_pa
 
 
 @pytest.mark.parametrize("path", ["", ":memory:"])
-def test_a_path_must_name_a_file(path: str) -> None:
+def test_path_must_name_a_file(path: str) -> None:
     with pytest.raises(ConfigError):
         SqliteStorage(path)
 
@@ -96,7 +116,7 @@ def test_synchronous_is_one_of_three(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_wal_is_moved_into_the_file_and_starts_over(tmp_path: Path) -> None:
+def test_checkpoint_moves_the_wal_into_the_file_and_restarts_it(tmp_path: Path) -> None:
     storage = written(tmp_path / "n1.db", 2)
     for index in range(3, 403):  # 40 MB
         storage.write(None, [commands(1, index, index, command_bytes=100_000)])
@@ -106,7 +126,7 @@ def test_the_wal_is_moved_into_the_file_and_starts_over(tmp_path: Path) -> None:
     assert not (tmp_path / "n1.db-wal").exists()
 
 
-def test_the_wal_is_longer_than_it_need_be_so_that_few_syncs_have_to_note_that_it_grows(tmp_path: Path) -> None:
+def test_wal_space_is_allocated_ahead_of_writes(tmp_path: Path) -> None:
     storage = written(tmp_path / "n1.db")
     wal = tmp_path / "n1.db-wal"
     sizes = []
@@ -121,7 +141,7 @@ def test_the_wal_is_longer_than_it_need_be_so_that_few_syncs_have_to_note_that_i
     storage.close()
 
 
-def test_the_wal_does_not_grow_with_each_life_of_a_process_that_is_killed_soon(tmp_path: Path) -> None:
+def test_wal_does_not_grow_with_each_restart_after_an_early_kill(tmp_path: Path) -> None:
     written(tmp_path / "n1.db").close()
     for life in range(2, 42):
         storage = SqliteStorage(tmp_path / "n1.db")
@@ -135,10 +155,8 @@ def test_the_wal_does_not_grow_with_each_life_of_a_process_that_is_killed_soon(t
     assert len(left["n1.db-wal"]) < sqlite_store.WAL_BYTES_MAX + sqlite_store.AHEAD_BYTES
 
 
-def test_a_wal_that_a_sql_tool_has_emptied_gets_no_room_before_it_has_a_header(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A crash just then would leave what looks like a damaged one."""
+def test_emptied_wal_gets_no_space_before_it_has_a_header(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A crash at that moment would leave a WAL that looks damaged."""
     storage = written(tmp_path / "n1.db")
     with sqlite3.connect(tmp_path / "n1.db") as tool:
         tool.execute("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -160,7 +178,7 @@ def test_a_wal_that_a_sql_tool_has_emptied_gets_no_room_before_it_has_a_header(
     crashed.close()
 
 
-def test_where_there_is_no_room_for_a_longer_wal_none_is_taken(small_disk: Path) -> None:
+def test_full_disk_prevents_only_the_allocation_of_wal_space(small_disk: Path) -> None:
     storage = written(small_disk / "n1.db")
     wal = small_disk / "n1.db-wal"
     free_bytes = shutil.disk_usage(small_disk).free
@@ -172,7 +190,7 @@ def test_where_there_is_no_room_for_a_longer_wal_none_is_taken(small_disk: Path)
     storage.close()
 
 
-def test_a_sql_tool_never_takes_the_wal_away_whatever_this_process_did_to_the_files(tmp_path: Path) -> None:
+def test_sql_tool_never_deletes_the_wal_of_an_open_store(tmp_path: Path) -> None:
     """The system drops SQLite's locks when the process closes any descriptor of the file."""
     storage = written(tmp_path / "n1.db", 20)
     copied = files(tmp_path)
@@ -188,11 +206,11 @@ def test_a_sql_tool_never_takes_the_wal_away_whatever_this_process_did_to_the_fi
     after.close()
 
 
-def test_opening_a_long_log_does_not_read_it(tmp_path: Path) -> None:
+def test_open_does_not_read_the_whole_log(tmp_path: Path) -> None:
     storage = written(tmp_path / "n1.db", 2)
     storage.write(None, [commands(1, index, index, command_bytes=100_000) for index in range(3, 203)])
     storage.close()
-    with open(tmp_path / "n1.db", "r+b") as file:  # the middle is damaged, and opening does not see it
+    with open(tmp_path / "n1.db", "r+b") as file:  # damages the middle of the log, which open does not read
         file.seek(10_000_000)
         file.write(b"damaged!")
     assert storage.open().last_entry == EntryId(1, 202)
@@ -202,7 +220,7 @@ def test_opening_a_long_log_does_not_read_it(tmp_path: Path) -> None:
     storage.close()
 
 
-# What is not ours, or not whole -------------------------------------------------------------------------------------
+# Foreign and incomplete stores --------------------------------------------------------------------------------------
 
 
 def make_text(path: Path) -> None:
@@ -272,7 +290,7 @@ def make_without_wal(path: Path) -> None:
         (make_directory, StorageFailed),
     ],
 )
-def test_what_is_no_whole_store_is_refused_by_name_and_left_as_it_is(
+def test_foreign_or_incomplete_store_is_rejected_and_unchanged(
     tmp_path: Path, make: object, error: type[StorageError]
 ) -> None:
     path = tmp_path / "n1.db"
@@ -289,7 +307,7 @@ def test_what_is_no_whole_store_is_refused_by_name_and_left_as_it_is(
         assert {name: after.get(name) for name in before} == before
 
 
-def test_a_crash_while_a_store_is_made_leaves_none(tmp_path: Path) -> None:
+def test_crash_during_creation_leaves_no_store(tmp_path: Path) -> None:
     (tmp_path / "n1.db.new").write_bytes(b"half a file")
     storage = SqliteStorage(tmp_path / "n1.db")
     assert storage.open().identity is None
@@ -298,7 +316,7 @@ def test_a_crash_while_a_store_is_made_leaves_none(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_native_threads_of_a_patched_process_read_and_write(tmp_path: Path) -> None:
+def test_native_threads_of_a_monkey_patched_process_read_and_write(tmp_path: Path) -> None:
     children.run(
         """
 from gevent import monkey; monkey.patch_all()
@@ -318,7 +336,7 @@ pool.apply(storage.close)
     )
 
 
-# When the disk does not do its part ---------------------------------------------------------------------------------
+# Errors of the disk -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -326,7 +344,7 @@ pool.apply(storage.close)
     [("writing", sqlite_store.WAL_BYTES_MAX), ("moving the WAL into the file", 100_000)],
 )
 @pytest.mark.slow
-def test_a_file_that_may_not_grow_fails_the_write_and_nothing_else(
+def test_file_size_limit_fails_the_write_and_loses_nothing_earlier(
     tmp_path: Path, what_fails: str, wal_bytes_max: int
 ) -> None:
     children.run(
@@ -357,7 +375,7 @@ storage.close()
 
 
 @pytest.mark.slow
-def test_a_full_disk_fails_the_write_and_nothing_else(small_disk: Path) -> None:
+def test_full_disk_fails_the_write_and_keeps_the_store(small_disk: Path) -> None:
     ballast = small_disk / "ballast"
     ballast.write_bytes(bytes(500_000))
     children.run(
@@ -379,7 +397,7 @@ storage.close()
     )
 
 
-def test_on_a_full_disk_no_store_is_made(small_disk: Path) -> None:
+def test_full_disk_prevents_a_new_store(small_disk: Path) -> None:
     ballast = small_disk / "ballast"
     ballast.write_bytes(bytes(1024 * 1024 - 8192))
     with pytest.raises(StorageFailed, match="free space"):
@@ -391,7 +409,7 @@ def test_on_a_full_disk_no_store_is_made(small_disk: Path) -> None:
 
 @pytest.fixture
 def public_directory() -> Iterator[Path]:
-    """A directory that users other than the one who runs the tests can reach."""
+    """A directory that is accessible to other users than the one who runs the tests."""
     directory = Path(tempfile.mkdtemp(prefix="geraft-storage-"))
     directory.chmod(0o755)
     yield directory
@@ -401,7 +419,7 @@ def public_directory() -> Iterator[Path]:
 
 @pytest.mark.parametrize("mode", [0o555, 0o777])
 @pytest.mark.slow
-def test_what_may_not_be_written_is_refused_when_it_is_opened(public_directory: Path, mode: int) -> None:
+def test_unwritable_store_is_rejected_at_open(public_directory: Path, mode: int) -> None:
     written(public_directory / "n1.db").close()
     (public_directory / "n1.db").chmod(0o444)
     (public_directory / "n1.db.lock").chmod(0o666)
@@ -423,10 +441,11 @@ else:
     assert (public_directory / "n1.db").read_bytes() == before
 
 
-def test_a_write_waits_for_a_sql_tool_and_fails_if_that_never_ends(
+def test_write_waits_for_a_sql_tool_and_fails_after_a_time_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sqlite_store, "BUSY_TIMEOUT_SECONDS", 0.1)
+    for module in (sqlite_store, sqlite_file):
+        monkeypatch.setattr(module, "BUSY_TIMEOUT_SECONDS", 0.1)
     monkeypatch.setattr(sqlite_store, "TOOL_SECONDS_MAX", 0.5)
     storage = written(tmp_path / "n1.db")
     tool = sqlite3.connect(tmp_path / "n1.db", isolation_level=None)
@@ -442,14 +461,14 @@ def test_a_write_waits_for_a_sql_tool_and_fails_if_that_never_ends(
 
 
 @pytest.mark.slow
-def test_a_write_waits_longer_than_sqlite_does_and_says_for_whom(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sqlite_store, "BUSY_TIMEOUT_SECONDS", 0.05)
+def test_write_waits_longer_than_sqlite_and_names_the_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (sqlite_store, sqlite_file):
+        monkeypatch.setattr(module, "BUSY_TIMEOUT_SECONDS", 0.05)
     storage = written(tmp_path / "n1.db")
     tool = sqlite3.connect(tmp_path / "n1.db", isolation_level=None, check_same_thread=False)
     tool.execute("BEGIN IMMEDIATE")
-    for batches, ballot in (([commands(1, 21, 21)], None), ([], Ballot(2))):  # one statement, and a transaction
+    # For a single statement, and for a transaction.
+    for batches, ballot in (([commands(1, 21, 21)], None), ([], Ballot(2))):
         if not tool.in_transaction:
             tool.execute("BEGIN IMMEDIATE")
         writer = threading.Thread(target=storage.write, args=(ballot, batches))
@@ -463,10 +482,10 @@ def test_a_write_waits_longer_than_sqlite_does_and_says_for_whom(
     storage.close()
 
 
-def test_what_a_long_reader_held_back_is_moved_beside_the_writes(
+def test_backlog_of_a_long_reader_is_moved_in_a_background_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may be gigabytes, for which the node would take its disk to hang."""
+    """Moving gigabytes between two writes would look like a disk that hangs."""
     monkeypatch.setattr(sqlite_store, "WAL_BYTES_MAX", 100_000)
     monkeypatch.setattr(sqlite_store, "BACKLOG_BYTES_MAX", 400_000)
     storage = written(tmp_path / "n1.db")
@@ -478,7 +497,7 @@ def test_what_a_long_reader_held_back_is_moved_beside_the_writes(
         assert index < 500
         storage.write(None, [commands(1, index, index, 10_000)])
         index += 1
-    movers, move = set(), storage._move
+    movers, move = set(), storage._checkpoint_wal
     moving, may_end = threading.Event(), threading.Event()
 
     def slow(connection: sqlite3.Connection) -> None:
@@ -487,20 +506,20 @@ def test_what_a_long_reader_held_back_is_moved_beside_the_writes(
         assert may_end.wait(10)
         move(connection)
 
-    monkeypatch.setattr(storage, "_move", slow)
+    monkeypatch.setattr(storage, "_checkpoint_wal", slow)
     tool.execute("COMMIT")
     tool.close()
     while not moving.is_set():
         assert index < 1000
         storage.write(None, [commands(1, index, index, 10_000)])
         index += 1
-    for _ in range(20):  # while the WAL is being moved
+    for _ in range(20):  # during the move
         storage.write(None, [commands(1, index, index, 10_000)])
         index += 1
     may_end.set()
     assert threading.get_ident() not in movers
-    monkeypatch.setattr(storage, "_move", move)
-    wait_until("all is moved", lambda: storage._moving is None)
+    monkeypatch.setattr(storage, "_checkpoint_wal", move)
+    wait_until("all is moved", lambda: storage._background_move is None)
     for _ in range(30):
         storage.write(None, [commands(1, index, index, 10_000)])
         index += 1
@@ -512,7 +531,7 @@ def test_what_a_long_reader_held_back_is_moved_beside_the_writes(
     storage.close()
 
 
-def test_without_a_thread_to_move_the_wal_writes_go_on_and_the_store_closes(
+def test_without_a_background_thread_writes_continue_and_the_store_closes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sqlite_store, "WAL_BYTES_MAX", 100_000)
@@ -533,7 +552,9 @@ def test_without_a_thread_to_move_the_wal_writes_go_on_and_the_store_closes(
     storage.close()
 
 
-def test_a_read_that_a_truncation_overtakes_gives_what_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_during_a_truncation_returns_the_remaining_entries(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     storage = written(tmp_path / "n1.db", 20)
     select = storage._select
 

@@ -1,4 +1,4 @@
-"""Bytes that changed on the disk: what comes back is what was written, or an error; never anything else."""
+"""Damaged bytes in a SqliteStorage: it returns what was written, or an error."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Content = tuple[StoredState, list[Entry]]
 
 @pytest.fixture(scope="module")
 def closed_store(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Content]:
-    """The directory of a store that was closed, and what it holds."""
+    """The directory of a closed store, and its contents."""
     directory = tmp_path_factory.mktemp("closed")
     storage = SqliteStorage(directory / "n1.db", synchronous="OFF")
     storage.open()
@@ -36,7 +36,7 @@ def closed_store(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Conten
 
 
 def content_of(directory: Path, synchronous: Synchronous = "OFF") -> Content:
-    """All that a store tells, once it has been opened."""
+    """Return all that an opened store returns."""
     storage = SqliteStorage(directory / "n1.db", synchronous=synchronous)
     state = storage.open()
     try:
@@ -58,8 +58,8 @@ def flipped(rng: random.Random, content: bytes) -> bytes:
     return bytes(byte ^ rng.randint(1, 255) for byte in content)
 
 
-def test_a_name_that_is_no_text_is_refused(closed_store: tuple[Path, Content], tmp_path: Path) -> None:
-    """SQLite quotes it in what it says, which Python then can't decode: found by tests/fuzz."""
+def test_undecodable_name_is_reported_as_damage(closed_store: tuple[Path, Content], tmp_path: Path) -> None:
+    """SQLite quotes the damaged name in its message, which Python can't decode. Found by tests/fuzz."""
     directory, _ = closed_store
     at = (directory / "n1.db").read_bytes().index(b"tablesnapshots") + len("table")
     damaged_copy(directory, tmp_path, "n1.db", at, b"\xce")
@@ -69,7 +69,7 @@ def test_a_name_that_is_no_text_is_refused(closed_store: tuple[Path, Content], t
 
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.slow
-def test_flipped_bytes_are_refused_or_without_effect(
+def test_flipped_byte_is_rejected_or_has_no_effect(
     closed_store: tuple[Path, Content], tmp_path: Path, seed: int
 ) -> None:
     directory, expected = closed_store
@@ -77,7 +77,7 @@ def test_flipped_bytes_are_refused_or_without_effect(
     rng = random.Random(seed)
     refused = 0
     for _ in range(25):
-        # The first bytes of a page hold the B-tree together, so they are hit as often as all the others.
+        # The first bytes of a page hold its B-tree structure, so half of the flips go there.
         offset = rng.randrange(len(original) // PAGE) * PAGE + rng.choice((rng.randrange(16), rng.randrange(PAGE - 8)))
         length = rng.choice((1, 1, 8))
         damaged_copy(directory, tmp_path / "copy", "n1.db", offset, flipped(rng, original[offset : offset + length]))
@@ -94,7 +94,7 @@ def test_flipped_bytes_are_refused_or_without_effect(
 
 
 @pytest.mark.slow
-def test_each_byte_of_the_header_is_refused_or_without_effect(
+def test_flipped_byte_of_the_header_is_rejected_or_has_no_effect(
     closed_store: tuple[Path, Content], tmp_path: Path
 ) -> None:
     directory, expected = closed_store
@@ -109,7 +109,7 @@ def test_each_byte_of_the_header_is_refused_or_without_effect(
 
 
 @pytest.mark.slow
-def test_a_page_that_is_zero_or_holds_another_page_is_refused_or_without_effect(
+def test_zeroed_or_misplaced_page_is_rejected_or_has_no_effect(
     closed_store: tuple[Path, Content], tmp_path: Path
 ) -> None:
     directory, expected = closed_store
@@ -127,8 +127,8 @@ def test_a_page_that_is_zero_or_holds_another_page_is_refused_or_without_effect(
     assert refused > 60
 
 
-def test_a_log_page_that_lost_its_last_rows_is_refused(closed_store: tuple[Path, Content], tmp_path: Path) -> None:
-    """Such a file is in order for SQLite: the log seems to end earlier."""
+def test_log_page_without_its_last_rows_is_rejected(closed_store: tuple[Path, Content], tmp_path: Path) -> None:
+    """SQLite considers such a file valid: the log seems to end earlier."""
     directory, expected = closed_store
     original = (directory / "n1.db").read_bytes()
     last_rows = original.rindex(b"%d.%d " % (expected[0].last_entry.term, expected[0].last_entry.index))
@@ -144,7 +144,7 @@ def test_a_log_page_that_lost_its_last_rows_is_refused(closed_store: tuple[Path,
 @pytest.mark.parametrize(
     "table", ["meta", "ballot", "checkpoint", "terms", "configurations", "log", "base", "snapshots"]
 )
-def test_a_row_that_a_tool_changed_or_deleted_is_refused(
+def test_row_changed_or_deleted_by_a_tool_is_rejected(
     closed_store: tuple[Path, Content], tmp_path: Path, table: str
 ) -> None:
     directory, _ = closed_store
@@ -159,7 +159,7 @@ def test_a_row_that_a_tool_changed_or_deleted_is_refused(
         f"DROP TABLE {table}",
     ):
         if table == "configurations" and "DELETE" in statement:
-            continue  # the rows that are left are in order; the entries are in the log
+            continue  # the remaining rows are valid; the missing ones are in the log
         shutil.rmtree(tmp_path / "copy", ignore_errors=True)
         shutil.copytree(directory, tmp_path / "copy")
         with sqlite3.connect(tmp_path / "copy" / "n1.db") as tool:
@@ -170,9 +170,7 @@ def test_a_row_that_a_tool_changed_or_deleted_is_refused(
 
 
 @pytest.mark.parametrize("column", ["first_index", "last_index", "term", "kind", "checksum", "entries"])
-def test_a_row_that_tells_of_other_entries_than_it_holds_is_refused(
-    closed_store: tuple[Path, Content], tmp_path: Path, column: str
-) -> None:
+def test_row_with_wrong_indexes_is_rejected(closed_store: tuple[Path, Content], tmp_path: Path, column: str) -> None:
     directory, _ = closed_store
     shutil.copytree(directory, tmp_path / "copy")
     with sqlite3.connect(tmp_path / "copy" / "n1.db") as tool:
@@ -183,12 +181,12 @@ def test_a_row_that_tells_of_other_entries_than_it_holds_is_refused(
         content_of(tmp_path / "copy")
 
 
-# The WAL: what a crash leaves beside the file -----------------------------------------------------------------------
+# The WAL that a crash leaves ----------------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
 def crashed_store(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[Content]]:
-    """A copy of the files of an open store, and what it held after each of its last two writes, the newest first."""
+    """A copy of the files of an open store, and its contents after each of the last two writes, the newest first."""
     directory = tmp_path_factory.mktemp("crashed")
     storage = SqliteStorage(tmp_path_factory.mktemp("open") / "n1.db")
     storage.open()
@@ -207,7 +205,7 @@ def crashed_store(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[
 
 
 @pytest.mark.slow
-def test_a_wal_is_read_after_a_crash(crashed_store: tuple[Path, list[Content]], tmp_path: Path) -> None:
+def test_wal_is_read_after_a_crash(crashed_store: tuple[Path, list[Content]], tmp_path: Path) -> None:
     directory, (newest, _) = crashed_store
     shutil.copytree(directory, tmp_path / "copy")
     assert newest[0].last_entry == EntryId(1, 41)
@@ -215,14 +213,14 @@ def test_a_wal_is_read_after_a_crash(crashed_store: tuple[Path, list[Content]], 
 
 
 @pytest.mark.slow
-def test_a_damaged_wal_is_refused_unless_a_crash_could_have_torn_it(
+def test_damaged_wal_is_rejected_unless_a_crash_could_have_torn_it(
     crashed_store: tuple[Path, list[Content]], tmp_path: Path
 ) -> None:
     directory, (newest, before) = crashed_store
     original = (directory / "n1.db-wal").read_bytes()
     rng = random.Random(7)
     frame_bytes = 24 + PAGE
-    end = frames_of(original)[-1][1]  # zeros follow: room for the next writes
+    end = frames_of(original)[-1][1]  # zeros follow, as space for later writes
     frames = (end - 32) // frame_bytes
     last_commits = [
         frame
@@ -251,7 +249,7 @@ def test_a_damaged_wal_is_refused_unless_a_crash_could_have_torn_it(
 
 
 def frames_of(wal: bytes) -> list[tuple[int, int]]:
-    """Where each transaction begins and ends."""
+    """Return the offsets at which each transaction begins and ends."""
     frame_ends = range(32 + 24 + PAGE, len(wal) + 1, 24 + PAGE)
     ends = [end for end in frame_ends if wal[end - PAGE - 20 : end - PAGE - 16] != bytes(4)]
     return list(pairwise([32, *ends]))
@@ -267,8 +265,8 @@ WRITES: dict[str, Callable[[int], tuple[Ballot | None, list[EntryBatch]]]] = {
 
 @pytest.mark.parametrize("lost", WRITES)
 @pytest.mark.parametrize("last", WRITES)
-def test_a_write_that_was_synced_before_the_last_one_is_missed(tmp_path: Path, lost: str, last: str) -> None:
-    """Whatever of it is lost; if it is the last one, a crash may have torn it."""
+def test_loss_of_an_earlier_synced_write_is_detected(tmp_path: Path, lost: str, last: str) -> None:
+    """Whatever part of it is lost. Damage in the last write could be the work of a crash."""
     storage = SqliteStorage(tmp_path / "n1.db")
     storage.open()
     storage.initialise(Identity("cluster", "n1", "store-1"), [membership(1, 1)])
@@ -299,13 +297,13 @@ def test_a_write_that_was_synced_before_the_last_one_is_missed(tmp_path: Path, l
     SqliteStorage(tmp_path / "n1.db").open()
 
 
-def test_a_vote_is_missed_although_what_came_after_it_has_been_moved_into_the_file(tmp_path: Path) -> None:
-    """SQLite takes the pages before the damage from the WAL, and all others, newer ones, from the file."""
+def test_lost_vote_is_detected_after_a_checkpoint_of_later_writes(tmp_path: Path) -> None:
+    """SQLite takes the pages before the damage from the WAL, and all others, which are newer, from the file."""
     storage = SqliteStorage(tmp_path / "n1.db")
     storage.open()
     storage.initialise(Identity("cluster", "n1", "store-1"), [membership(1, 1), commands(1, 2, 40, 100)])
     assert storage._writer is not None
-    storage._checkpoint(storage._writer, 40)  # the WAL starts over with the next write
+    storage._checkpoint(storage._writer, 40)  # the next write starts the WAL over
     for term in range(2, 8):
         storage.write(Ballot(term, "n2"), [])
     for index in (41, 42, 43):
@@ -317,7 +315,7 @@ def test_a_vote_is_missed_although_what_came_after_it_has_been_moved_into_the_fi
     refused = 0
     for at in range(32, len(wal), 24 + PAGE):
         if wal[at + 8 : at + 16] != wal[16:24]:
-            break  # of before the WAL started over
+            break  # from before the WAL started over
         (tmp_path / "n1.db").write_bytes(file)
         (tmp_path / "n1.db-wal").write_bytes(wal[: at + 900] + bytes([wal[at + 900] ^ 1]) + wal[at + 901 :])
         try:
@@ -327,7 +325,7 @@ def test_a_vote_is_missed_although_what_came_after_it_has_been_moved_into_the_fi
     assert refused > 10
 
 
-def test_what_a_sql_tool_wrote_is_no_sign_of_damage(tmp_path: Path) -> None:
+def test_write_of_a_sql_tool_is_not_taken_for_damage(tmp_path: Path) -> None:
     storage = SqliteStorage(tmp_path / "n1.db")
     storage.open()
     storage.initialise(Identity("cluster", "n1", "store-1"), [membership(1, 1), commands(1, 2, 40, 100)])
@@ -335,7 +333,7 @@ def test_what_a_sql_tool_wrote_is_no_sign_of_damage(tmp_path: Path) -> None:
         storage.write(Ballot(term, "n2"), [])
     assert storage._writer is not None
     storage._checkpoint(storage._writer, 40)
-    with sqlite3.connect(tmp_path / "n1.db") as tool:  # the first to write when the WAL starts over
+    with sqlite3.connect(tmp_path / "n1.db") as tool:  # the first write after the WAL started over
         tool.execute("CREATE TABLE notes (note)")
     tool.close()
     storage.write(Ballot(8, "n2"), [])
@@ -350,8 +348,8 @@ def test_what_a_sql_tool_wrote_is_no_sign_of_damage(tmp_path: Path) -> None:
     assert content_of(tmp_path / "crashed", "FULL")[0].ballot == Ballot(7, "n2")
 
 
-def test_what_a_killed_write_left_in_the_wal_is_no_sign_of_damage(tmp_path: Path) -> None:
-    """It stands behind the writes of the next process, until one of these is torn."""
+def test_remains_of_a_killed_write_in_the_wal_are_not_taken_for_damage(tmp_path: Path) -> None:
+    """It follows the writes of the next process, until one of those is torn."""
     storage = SqliteStorage(tmp_path / "n1.db")
     storage.open()
     storage.initialise(Identity("cluster", "n1", "store-1"), [membership(1, 1)])
@@ -379,7 +377,7 @@ def test_what_a_killed_write_left_in_the_wal_is_no_sign_of_damage(tmp_path: Path
     storage.close()
 
 
-def test_a_wal_cut_short_by_a_crash_ends_with_a_whole_write(
+def test_wal_truncated_by_a_crash_ends_with_a_complete_write(
     crashed_store: tuple[Path, list[Content]], tmp_path: Path
 ) -> None:
     directory, (newest, before) = crashed_store
@@ -393,7 +391,7 @@ def test_a_wal_cut_short_by_a_crash_ends_with_a_whole_write(
     assert newest != before
 
 
-def test_a_log_cut_shorter_than_it_was_when_the_wal_was_moved_is_in_order_after_a_crash(tmp_path: Path) -> None:
+def test_log_truncated_below_the_checkpoint_is_valid_after_a_crash(tmp_path: Path) -> None:
     path = tmp_path / "n1.db"
     storage = SqliteStorage(path)
     storage.open()

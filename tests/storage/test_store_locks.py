@@ -1,4 +1,4 @@
-"""Who holds a store: one living process, and neither what it started nor what it left behind."""
+"""A store is locked by one living process, and not by its children."""
 
 from __future__ import annotations
 
@@ -17,10 +17,12 @@ from geraft.errors import StorageFailed, StorageLocked
 from geraft.storage import FileStorage, RocksdbStorage, SqliteStorage, disk
 from geraft.storage.base import RaftStorage
 from geraft.storage.disk import DiskStorage
-from geraft.storage.store_lock import take_lock
+from geraft.storage.store_lock import lock_store
+
+pytestmark = pytest.mark.interpreter
 
 STORES = {"log": FileStorage, "n1.db": SqliteStorage}
-"""By the name of what each holds."""
+"""Programs that hold the lock, by the way in which they do."""
 
 HOLD = """
 kind = FileStorage if sys.argv[1].endswith("log") else SqliteStorage
@@ -70,7 +72,7 @@ def make(path: Path) -> Make:
     return STORES[path.name]
 
 
-def test_a_live_process_locks_the_store_and_a_dead_one_does_not(path: Path, make: Make) -> None:
+def test_lock_ends_with_its_process(path: Path, make: Make) -> None:
     alias = path.with_name("alias")
     alias.symlink_to(path)
     with children.start(HOLD + WAIT, path) as holder:
@@ -88,7 +90,7 @@ def test_a_live_process_locks_the_store_and_a_dead_one_does_not(path: Path, make
 
 
 @pytest.mark.slow
-def test_neither_a_program_that_the_holder_started_nor_its_fork_keeps_the_lock(path: Path, make: Make) -> None:
+def test_children_of_the_holder_do_not_keep_the_lock(path: Path, make: Make) -> None:
     with children.start(HOLD + START_AND_FORK, path) as holder:
         assert holder.stdout is not None
         lines = [holder.stdout.readline(), holder.stdout.readline()]
@@ -107,7 +109,7 @@ def test_neither_a_program_that_the_holder_started_nor_its_fork_keeps_the_lock(p
                 os.kill(int(pid), signal.SIGKILL)
 
 
-def test_a_store_that_nobody_refers_to_any_more_is_free(path: Path, make: Make) -> None:
+def test_unreferenced_store_releases_its_lock(path: Path, make: Make) -> None:
     storage = make(path)
     storage.open()
     del storage
@@ -118,15 +120,14 @@ def test_a_store_that_nobody_refers_to_any_more_is_free(path: Path, make: Make) 
 
 @pytest.fixture(params=[SqliteStorage, FileStorage, RocksdbStorage])
 def kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> type[DiskStorage]:
-    monkeypatch.setattr(disk, "LOOK_SECONDS", 0.0)
+    monkeypatch.setattr(disk, "FILE_CHECK_SECONDS", 0.0)
     made: type[DiskStorage] = request.param
     return made
 
 
-def test_a_store_whose_files_are_deleted_takes_no_more_and_leaves_what_stands_there_now_alone(
-    tmp_path: Path, kind: type[DiskStorage]
-) -> None:
-    """A cleaner of /tmp, say. All that is written after it would be acknowledged, and gone with the process."""
+@pytest.mark.linux
+def test_store_with_deleted_files_rejects_writes_and_keeps_new_files(tmp_path: Path, kind: type[DiskStorage]) -> None:
+    """As by a job that cleans /tmp. Later writes would be acknowledged, and lost with the process."""
     place = tmp_path / "place"
     first = kind(place / "log")
     first.open()
@@ -134,9 +135,9 @@ def test_a_store_whose_files_are_deleted_takes_no_more_and_leaves_what_stands_th
     shutil.rmtree(place)
     with pytest.raises(StorageFailed, match="deleted or replaced while the store was open"):
         first.write(Ballot(2), [])
-    with pytest.raises(StorageFailed, match="no writes any more"):
+    with pytest.raises(StorageFailed, match="accepts no more writes"):
         first.write(Ballot(3), [])
-    if kind is not RocksdbStorage:  # which has one database for each path in a process, whatever lies there
+    if kind is not RocksdbStorage:  # RocksDB has one database per path in a process, whatever files are there
         with closing(kind(place / "log")) as second:
             second.open()
             second.write(Ballot(7), [])
@@ -146,7 +147,9 @@ def test_a_store_whose_files_are_deleted_takes_no_more_and_leaves_what_stands_th
             assert third.open().ballot == Ballot(8)
 
 
-def test_a_lock_that_is_deleted_is_taken_again_unless_another_has_it(tmp_path: Path, kind: type[DiskStorage]) -> None:
+def test_deleted_lock_file_is_locked_again_unless_another_process_has_it(
+    tmp_path: Path, kind: type[DiskStorage]
+) -> None:
     with closing(kind(tmp_path / "log")) as storage:
         storage.open()
         storage.announce("n1:7001")
@@ -156,9 +159,9 @@ def test_a_lock_that_is_deleted_is_taken_again_unless_another_has_it(tmp_path: P
             kind(tmp_path / "log").open()
 
         os.unlink(storage.lock_path)
-        other = take_lock(storage.lock_path, str(tmp_path / "log"))
+        other = lock_store(storage.lock_path, str(tmp_path / "log"))
         with pytest.raises(StorageLocked):
             storage.write(Ballot(2), [])
-        with pytest.raises(StorageFailed, match="no writes any more"):
+        with pytest.raises(StorageFailed, match="accepts no more writes"):
             storage.write(Ballot(3), [])
         other.release()

@@ -1,6 +1,9 @@
-"""A cluster of one app, in this process, whose log time passes when the test says so."""
+"""A cluster of one app in this process, whose log time the test controls."""
 
 from __future__ import annotations
+
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -8,16 +11,17 @@ from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
 
 pytest.register_assert_rewrite("structure_models", "lease_models")
+sys.path.append(str(Path(__file__).resolve().parent.parent / "client"))
 
 
 class OneApp(MemoryCluster[Structures]):
-    """Takes calls as a node does, from any thread."""
+    """Executes calls like a node, from any thread."""
 
     def __init__(self) -> None:
         super().__init__(Structures)
 
     def store(self) -> Structures:
-        """As another process has it: nothing of it is shared with those that were given before."""
+        """Return a store as in another process: it shares no state with earlier ones."""
         return self.object()
 
 

@@ -1,4 +1,4 @@
-"""What those structures are to answer of which callers claim something: queues, locks and their like, jobs."""
+"""Reference models of structures with leases, such as queues and locks, and of jobs."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from geraft.testing.simulation.world import WALL_ZERO
 
 CLAIMS = [b"one", b"two", b"three", b"four", b"five"]
 TOKEN = "a token"
-"""Stands for one in an answer: a model can't know the number, only that it is higher than all before."""
+"""Stands for a token in an answer. A model can't know its number, only that it is higher than all earlier ones."""
 
 
 class LeaseModel(Model):
     def __init__(self) -> None:
         super().__init__()
         self.until: dict[bytes, float] = {}
-        """When the lease of each claim ends."""
+        """End of the lease of each claim."""
         self.tokens: dict[bytes, list[int]] = {}
-        """Those that were seen, of claims that are held."""
+        """Known tokens of held claims."""
         self.highest = [0, 0]
 
     def expire(self) -> None:
@@ -33,7 +33,7 @@ class LeaseModel(Model):
         raise NotImplementedError
 
     def standing(self, claim: bytes) -> Any:
-        """What a claim has come to, with TOKEN for its token."""
+        """Return the status of a claim, with TOKEN in place of its token."""
         raise NotImplementedError
 
     def claims_renew(self, claims: list[tuple[str, bytes, float]]) -> list[Any]:
@@ -49,7 +49,7 @@ class LeaseModel(Model):
         return standing
 
     def see(self, store: Structures) -> None:
-        """Each claim that is held has the token that it had before, or a higher one than anybody had."""
+        """Check that each held claim has its earlier token, or a higher one than all others had."""
         standings = {claim: store.claim_standing("x", claim) for claim in CLAIMS}
         held = [claim for claim in CLAIMS if self.standing(claim) == TOKEN]
         assert [standings[claim] for claim in CLAIMS if claim not in held] == [
@@ -63,7 +63,7 @@ class LeaseModel(Model):
 
 
 class ClaimModel(LeaseModel):
-    """Who came first has his turn first."""
+    """Claims are granted in FIFO order."""
 
     kind: ClassVar[str]
     limit: ClassVar[int] = 0
@@ -192,18 +192,22 @@ class BarrierModel(ClaimModel):
 
 
 class QueueModel(LeaseModel):
+    feature_level = 2  # for claims that wait
+
     def __init__(self) -> None:
         super().__init__()
         self.count = 0
         self.messages: list[dict[str, Any]] = []
-        """In the order in which they were put. ready_at: when each one may be taken. claim: who has it."""
+        """In the order of `put`. ready_at: earliest time at which the message can be taken. claim: its holder."""
         self.dead: list[tuple[int, Any, int, str]] = []
         self.got = 0
+        self.waiting: list[tuple[bytes, float, int]] = []
+        """Claims that wait for a message, the next one last, with the duration of the lease and attempts_max."""
 
     @staticmethod
     def draw(rng: random.Random) -> Drawn:
         claim, seconds, number = rng.choice(CLAIMS), rng.choice(SECONDS), rng.randint(0, 9)
-        takes = ("queue_take", "x", claim, rng.choice(SECONDS[1:]), rng.choice((0, 1, 2)))
+        takes = ("queue_take", "x", claim, rng.choice(SECONDS[1:]), rng.choice((0, 1, 2)), rng.choice((0, 0, 1.5)))
         return rng.choice(
             [
                 ("queue_put", "x", [number], rng.choice((0, 0, -1, 0.5)), seconds, 0),
@@ -214,6 +218,7 @@ class QueueModel(LeaseModel):
                 ("queue_give_back", "x", claim, seconds, "why"),
                 ("queue_task_done", "x"),
                 (rng.choice(("queue_revive", "queue_bury")), "x", rng.choice((None, [number, number + 1]))),
+                ("queue_clear", "x") if number == 5 else takes,
                 ("claims_renew", [("x", claim, 2.0)]),
                 ("claim_end", "x", claim, seconds > 1),
             ]
@@ -223,13 +228,51 @@ class QueueModel(LeaseModel):
         return next((one for one in self.messages if one["claim"] == claim), None)
 
     def standing(self, claim: bytes) -> Any:
-        return TOKEN if self.of(claim) else []
+        return TOKEN if self.of(claim) else [0] if self.waits(claim) else []
+
+    def waits(self, claim: bytes) -> bool:
+        return any(one[0] == claim for one in self.waiting)
+
+    def stop_waiting(self, claim: bytes) -> None:
+        self.waiting = [one for one in self.waiting if one[0] != claim]
+
+    def assign(self, message: dict[str, Any]) -> None:
+        """Give a new message that has become ready to the latest claim; for another one, all claims must ask again."""
+        if not self.waiting or message["ready_at"] > self.now:
+            return
+        if message["attempts"]:
+            for claim, *_ in self.waiting:
+                self.forget(claim)
+            self.waiting = []
+        else:
+            claim, seconds, attempts_max = self.waiting.pop()
+            message.update(claim=claim, attempts=message["attempts"] + 1, attempts_max=attempts_max)
+            self.until[claim] = self.now + min(seconds, 10.0)
+
+    def expire(self) -> None:
+        while True:
+            due: list[tuple[float, bytes, Any]] = [
+                (until, claim, None) for claim, until in self.until.items() if until <= self.now
+            ]
+            if self.waiting:
+                due += [(one["ready_at"], one["number"].to_bytes(8, "big"), one) for one in self.ready()]
+            if not due:
+                return
+            _, claim, message = min(due, key=lambda one: one[:2])
+            if message is None:
+                self.end(claim, "its lease ended")
+            else:
+                self.assign(message)
+
+    def begin_anew(self) -> None:
+        """An empty queue is dropped, and the next one of the name counts from 1."""
+        if not self.messages and not self.dead and not self.got and not self.waiting:
+            self.count = 0
 
     def queue_put(self, name: str, values: list[Any], priority: float, delay: float, size_max: int) -> bool:
         if 0 < size_max < len([one for one in self.messages if not one["claim"]]) + len(values):
             return False
-        if not self.messages and not self.dead and not self.got:
-            self.count = 0  # an empty one is another one, which begins anew
+        self.begin_anew()
         for value in values:
             self.count += 1
             self.add(self.count, value, priority, self.now + delay)
@@ -238,20 +281,32 @@ class QueueModel(LeaseModel):
     def add(self, number: int, value: Any, priority: float, ready_at: float) -> None:
         message = {"number": number, "value": value, "priority": priority, "ready_at": ready_at}
         self.messages.append({**message, "attempts": 0, "claim": b"", "attempts_max": 0})
+        self.assign(self.messages[-1])
         self.messages.sort(key=lambda one: one["number"])
 
     def ready(self) -> list[dict[str, Any]]:
         return [one for one in self.messages if not one["claim"] and one["ready_at"] <= self.now]
 
-    def queue_take(self, name: str, claim: bytes, seconds: float, attempts_max: int) -> list[Any]:
+    def queue_take(self, name: str, claim: bytes, seconds: float, attempts_max: int, wait_seconds: float) -> list[Any]:
         message = self.of(claim)
         if message is None:
             if not self.ready():
-                return []
+                if not wait_seconds or attempts_max == 1:
+                    return []
+                self.begin_anew()
+                self.stop_waiting(claim)
+                self.waiting.append((claim, seconds, attempts_max))
+                self.until[claim] = self.now + wait_seconds
+                return [0]
             message = min(self.ready(), key=lambda one: (one["priority"], one["number"]))
             message.update(claim=claim, attempts=message["attempts"] + 1, attempts_max=attempts_max)
         self.until[claim] = self.now + seconds
         return [TOKEN, message["value"], message["attempts"]]
+
+    def queue_clear(self, name: str) -> int:
+        waiting = [one for one in self.messages if not one["claim"]]
+        self.messages = [one for one in self.messages if one["claim"]]
+        return len(waiting)
 
     def queue_acknowledge(self, name: str, claim: bytes, got: bool) -> bool:
         message = self.of(claim)
@@ -279,10 +334,16 @@ class QueueModel(LeaseModel):
         if 0 < message["attempts_max"] <= message["attempts"]:
             self.messages.remove(message)
             self.dead.append((message["number"], message["value"], message["attempts"], why, message["priority"]))
+        else:
+            self.assign(message)
         return True
 
     def end(self, claim: bytes, why: str) -> None:
-        self.queue_give_back("x", claim, 0, why)
+        if self.waits(claim):
+            self.forget(claim)
+            self.stop_waiting(claim)
+        else:
+            self.queue_give_back("x", claim, 0, why)
 
     def queue_revive(self, name: str, numbers: list[int] | None) -> int:
         found = [one for one in self.dead if numbers is None or one[0] in numbers]

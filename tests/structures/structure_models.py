@@ -1,7 +1,7 @@
-"""What each structure is to answer, told in the plainest way: lists that are searched, and no heap or index.
+"""Reference models of structures, written as simply as possible: lists that are searched, without heaps or indexes.
 
-The attributes of a model are its state. Its methods have the names of the commands, and give what these are to answer.
-`draw` makes up a command, and `see` looks at the structure, which stands in a store under the name "x".
+The attributes of a model are its state. Its methods have the names of the commands, and return the expected answers.
+`draw` generates a command, and `see` checks the structure, which is in a store under the name "x".
 """
 
 from __future__ import annotations
@@ -21,6 +21,9 @@ SECONDS = (0, 0.5, 1.5, 4.0)
 
 
 class Model:
+    feature_level: ClassVar[int] = 1
+    """By whose rules the structure works."""
+
     def __init__(self) -> None:
         self.now = 0.0
         self.wall = 0.0
@@ -30,7 +33,7 @@ class Model:
         self.expire()
 
     def expire(self) -> None:
-        """Do what is due by now."""
+        """Apply everything that is due by now."""
 
     @staticmethod
     def draw(rng: random.Random) -> Drawn:
@@ -260,7 +263,7 @@ class ListModel(Model):
         self.items.sort(reverse=reverse)
 
     def list_replace(self, name: str, changes: int, values: list[Any]) -> bool:
-        """Nobody is told the number 0 but who finds the list empty."""
+        """The number 0 is returned only for an empty list."""
         if self.items:
             return False
         self.items = values
@@ -362,12 +365,12 @@ class EventModel(Model):
 
 
 class LimiterModel(Model):
-    """A bucket that fills again: 4 in 6 seconds."""
+    """A token bucket: 4 in 6 seconds."""
 
     def __init__(self) -> None:
         super().__init__()
         self.left: dict[str, list[float]] = {}
-        """[how much was left, when] by key; below 0 if somebody waits for his turn."""
+        """[remaining amount, time of this amount] by key. Negative while a caller waits for its turn."""
 
     @staticmethod
     def draw(rng: random.Random) -> Drawn:

@@ -1,4 +1,4 @@
-"""A cache: many keys at once, times, and room for new items."""
+"""A cache: many keys at once, expiry, and removal of old items."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from geraft.errors import Refused, WrongKind
 from geraft.structures import Cache, Structures
 
 
-def test_items_last_for_their_time(cluster: Any, store: Structures) -> None:
+def test_cache_items_expire(cluster: Any, store: Structures) -> None:
     pages: Cache[Any] = store.cache("pages")
     pages.set_many({"a": 1, "b": 2}, ttl_seconds=10)
     assert not pages.add("b", 3)
@@ -32,11 +32,11 @@ def test_items_last_for_their_time(cluster: Any, store: Structures) -> None:
     assert store.names() == {}, "an empty one takes no room"
 
 
-def test_what_was_written_first_makes_way(store: Structures) -> None:
+def test_full_cache_drops_the_oldest_writes(store: Structures) -> None:
     pages: Cache[int] = store.cache("pages", 6)
     for number in range(6):
         pages.set(str(number), number)
-    pages.set("0", 0)  # written again, so it is not the oldest any more
+    pages.set("0", 0)  # written again, so another item is the oldest
     assert len(pages) == 6
     pages.set("6", 6)
     assert set(pages.get_many(map(str, range(7)))) == {"0", "3", "4", "5", "6"}
@@ -48,7 +48,7 @@ def test_what_was_written_first_makes_way(store: Structures) -> None:
     assert emptied.get_many("abc") == {"c": 3}
 
 
-def test_a_wrong_call_changes_nothing(store: Structures) -> None:
+def test_invalid_cache_call_changes_nothing(store: Structures) -> None:
     pages: Cache[Any] = store.cache("pages")
     pages.set("a", "text")
     with pytest.raises(WrongKind):

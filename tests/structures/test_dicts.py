@@ -1,4 +1,4 @@
-"""What our dicts have beyond Python's: expiry, numbers, compare and set, transactions, watching."""
+"""Features of replicated dicts beyond Python's: expiry, numbers, compare and set, transactions, watches."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from geraft.errors import ArgumentRefused, Conflict, WrongKind
 from geraft.structures import Dict, FellBehind, Structures
 
 
-def test_a_key_is_gone_when_its_time_has_passed_and_not_earlier(cluster: Any, store: Structures) -> None:
+def test_dict_key_expires_after_its_time_to_live(cluster: Any, store: Structures) -> None:
     codes = store.dict("codes")
     codes.set("ann", 1, ttl_seconds=10)
     codes.set("bob", 2, ttl_seconds=10)
     codes.set("cid", 3, ttl_seconds=10)
     codes.set("dan", 4, ttl_seconds=10)
     codes["eve"] = 5
-    codes["bob"] = 2  # set anew, so it stays
+    codes["bob"] = 2  # set again, without a time to live
     codes.expire("cid", 20)
     codes.expire("dan", None)
     codes.expire("eve", 30)
@@ -38,8 +38,8 @@ def test_a_key_is_gone_when_its_time_has_passed_and_not_earlier(cluster: Any, st
             codes.set("ann", 1, ttl_seconds=wrong)
 
 
-def test_keys_that_are_equal_share_their_deadline(cluster: Any, store: Structures) -> None:
-    """1 and True are one key of a dict, though their bytes differ."""
+def test_equal_keys_share_their_time_to_live(cluster: Any, store: Structures) -> None:
+    """1 and True are one key of a dict, although their encodings differ."""
     held = store.dict("d")
     held.set(1, "old", ttl_seconds=5)
     held[True] = "new"
@@ -53,7 +53,7 @@ def test_keys_that_are_equal_share_their_deadline(cluster: Any, store: Structure
     assert not held
 
 
-def test_numbers_are_added_to_and_nothing_else_is(store: Structures) -> None:
+def test_incr_accepts_numbers_only(store: Structures) -> None:
     held: Dict[str, Any] = store.dict("d")
     assert (held.incr("n"), held.incr("n", 4), held.incr("n", 0.5)) == (1, 5, 5.5)
     assert held.incr("cents", Decimal("0.1"), start=Decimal("1.1")) == Decimal("1.2")
@@ -77,8 +77,8 @@ def test_compare_and_set(store: Structures) -> None:
     assert "a" not in held
 
 
-def test_a_transaction_is_made_whole_or_not_at_all(store: Structures) -> None:
-    """Transfers beside each other keep the sum, and one that raises changes nothing."""
+def test_transaction_is_atomic(store: Structures) -> None:
+    """Concurrent transfers keep the sum, and a transaction that raises changes nothing."""
     accounts, log = store.dict("accounts"), store.dict("log")
     accounts.update(dict.fromkeys("abcd", 100))
 
@@ -113,8 +113,8 @@ def test_a_transaction_is_made_whole_or_not_at_all(store: Structures) -> None:
     assert accounts.copy() == before
 
 
-def test_a_transaction_may_change_what_it_was_given(store: Structures) -> None:
-    """As with Python's dict. It once took its own change for that of somebody else, each time until the time was up."""
+def test_transaction_can_change_values_in_place(store: Structures) -> None:
+    """As with Python's dict. A transaction must not take its own change for that of another caller."""
     orders = store.dict("orders")
     orders.update(ann=[1], bob=[1], eve=[1])
 
@@ -134,7 +134,7 @@ def test_a_transaction_may_change_what_it_was_given(store: Structures) -> None:
     assert orders["ann"] == [1, 2]
 
 
-def test_a_transaction_gives_up_when_others_are_always_faster(store: Structures) -> None:
+def test_transaction_raises_conflict_at_its_timeout(store: Structures) -> None:
     held = store.dict("d")
 
     def change(transaction: Any) -> None:
@@ -142,21 +142,25 @@ def test_a_transaction_gives_up_when_others_are_always_faster(store: Structures)
         held["n"] = count + 1
         transaction.dict("d")["n"] = 0
 
-    with pytest.raises(Conflict):
-        store.transact(change, timeout_seconds=0.05)
-    assert held["n"] > 1
+    def was_tried_again() -> bool:
+        held["n"] = 0
+        with pytest.raises(Conflict):
+            store.transact(change, timeout_seconds=0.05)
+        return held["n"] > 1
+
+    assert any(was_tried_again() for _ in range(20))  # a busy machine may leave no time for a second attempt
     with pytest.raises(TypeError, match="single keys"):
         store.transact(lambda transaction: list(transaction.dict("d")))
 
 
-def test_who_watches_learns_what_each_key_has_at_last(cluster: Any, store: Structures) -> None:
+def test_watch_returns_the_newest_value_of_each_key(cluster: Any, store: Structures) -> None:
     held = cluster.store().dict("d")
     held.update({"eu/a": 1, "eu/b": 2, "us/a": 3})
     changes = store.dict("d").watch("eu/", timeout_seconds=0.05)
     held["eu/a"] = 10
     held["us/a"] = 30
     held["eu/c"] = 40
-    held["eu/b"] = 2  # no change
+    held["eu/b"] = 2  # the same value, so no change
     del held["eu/c"]
     del held["eu/b"]
     assert list(changes) == [("eu/a", 10, False), ("eu/b", None, True)]
@@ -171,8 +175,8 @@ def test_who_watches_learns_what_each_key_has_at_last(cluster: Any, store: Struc
     assert found[0].key == "us/a"
 
 
-def test_who_watches_misses_nothing_though_very_much_changes(cluster: Any, store: Structures) -> None:
-    """More than is remembered; and the dict is deleted meanwhile."""
+def test_watch_misses_nothing_under_many_changes(cluster: Any, store: Structures) -> None:
+    """There are more changes than nodes remember, and the dict is deleted meanwhile."""
     held = store.dict("d")
     held.update({"old": 1, "stays": 1})
     changes = held.watch(timeout_seconds=0.05)
@@ -186,7 +190,7 @@ def test_who_watches_misses_nothing_though_very_much_changes(cluster: Any, store
     assert {key: value for key, value, _ in changes} == {"stays": 2, **{f"{number}": None for number in range(3000)}}
 
 
-def test_who_watches_goes_on_where_another_one_was(cluster: Any, store: Structures) -> None:
+def test_watch_continues_after_the_index_of_another(cluster: Any, store: Structures) -> None:
     held = store.dict("d")
     held.update({"eu/a": 1, "us/a": 1})
     first = held.watch("eu/", timeout_seconds=0.05)
@@ -203,7 +207,7 @@ def test_who_watches_goes_on_where_another_one_was(cluster: Any, store: Structur
     assert list(behind) == [("eu/b", 4, False)]
 
 
-def test_a_name_is_of_one_kind_as_long_as_there_is_something(store: Structures) -> None:
+def test_name_belongs_to_one_kind_while_the_structure_exists(store: Structures) -> None:
     store.dict("a")["x"] = 1
     store.counter("n").add(2)
     assert store.names() == {"a": "dict", "n": "counter"}

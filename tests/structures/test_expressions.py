@@ -1,6 +1,6 @@
-"""What one writes with a structure gives what it gives with Python's own: the result, the error, and what is left.
+"""Expressions with a structure have the same results, errors and effects as with the Python type.
 
-Expressions and statements stand two spaces apart. Of several that are joined by "; " the last one is compared.
+Expressions and statements are separated by two spaces. Of several that are joined by "; " the last one is compared.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ CASES: dict[str, tuple[str, Callable[..., Any], tuple[int, ...], str, Any]] = {
     "barrier": (BARRIER, threading.Barrier, (1,), "", None),
     "event": (EVENT, threading.Event, (), "", None),
 }
-"""What is written, with what of Python's, how that is made, and what fills both at first."""
+"""For each kind: expressions, the Python type, its arguments, and the method and argument that fill both."""
 
 
 def outcome(words: str, x: Any) -> Any:
@@ -131,7 +131,7 @@ def compiled(words: str) -> CodeType:
 
 
 @pytest.mark.parametrize("kind", CASES)
-def test_it_gives_what_pythons_own_gives(store: Structures, kind: str) -> None:
+def test_expressions_give_the_same_results_as_with_python_types(store: Structures, kind: str) -> None:
     text, make, arguments, fill, contents = CASES[kind]
     differing = []
     for number, words in enumerate(words for line in text.splitlines() for words in line.split("  ") if words):

@@ -1,4 +1,4 @@
-"""Elections, parties, barriers, events, limits and flags."""
+"""Elections, parties, barriers, events, rate limiters, sorted sets and flags."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 from geraft import structures
 from geraft.errors import ConfigError, NoLeader, Refused
 from geraft.structures import Structures
-from geraft.structures.lease_renewer import keeper_of
+from geraft.structures.lease_renewer import renewer_of
 from geraft.testing.cluster import wait_until
 
 
@@ -25,7 +25,7 @@ def in_small_letters(kind: str) -> str:
 
 
 def side_by_side(count: int, run: Any) -> list[Any]:
-    """What each of so many threads comes to; an error stands for itself."""
+    """Run the function in this number of threads. Return the results, with exceptions as values."""
     results: list[Any] = []
 
     def one(number: int) -> None:
@@ -42,7 +42,7 @@ def side_by_side(count: int, run: Any) -> list[Any]:
     return results
 
 
-def test_one_candidate_leads_after_the_other(cluster: Any, store: Structures) -> None:
+def test_election_has_one_leader_at_a_time(cluster: Any, store: Structures) -> None:
     cluster.pass_time(50)
     seen = []
 
@@ -72,7 +72,7 @@ def test_one_candidate_leads_after_the_other(cluster: Any, store: Structures) ->
         store.election("main").resign()
 
 
-def test_a_party_knows_who_is_there(cluster: Any, store: Structures) -> None:
+def test_party_lists_its_members(cluster: Any, store: Structures) -> None:
     one, two = store.party("workers", "one"), cluster.store().party("workers", {"address": "two"})
     with one, two:
         one.join()
@@ -84,36 +84,36 @@ def test_a_party_knows_who_is_there(cluster: Any, store: Structures) -> None:
         one.leave()
         one.join()
         assert [*two][-1] == "one"
-        two.store.claims_renew([("workers", lease.claim, 60.0) for lease in one._keeper._leases.values()])
-        two.store.claims_renew([("workers", lease.claim, 60.0) for lease in two._keeper._leases.values()])
+        two.store.claims_renew([("workers", lease.claim, 60.0) for lease in one._renewer._leases.values()])
+        two.store.claims_renew([("workers", lease.claim, 60.0) for lease in two._renewer._leases.values()])
         cluster.pass_time(15)
         assert len(two) == 2
     assert not store.names()
 
 
-def test_threads_of_one_process_may_stand_there_for_several(store: Structures) -> None:
-    """The second one was taken for the first, which is there already."""
+def test_threads_can_join_a_party_as_different_members(store: Structures) -> None:
+    """Both members are in one process."""
     with store.party("workers", "one"), store.party("workers", "two") as two:
         assert list(two) == ["one", "two"]
         store.party("workers", "three").leave()
         two.leave()
         assert list(two) == ["one"]
         two.join()
-        store.party("workers").leave()  # who names nobody means whom his thread brought last
-        assert list(two) == ["one"]  # and the end of the block has nothing to do for the other one
+        store.party("workers").leave()  # without a name, the last member that this thread added leaves
+        assert list(two) == ["one"]  # the end of the block has no effect for the other member
     with store.election("main", "one"):
         with pytest.raises(RuntimeError, match="does not hold"):
             store.election("main", "two").resign()
         store.election("main").check()
 
 
-def test_a_barrier_lets_all_through_together_again_and_again(cluster: Any) -> None:
+def test_barrier_is_reusable(cluster: Any) -> None:
     for _ in range(3):
         numbers = side_by_side(3, lambda _: cluster.store().barrier("b", 3).wait(60))
         assert sorted(numbers) == [0, 1, 2]
 
 
-def test_a_barrier_breaks_for_all(cluster: Any, store: Structures) -> None:
+def test_broken_barrier_raises_in_all_callers(cluster: Any, store: Structures) -> None:
     barrier = store.barrier("b", 3)
     assert (barrier.broken, barrier.n_waiting) == (False, 0)
     results = side_by_side(2, lambda number: cluster.store().barrier("b", 3).wait(60 if number else 0.1))
@@ -134,7 +134,7 @@ def test_a_barrier_breaks_for_all(cluster: Any, store: Structures) -> None:
     assert sorted(map(str, side_by_side(3, wait))) == ["", "", "5"]
 
 
-def test_one_acts_at_a_barrier_before_any_goes_on(cluster: Any) -> None:
+def test_barrier_action_runs_once_before_the_release(cluster: Any) -> None:
     done: list[str] = []
 
     def act() -> None:
@@ -156,7 +156,7 @@ def test_one_acts_at_a_barrier_before_any_goes_on(cluster: Any) -> None:
     assert cluster.store().barrier("b", 3).broken
 
 
-def test_who_dies_while_he_acts_breaks_the_barrier(cluster: Any, store: Structures) -> None:
+def test_death_during_the_action_breaks_the_barrier(cluster: Any, store: Structures) -> None:
     barrier = store.barrier("b", 2)
     for dies in (True, False):
         for claim in (b"one", b"two"):
@@ -168,7 +168,7 @@ def test_who_dies_while_he_acts_breaks_the_barrier(cluster: Any, store: Structur
         barrier.reset()
 
 
-def test_a_double_barrier_begins_and_ends_for_all(cluster: Any) -> None:
+def test_double_barrier_starts_and_ends_together(cluster: Any) -> None:
     story: list[str] = []
 
     def work(number: int) -> None:
@@ -183,7 +183,7 @@ def test_a_double_barrier_begins_and_ends_for_all(cluster: Any) -> None:
     assert story[-3:] == ["out"] * 3
 
 
-def test_an_event_wakes_who_waits(cluster: Any, store: Structures) -> None:
+def test_event_wakes_waiting_callers(cluster: Any, store: Structures) -> None:
     event = store.event("imported")
     assert (event.is_set(), event.wait(0.01)) == (False, False)
     waits = threading.Thread(target=cluster.store().event("imported").wait, daemon=True)
@@ -197,7 +197,7 @@ def test_an_event_wakes_who_waits(cluster: Any, store: Structures) -> None:
     assert not event.is_set()
 
 
-def test_a_rate_limiter_allows_so_many_in_so_much_time(cluster: Any, store: Structures) -> None:
+def test_rate_limiter_enforces_its_limit(cluster: Any, store: Structures) -> None:
     mails = store.rate_limiter("mails", 4, 2.0)
     assert [mails.acquire(blocking=False) for _ in range(5)] == [True] * 4 + [False]
     assert mails.acquire(blocking=False, key="another customer")
@@ -205,15 +205,15 @@ def test_a_rate_limiter_allows_so_many_in_so_much_time(cluster: Any, store: Stru
     cluster.pass_time(0.5)
     assert [mails.acquire(blocking=False) for _ in range(2)] == [True, False]
     assert not mails.acquire(timeout=0.4)
-    assert mails.acquire(0.1, timeout=5)  # its turn is in 0.05 s at most
+    assert mails.acquire(0.1, timeout=5)  # the turn comes within 0.05 s
     cluster.pass_time(100)
     assert store.names() == {}
-    assert [mails.acquire(3, blocking=False) for _ in range(2)] == [True, False]  # and no more after a long rest
+    assert [mails.acquire(3, blocking=False) for _ in range(2)] == [True, False]  # never more
     with pytest.raises(ValueError, match="never allowed"):
         mails.acquire(5)
 
 
-def test_flags_are_read_from_memory(cluster: Any, store: Structures) -> None:
+def test_flags_are_cached(cluster: Any, store: Structures) -> None:
     flags = cluster.store().flags("features")
     assert (flags.is_on("search"), flags.is_on("search", default=True)) == (False, True)
     flags.set("search", share=0.3, subjects=["ann"])
@@ -238,7 +238,7 @@ def test_flags_are_read_from_memory(cluster: Any, store: Structures) -> None:
     assert sorted(flags.all()) == ["export", "search"]
 
 
-def test_a_sorted_set_keeps_its_order(store: Structures) -> None:
+def test_sorted_set_is_ordered_by_score(store: Structures) -> None:
     points = store.sorted_set("points")
     points.update(ann=50, bob=40, cid=50, dan=10)
     assert list(points.items()) == [("dan", 10), ("bob", 40), ("ann", 50), ("cid", 50)]
@@ -263,8 +263,8 @@ def test_a_sorted_set_keeps_its_order(store: Structures) -> None:
         points.pop_first()
 
 
-def test_a_sorted_set_is_read_whole_and_not_key_by_key(cluster: Any, store: Structures) -> None:
-    """Or it would raise KeyError about a member that another one has removed since."""
+def test_sorted_set_views_read_pages(cluster: Any, store: Structures) -> None:
+    """Otherwise they would raise KeyError for a member that was removed meanwhile."""
     points, others = store.sorted_set("points"), cluster.store().sorted_set("points")
     points.update(ann=5, bob=2, eve=7)
     seen = []
@@ -282,8 +282,8 @@ def test_a_sorted_set_is_read_whole_and_not_key_by_key(cluster: Any, store: Stru
 
 
 @pytest.mark.parametrize("kind", [one for one in structures.__all__ if hasattr(Structures, in_small_letters(one))])
-def test_a_store_gives_each_kind_with_all_that_it_takes(kind: str) -> None:
-    """late_seconds of a job stood in its docstring, and nobody could pass it."""
+def test_store_methods_pass_all_arguments_to_the_handles(kind: str) -> None:
+    """An argument in the docstring of a handle must also be accepted by the method of the store."""
     made_by, made = (
         [(one.name, one.default, one.kind) for one in [*signature(call).parameters.values()][1:]]
         for call in (getattr(Structures, in_small_letters(kind)), getattr(structures, kind))
@@ -293,7 +293,7 @@ def test_a_store_gives_each_kind_with_all_that_it_takes(kind: str) -> None:
     ]
 
 
-def test_a_wrong_argument_is_named(store: Structures) -> None:
+def test_error_names_the_invalid_argument(store: Structures) -> None:
     jobs = store.queue("jobs")
     jobs.put(1)
     store.dict("d")["a"] = 1
@@ -313,4 +313,4 @@ def test_a_wrong_argument_is_named(store: Structures) -> None:
     job = jobs.take()
     with pytest.raises(Refused, match="a time must"):
         job.give_back(delay_seconds=-1)
-    assert job._lease.claim in keeper_of(jobs.store)._leases, "it is renewed as before"
+    assert job._lease.claim in renewer_of(jobs.store)._leases, "it is renewed as before"

@@ -1,4 +1,4 @@
-"""The hash of structures, which is kept while they change: it is always that of the state as it is."""
+"""The incremental hash of structures always equals the hash of their present state."""
 
 from __future__ import annotations
 
@@ -10,19 +10,20 @@ from structure_models import Model
 from test_models import MODELS
 
 from geraft.errors import CommandFailed, Refused
+from geraft.replicated.background_work import BackgroundWork
 from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
 
 
 def hash_of_copy(cluster: MemoryCluster[Structures]) -> bytes:
-    """As a node has it that begins with a snapshot."""
+    """Return the hash of a node that starts from a snapshot."""
     copy = MemoryCluster(Structures)
     copy.app.restore(cluster.app.snapshot())
     return bytes(copy.app.state_hash(0, False))  # type: ignore[arg-type]  # bytes, and no function that gives them
 
 
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: model.__name__)
-def test_the_kept_hash_is_that_of_the_state(model: type[Model]) -> None:
+def test_incremental_hash_equals_the_full_hash(model: type[Model]) -> None:
     rng = random.Random(model.__name__)
     cluster = MemoryCluster(Structures)
     store, hashes = cluster.object(), set()
@@ -39,7 +40,8 @@ def test_the_kept_hash_is_that_of_the_state(model: type[Model]) -> None:
     assert len(hashes) > 1, "states that differ have hashes that do"
 
 
-def test_a_large_dict_costs_what_changes() -> None:
+def test_state_hash_of_a_large_dict_costs_only_its_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("geraft.objects.app.STEP_SECONDS", 60.0)  # no copy is under way after a command
     cluster = MemoryCluster(Structures)
     store = cluster.object()
     store.dict("large").update(dict.fromkeys(range(5000), "x"))
@@ -55,7 +57,7 @@ def test_a_large_dict_costs_what_changes() -> None:
     assert cluster.app.state_hash(3, False) == before
 
 
-def test_the_order_in_which_a_state_came_about_means_nothing() -> None:
+def test_state_hash_does_not_depend_on_history() -> None:
     one, other = MemoryCluster(Structures), MemoryCluster(Structures)
     for cluster, keys in ((one, "abc"), (other, "cab")):
         for key in keys:
@@ -63,3 +65,34 @@ def test_the_order_in_which_a_state_came_about_means_nothing() -> None:
     assert one.app.state_hash(1, False) == other.app.state_hash(1, False)
     one.object().dict("letters")["a"], other.object().dict("letters")["b"] = "b", "a"
     assert one.app.state_hash(2, False) != other.app.state_hash(2, False)
+
+
+@pytest.mark.parametrize("model", MODELS, ids=lambda model: model.__name__)
+def test_hash_of_large_structures_is_computed_beside_commands(
+    model: type[Model], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("geraft.replicated.state_hash.HASHED_AT_ONCE", 1)
+    rng = random.Random(model.__name__)
+    cluster = MemoryCluster(Structures)
+    store, gradually = cluster.object(), 0
+
+    def run_command() -> None:
+        name, *arguments = model.draw(rng)
+        with suppress(Refused, CommandFailed):
+            getattr(store, name)(*arguments)
+        if rng.random() < 0.2:
+            cluster.pass_time(rng.random() * 3)
+
+    monkeypatch.setattr(BackgroundWork, "pause_if_due", lambda self: run_command())
+    for step in range(60):
+        run_command()
+        expected = hash_of_copy(cluster)
+        with monkeypatch.context() as patches:
+            patches.setattr("geraft.replicated.state_hash.HASHED_WITHOUT_STEPS_MAX", 0)
+            hash = cluster.app.state_hash(step, rng.random() < 0.5)
+        if callable(hash):
+            gradually += 1
+            assert cluster.app.state_hash(step, False) is None
+            hash = hash()
+        assert hash == expected
+    assert gradually or not any(kind.items_attribute for kind in map(type, cluster.app._state._held.values()))

@@ -1,4 +1,4 @@
-"""Dict, Set and List answer as Python's own do, error by error, whatever is done to them."""
+"""Dict, Set and List behave like Python's types, errors included."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Operation = Callable[[Any], Any]
 
 
 def outcome(operation: Operation, of: Any) -> Any:
-    """What comes of it, in words that can be compared."""
+    """Return the result or the error of the operation as text that can be compared."""
     try:
         result = operation(of)
     except (LookupError, ValueError, TypeError) as error:
@@ -179,8 +179,8 @@ def test_a_list_is_like_pythons(store: Structures) -> None:
     play(store.list("l"), [], draw, list)
 
 
-def test_a_large_dict_comes_in_pages_while_others_change_it(store: Structures) -> None:
-    """What is there from the beginning to the end comes once, in order."""
+def test_large_dict_is_read_in_pages_during_changes(store: Structures) -> None:
+    """Items that exist during the whole iteration are returned once, in order."""
     numbers = store.dict("numbers")
     numbers.update(dict.fromkeys(range(2500), "v"))
     seen = []

@@ -1,10 +1,11 @@
-"""Locks: one holder at a time, in turn, and what becomes of those who die or are cut off."""
+"""Locks: one holder at a time, FIFO order, and the release after a death or a lost connection."""
 
 from __future__ import annotations
 
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from queue import Empty
 from typing import Any
 
@@ -25,14 +26,14 @@ def in_thread(run: Callable[[], object]) -> threading.Thread:
 
 @pytest.fixture
 def let_pass(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
-    """Has the clock of those who hold leases go on by so many seconds, so that no test needs short ones."""
+    """Return a function that advances the clock of lease holders, so that tests need no short leases."""
     passed = [0.0]
     for module in (claims, keeper):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + sum(passed))
     return passed.append
 
 
-def test_one_holder_at_a_time_with_ever_higher_tokens(cluster: Any) -> None:
+def test_lock_has_one_holder_and_rising_tokens(cluster: Any) -> None:
     inside, tokens = [], []
 
     def work() -> None:
@@ -51,7 +52,7 @@ def test_one_holder_at_a_time_with_ever_higher_tokens(cluster: Any) -> None:
     assert cluster.store().names() == {}
 
 
-def test_who_waits_has_his_turn_in_the_order_of_coming(cluster: Any) -> None:
+def test_lock_waiters_are_served_in_fifo_order(cluster: Any) -> None:
     order: list[int] = []
     first = cluster.store().lock("l")
     first.acquire()
@@ -73,7 +74,7 @@ def test_who_waits_has_his_turn_in_the_order_of_coming(cluster: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", ["lock", "rlock"])
-def test_wrong_use_is_told_as_by_threading(store: Structures, kind: str) -> None:
+def test_wrong_use_of_locks_raises_the_errors_of_threading(store: Structures, kind: str) -> None:
     ours, theirs = getattr(store, kind)("l"), getattr(threading, {"lock": "Lock", "rlock": "RLock"}[kind])()
     uses: list[Callable[[Any], object]] = [
         lambda lock: lock.acquire(False, 5),
@@ -89,14 +90,14 @@ def test_wrong_use_is_told_as_by_threading(store: Structures, kind: str) -> None
         for lock in (theirs, ours):
             try:
                 outcomes.append(use(lock))
-            except ValueError as error:  # whose words change with the versions of Python
+            except ValueError as error:  # its text differs between versions of Python
                 outcomes.append(type(error))
             except RuntimeError as error:
                 outcomes.append(str(error))
         assert outcomes[0] == outcomes[1], number
 
 
-def test_time_runs_out_while_another_one_holds_it(cluster: Any, store: Structures) -> None:
+def test_acquire_times_out_while_another_caller_holds_the_lock(cluster: Any, store: Structures) -> None:
     with cluster.store().lock("l"):
         started = time.monotonic()
         assert not store.lock("l").acquire(timeout=0.05)
@@ -106,7 +107,7 @@ def test_time_runs_out_while_another_one_holds_it(cluster: Any, store: Structure
     assert not store.lock("l").locked()
 
 
-def test_an_rlock_is_its_threads(cluster: Any, store: Structures) -> None:
+def test_rlock_belongs_to_its_thread(cluster: Any, store: Structures) -> None:
     with store.rlock("l") as outer, store.rlock("l") as inner:
         assert outer.token == inner.token
         told = []
@@ -121,8 +122,8 @@ def test_an_rlock_is_its_threads(cluster: Any, store: Structures) -> None:
     assert not store.lock("l").locked()
 
 
-def test_a_holder_who_died_gives_the_lock_free(cluster: Any) -> None:
-    """What a process leaves behind is a claim that nobody renews, held or waiting."""
+def test_lock_of_a_dead_holder_is_released(cluster: Any) -> None:
+    """A dead process leaves a claim that is not renewed, held or waiting."""
     dead = cluster.store()
     assert len(dead.claim("lock", "l", b"dead", 3.0)) == 2
     assert dead.claim("lock", "l", b"dead too", 2.0) == [0]
@@ -144,7 +145,9 @@ def test_a_holder_who_died_gives_the_lock_free(cluster: Any) -> None:
     assert tokens
 
 
-def test_a_lock_that_was_lost_is_told(cluster: Any, store: Structures, let_pass: Callable[[float], None]) -> None:
+def test_lost_lock_sends_a_signal_and_raises(
+    cluster: Any, store: Structures, let_pass: Callable[[float], None]
+) -> None:
     told = []
 
     def tell(lock: Any, **arguments: Any) -> None:
@@ -163,17 +166,17 @@ def test_a_lock_that_was_lost_is_told(cluster: Any, store: Structures, let_pass:
         wait_until("the signal is sent", lambda: told)
         cluster.unreachable = None
     assert told == [(lock, {"kind": "lock", "name": "l", "token": token})]
-    assert lock.acquire()  # nothing of it is left
+    assert lock.acquire()  # no claim is left
     lock.release()
-    with pytest.raises(ZeroDivisionError), lock:  # what the block raises says more
+    with pytest.raises(ZeroDivisionError), lock:  # the exception of the block takes precedence
         store.delete("l")
         _ = 1 / 0
-    with pytest.raises(LeaseLost, match="taken away"), lock:
+    with pytest.raises(LeaseLost, match="lost before"), lock:
         store.delete("l")
 
 
-def test_a_holder_counts_from_before_he_asked_and_stops_before_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    """His clock may be a tenth slow, and the cluster's a tenth fast."""
+def test_lease_of_the_holder_ends_before_that_of_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The holder's clock may be a tenth slow, and the cluster's a tenth fast."""
     now = [103.0]
     monkeypatch.setattr(keeper, "monotonic", lambda: now[0])
     lease = keeper.Lease("lock", "l", 10.0, True, None)
@@ -189,10 +192,10 @@ def test_a_holder_counts_from_before_he_asked_and_stops_before_the_cluster(monke
 
 
 @pytest.mark.parametrize("blocking", [True, False])
-def test_a_lock_that_is_granted_too_late_is_asked_for_anew(
+def test_lock_granted_after_its_lease_is_requested_again(
     cluster: Any, let_pass: Callable[[float], None], blocking: bool
 ) -> None:
-    """And what was granted does not keep its own holder out."""
+    """The granted claim must not block its own holder."""
     apply, answers = cluster.apply, []
 
     def take_long_at_first(command: bytes, timeout_seconds: float = 0.0) -> bytes:
@@ -209,23 +212,21 @@ def test_a_lock_that_is_granted_too_late_is_asked_for_anew(
     assert not lock.locked()
 
 
-def test_a_lock_that_was_deleted_is_lost_with_the_next_renewal(store: Structures) -> None:
+def test_deleted_lock_is_lost_at_the_next_renewal(store: Structures) -> None:
     lock = store.lock("l", lease_seconds=0.3)
     lock.acquire()
     store.delete("l")
     started = time.monotonic()
     while not lock.lost:
         time.sleep(0.01)
-        lock._lease()._sure_until = time.monotonic() + 60  # so that only the answer can tell
+        lock._lease()._safe_until = time.monotonic() + 60  # so that only the cluster's answer shows the loss
         assert time.monotonic() - started < 60
     with pytest.raises(LeaseLost):
         lock.release()
 
 
-def test_the_lease_is_renewed_for_as_long_as_it_is_held(
-    cluster: Any, store: Structures, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(keeper, "RENEWALS", 100)
+def test_held_lock_is_renewed(cluster: Any, store: Structures, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keeper, "RENEWALS_PER_LEASE", 100)
     with store.lock("l", lease_seconds=5.0) as lock:
         lease = lock._lease()
         for _ in range(10):
@@ -236,8 +237,8 @@ def test_the_lease_is_renewed_for_as_long_as_it_is_held(
         assert not cluster.store().lock("l").acquire(blocking=False)
 
 
-def test_an_acquire_of_unknown_outcome_is_repeated_and_done_once(cluster: Any, store: Structures) -> None:
-    """It was applied, and the answer is lost on its way."""
+def test_acquire_of_unknown_outcome_is_repeated_safely(cluster: Any, store: Structures) -> None:
+    """The command was applied, but its answer was lost."""
     apply, lost = cluster.apply, []
 
     def lose_answers(command: bytes, timeout_seconds: float = 0.0) -> bytes:
@@ -258,7 +259,7 @@ def test_an_acquire_of_unknown_outcome_is_repeated_and_done_once(cluster: Any, s
     assert store.names() == {}
 
 
-def test_what_an_interrupted_caller_claimed_is_given_up(cluster: Any, store: Structures) -> None:
+def test_claim_of_an_interrupted_caller_is_released(cluster: Any, store: Structures) -> None:
     class Interrupted(BaseException):
         pass
 
@@ -271,15 +272,15 @@ def test_what_an_interrupted_caller_claimed_is_given_up(cluster: Any, store: Str
 
     with store.lock("l"):
         assert not other.acquire(blocking=False)
-        cluster.read = interrupt  # when it looks whether its turn has come
+        cluster.read = interrupt  # interrupts the check whether the lock is granted
         with pytest.raises(Interrupted):
             other.acquire()
         assert waited == [[None]]
         wait_until("its place is given up", lambda: not store.claim_waiting("lock", "l"))
 
 
-def test_a_turn_that_comes_in_the_last_moment_counts(cluster: Any, store: Structures) -> None:
-    """The node that was asked lags, so only who gives up his place learns that the lock is his."""
+def test_lock_granted_at_the_deadline_is_held(cluster: Any, store: Structures) -> None:
+    """The asked node lags, so only the attempt to give up the claim reveals that it was granted."""
     read, other, first = cluster.read, cluster.store().lock("l"), []
 
     def lag(*args: Any, **options: Any) -> bytes:
@@ -298,7 +299,7 @@ def test_a_turn_that_comes_in_the_last_moment_counts(cluster: Any, store: Struct
     other.release()
 
 
-def test_readers_stand_side_by_side_and_a_writer_alone(cluster: Any, store: Structures) -> None:
+def test_rwlock_is_shared_by_readers_and_exclusive_for_writers(cluster: Any, store: Structures) -> None:
     one, two, three = (cluster.store().rwlock("l") for _ in "abc")
     written = []
     with one.reader, two.reader:
@@ -312,8 +313,8 @@ def test_readers_stand_side_by_side_and_a_writer_alone(cluster: Any, store: Stru
 
         waits = in_thread(write)
         wait_until("the writer waits", lambda: store.claim_waiting("rwlock", "l"))
-        assert not store.rwlock("l").reader.acquire(blocking=False)  # or readers could keep him out for ever
-        with one.reader:  # he has it already, and would wait for the writer, who waits for him
+        assert not store.rwlock("l").reader.acquire(blocking=False)  # otherwise readers could block the writer for ever
+        with one.reader:  # this thread holds it already: waiting for the writer would be a deadlock
             assert not written
         one.reader.check()
         assert not written
@@ -325,7 +326,7 @@ def test_readers_stand_side_by_side_and_a_writer_alone(cluster: Any, store: Stru
             one.reader.acquire()
 
 
-def test_a_semaphore_has_so_many_places(cluster: Any, store: Structures) -> None:
+def test_semaphore_limits_the_number_of_holders(cluster: Any, store: Structures) -> None:
     places = store.semaphore("s", 2)
     assert [places.acquire(), places.acquire(timeout=5), places.acquire(False)] == [True, True, False]
     with pytest.raises(Refused, match="is for 2 at a time"):
@@ -338,7 +339,8 @@ def test_a_semaphore_has_so_many_places(cluster: Any, store: Structures) -> None
         assert other.token
 
 
-def test_who_waits_for_nobody_gives_the_cluster_time_to_answer(cluster: Any) -> None:
+def test_non_blocking_acquire_gives_the_cluster_time_to_answer(cluster: Any) -> None:
+    """Not waiting for other holders does not shorten the time for the cluster's answer."""
     given: list[float] = []
     answer = cluster.apply
 
@@ -353,3 +355,74 @@ def test_who_waits_for_nobody_gives_the_cluster_time_to_answer(cluster: Any) -> 
     with pytest.raises(Empty):
         store.queue("q").get(timeout=0)
     assert min(given) >= 1
+
+
+@pytest.mark.parametrize("error", [NoLeader("none is elected yet"), OutcomeUnknown("the leader died")])
+def test_non_blocking_acquire_waits_for_an_election(cluster: Any, error: Exception) -> None:
+    """The call does not wait for other holders, but for the cluster."""
+    cluster.store().queue("q").put_many([1, 2])
+    calls: list[Callable[[Structures], object]] = [
+        lambda store: store.lock("l").acquire(blocking=False),
+        lambda store: store.rlock("l2").acquire(timeout=0.001),
+        lambda store: store.semaphore("s").acquire(blocking=False),
+        lambda store: store.rwlock("rw").writer.acquire(blocking=False),
+        lambda store: store.election("el").acquire(timeout_seconds=0),
+        lambda store: store.double_barrier("d", 1).acquire(timeout_seconds=0),
+        lambda store: store.queue("q").get_nowait() == 1,
+        lambda store: store.queue("q").take(timeout=0.001).value == 2,
+    ]
+    for call in calls:
+        asked: list[object] = []
+        apply = cluster.apply
+
+        def fail_at_first(ask: Callable[..., bytes], *args: Any, asked: list[object] = asked, **options: Any) -> bytes:
+            asked.append(args)
+            if len(asked) < 4:
+                raise error
+            return ask(*args, **options)
+
+        cluster.apply = partial(fail_at_first, apply)
+        assert call(cluster.store()) is True
+        assert len(asked) >= 4
+        cluster.apply = apply
+
+
+def test_acquire_without_leader_raises(cluster: Any, store: Structures) -> None:
+    changes = store.dict("d").watch(timeout_seconds=0)
+    assert not store.event("e").wait(0) and list(changes) == []
+    cluster.unreachable = NoLeader("nobody leads")
+    for ask in (lambda: store.event("e").wait(0.01), lambda: next(changes)):
+        with pytest.raises(NoLeader):
+            ask()
+
+
+def test_leases_acquired_at_different_times_are_renewed_by_one_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, renewed = [100.0], []
+
+    class Store:
+        def with_options(self, timeout_seconds: float) -> Store:
+            return self
+
+        def claims_renew(self, claims: list[tuple[str, bytes, float]]) -> list[list[int]]:
+            renewed.append([name for name, _, _ in claims])
+            return [[1, 1]] * len(claims)
+
+    monkeypatch.setattr(keeper, "monotonic", lambda: now[0])
+    monkeypatch.setattr(keeper.LeaseRenewer, "_run_thread", lambda renewer: None)
+    renewer = keeper.LeaseRenewer(Store())  # type: ignore[arg-type]
+    names = [f"lock {number}" for number in range(10)]
+    for name in names:
+        lease = keeper.Lease("lock", name, 15.0, True, None)
+        lease.renewed(now[0], [1, 1])
+        renewer.add(lease)
+        now[0] += 0.5
+
+    def let_pass(seconds: float) -> None:
+        for _ in range(round(4 * seconds)):
+            now[0] += 0.25
+            renewer._renew(renewer._due())
+
+    let_pass(10.0)  # two intervals
+    renewed.clear()
+    let_pass(15.0)
+    assert renewed == [names] * keeper.RENEWALS_PER_LEASE

@@ -1,4 +1,4 @@
-"""Queues: as queue.Queue, and no message is lost with the worker who took it."""
+"""Queues have the interface of queue.Queue, and lose no message when a worker dies."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from geraft.errors import LeaseLost, OutcomeUnknown
+from geraft.errors import LeaseLost, OutcomeUnknown, Refused, WrongKind
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
 
 
-def test_it_is_used_as_a_queue_of_python(store: Structures) -> None:
+def test_queue_has_the_interface_of_queue_queue(store: Structures) -> None:
     ours, theirs = store.queue("q", 2), queue.Queue(2)  # type: ignore[var-annotated]
     uses: list[Callable[[Any], object]] = [
         lambda q: q.get(False),
@@ -40,15 +40,15 @@ def test_it_is_used_as_a_queue_of_python(store: Structures) -> None:
         ours.put_many("abc")
 
 
-def test_a_message_is_taken_again_until_it_is_dealt_with(cluster: Any, store: Structures) -> None:
+def test_message_is_redelivered_until_acknowledged(cluster: Any, store: Structures) -> None:
     jobs, others = store.queue("jobs", attempts_max=3), cluster.store().queue("jobs", attempts_max=3)
     jobs.put_many(["first", "second"])
     with pytest.raises(ZeroDivisionError), jobs.take() as message:
         assert (message.value, message.attempt) == ("first", 1)
         _ = 1 / 0
     message = jobs.take()
-    assert (message.value, message.attempt) == ("first", 2)  # it keeps its place
-    cluster.pass_time(30)  # as if this worker were dead
+    assert (message.value, message.attempt) == ("first", 2)  # it keeps its place in the queue
+    cluster.pass_time(30)  # like after the death of this worker
     with others.take() as again:
         assert (again.value, again.attempt) == ("first", 3)
         assert again.token > message.token
@@ -60,7 +60,7 @@ def test_a_message_is_taken_again_until_it_is_dealt_with(cluster: Any, store: St
     assert store.names() == {}
 
 
-def test_what_fails_too_often_is_a_dead_letter(cluster: Any, store: Structures) -> None:
+def test_message_becomes_a_dead_letter_after_too_many_attempts(cluster: Any, store: Structures) -> None:
     jobs = store.queue("jobs", attempts_max=2)
     jobs.put({"order": 5}, priority=3)
     for _ in range(2):
@@ -88,7 +88,7 @@ def test_order_and_delay(cluster: Any, store: Structures) -> None:
     jobs.put("urgent", priority=-1)
     jobs.put("some day", priority=0.5)
     assert jobs.sizes() == (4, 1, 0, 0)
-    cluster.app.restore(cluster.app.snapshot())  # which tells nothing of their order
+    cluster.app.restore(cluster.app.snapshot())  # the snapshot does not contain their order
     assert [jobs.get() for _ in range(4)] == ["urgent", "usual", "usual too", "some day"]
     cluster.pass_time(4.9)
     assert jobs.qsize() == 1
@@ -103,7 +103,7 @@ def test_order_and_delay(cluster: Any, store: Structures) -> None:
     assert jobs.get() == "later"
 
 
-def test_workers_beside_each_other_get_each_message_once(cluster: Any) -> None:
+def test_concurrent_workers_get_each_message_once(cluster: Any) -> None:
     done: list[int] = []
 
     def work() -> None:
@@ -128,7 +128,7 @@ def test_workers_beside_each_other_get_each_message_once(cluster: Any) -> None:
         assert not worker.is_alive()
 
 
-def test_a_take_of_unknown_outcome_gives_one_message(cluster: Any, store: Structures) -> None:
+def test_take_of_unknown_outcome_returns_one_message(cluster: Any, store: Structures) -> None:
     jobs = store.queue("jobs")
     jobs.put_many(["a", "b"])
     apply = cluster.apply
@@ -148,7 +148,7 @@ def test_a_take_of_unknown_outcome_gives_one_message(cluster: Any, store: Struct
     assert jobs.sizes() == (1, 0, 1, 0)
 
 
-def test_an_interrupted_taker_leaves_nothing_taken(cluster: Any, store: Structures) -> None:
+def test_interrupted_take_releases_its_messages(cluster: Any, store: Structures) -> None:
     class Interrupted(BaseException):
         pass
 
@@ -165,3 +165,63 @@ def test_an_interrupted_taker_leaves_nothing_taken(cluster: Any, store: Structur
     with pytest.raises(Interrupted):
         cluster.store().queue("jobs").take()
     wait_until("it is given back", lambda: jobs.sizes().ready == 1)
+
+
+def test_messages_are_taken_and_acknowledged_in_batches(cluster: Any, store: Structures) -> None:
+    jobs = store.queue("jobs", lease_seconds=5)
+    jobs.put_many(range(5))
+    before = cluster.index
+    messages = jobs.take_many(3)
+    assert [message.value for message in messages] == [0, 1, 2]
+    assert len({message.token for message in messages}) == 3
+    assert jobs.acknowledge_many(messages) == []
+    assert cluster.index == before + 2
+    late = jobs.take_many(10)
+    assert [message.value for message in late] == [3, 4]
+    cluster.pass_time(5)
+    again = cluster.store().queue("jobs").take()
+    assert jobs.acknowledge_many(late) == late
+    again.acknowledge()
+    assert jobs.clear() == 1
+    with pytest.raises(queue.Empty):
+        jobs.take_many(3, timeout=0.01)
+    with pytest.raises(ValueError, match="not 0"):
+        jobs.take_many(0)
+    assert jobs.acknowledge_many([]) == []
+
+
+def test_clear_keeps_taken_messages(cluster: Any, store: Structures) -> None:
+    jobs = store.queue("jobs")
+    jobs.put_many(range(3))
+    jobs.put("later", delay_seconds=5)
+    with jobs.take():
+        assert jobs.clear() == 3
+        assert jobs.sizes() == (0, 0, 1, 0)
+    cluster.pass_time(5)
+    assert store.names() == {} and jobs.clear() == 0
+
+
+def test_transaction_adds_messages_atomically(cluster: Any, store: Structures) -> None:
+    accounts, mails = store.dict("accounts"), store.queue("mails")
+    accounts["ann"] = 5
+
+    def pay(transaction: Any) -> None:
+        mine = transaction.dict("accounts")
+        if not mails.qsize():
+            cluster.store().dict("accounts")["ann"] = mine["ann"] + 1  # another caller is faster, once
+            mails.put("of that one")
+        mine["ann"] -= 5
+        transaction.put("mails", mine["ann"], priority=-1)
+
+    store.transact(pay)
+    assert accounts["ann"] == 1
+    assert [mails.get(False), mails.get(False)] == [1, "of that one"]
+    store.transact(lambda transaction: transaction.dict("accounts").set("bob", 7, ttl_seconds=5))
+    assert accounts.get_many(["ann", "bob", "none"]) == {"ann": 1, "bob": 7}
+    cluster.pass_time(5)
+    assert "bob" not in accounts
+    with pytest.raises(Refused, match="both a dict and a queue"):
+        store.transact(lambda transaction: (transaction.dict("x").update(a=1), transaction.put("x", 1)))
+    with pytest.raises(WrongKind):
+        store.transact(lambda transaction: (transaction.dict("x").update(a=1), transaction.put("accounts", 1)))
+    assert "x" not in store.names()

@@ -1,6 +1,6 @@
-"""Each structure on a cluster in trouble, held to a model of its own: after every command, on every server.
+"""Each structure on a cluster under faults is compared with its model, after every command, on every server.
 
-Servers crash, are cut off, start again and are sent snapshots, while the log's time passes and leases end.
+Servers crash, are isolated, restart and receive snapshots, while log time passes and leases end.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from structure_models import Model
 
 from geraft.app import LogTime
 from geraft.errors import Refused
-from geraft.objects.calls import NOTHING, read_answer, read_call
+from geraft.objects.calls import NONE_RESULT, read_answer, read_call
 from geraft.objects.values import pack, unpack, unseal
 from geraft.simple import SimpleRaftApp
 from geraft.structures import Structures
@@ -29,15 +29,16 @@ MODELS = [
     if isinstance(model, type) and issubclass(model, Model) and model not in (Model, LeaseModel, ClaimModel)
 ]
 AT_ONCE = 6
-"""So many commands come in each write, as a simulation has but some fifty of these."""
+"""Number of commands in each write, as a simulation has only some fifty writes."""
 
 
 class Judged(SimpleRaftApp):
-    """Structures with the model of one of them beside it. Its snapshots hold both, so what one lacks is found."""
+    """Structures with the model of one of them. Snapshots contain both, so missing state is detected."""
 
     def __init__(self, kind: type[Model]) -> None:
         self.held = MemoryCluster(Structures)
         self.model = kind()
+        self.held.app.feature_level_raised(kind.feature_level)
 
     def process_write(self, request: bytes, entry_index: int) -> bytes:
         answers = [self.carry_out(command, entry_index) for command in unpack(request)]
@@ -74,6 +75,7 @@ class Judged(SimpleRaftApp):
         if snapshot is not None:
             held, model = unpack(snapshot)
             self.held.app.restore(held)
+            self.held.app.feature_level_raised(self.model.feature_level)
             vars(self.model).update(model)
 
 
@@ -84,18 +86,18 @@ def agree(answer: Any, expected: Any) -> bool:
 
 
 class Pen(MemoryCluster[Structures]):
-    """Writes commands down, and carries none out."""
+    """Records commands without executing them."""
 
     written = b""
 
     def apply(self, command: bytes, timeout_seconds: float = 0.0) -> bytes:
         self.written = command
-        return NOTHING
+        return NONE_RESULT
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS, ids=lambda model: model.__name__)
-def test_a_structure_does_what_its_model_says(simulated_cluster: Any, model: type[Model]) -> None:
+def test_structures_agree_with_their_models(simulated_cluster: Any, model: type[Model]) -> None:
     pen = Pen(Structures)
     store = pen.object()
 

@@ -1,4 +1,4 @@
-"""The state of all kinds is the same on every node, after every snapshot, and in a cluster in trouble."""
+"""The state of all kinds of structures is the same on every node, after every snapshot, and under faults."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from geraft.testing.objects import Calls, make_up, record
 
 
 def story(store: Structures) -> None:
-    """Every command, with what it finds and what it does not."""
+    """Every command, with existing and missing items."""
     store.dict_set("d", "a", 1, 5.0)
     store.dict_set("d", "b", {"x": [1]})
     store.dict_set("d", (1, "t"), None, 9.0)
@@ -74,6 +74,10 @@ def story(store: Structures) -> None:
     store.queue_take("q", b"c4", 5.0, 1)
     store.claim_end("q", b"c4")
     store.queue_bury("q", [1])
+    store.change_and_put([("d", "a", [4])], [("d", "a", [5], 0)], [("q2", ["x", "y"], 1, 0), ("q2", ["z"], 0, 6.0)])
+    store.change_and_put([("d", "a", [4])], [("d", "a", [6], 0)], [("q2", ["never"], 0, 0)])
+    store.queue_take("q2", b"c5", 5.0)
+    store.queue_clear("q2")
     store.claim("lock", "k", b"c1", 15.0)
     store.claim("lock", "k", b"c2", 15.0, about="second")
     store.claim("lock", "k", b"c3", 15.0)
@@ -129,12 +133,12 @@ def calls() -> Calls:
 
 
 @pytest.mark.slow
-def test_all_kinds_come_to_the_same_on_every_node(calls: Calls) -> None:
+def test_all_kinds_of_structures_are_equal_on_every_node(calls: Calls) -> None:
     assert_deterministic(Structures, calls.commands, queries=calls.queries)
 
 
-def test_what_check_app_makes_up_is_answered_alike_by_all_nodes() -> None:
-    """A class of a user's that extends Structures is checked so."""
+def test_generated_calls_get_equal_answers_on_all_nodes() -> None:
+    """This is how users check a class that extends Structures."""
     made = make_up(Structures)
     answers = []
     for _ in range(2):
@@ -154,12 +158,12 @@ def outcome(cluster: MemoryCluster[Structures], request: bytes) -> Any:
 
 
 @pytest.mark.slow
-def test_a_cluster_in_trouble_keeps_them_alike(simulated_cluster: Any, calls: Calls) -> None:
+def test_structures_stay_equal_on_all_nodes_under_faults(simulated_cluster: Any, calls: Calls) -> None:
     simulated_cluster(Structures, calls.commands, seeds=range(1, 3))
 
 
 class Shop(Structures):
-    """A class of a user's, with attributes beside the structures."""
+    """A user's class with attributes beside the structures."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -199,7 +203,7 @@ def test_a_subclass_keeps_its_own_attributes_in_snapshots() -> None:
     assert (shop.price("tea"), shop.dict("d")["a"]) == ((300, 1), 1)
 
 
-def test_a_command_of_a_subclass_may_change_several_structures_at_once() -> None:
+def test_command_of_a_subclass_can_change_several_structures() -> None:
     cluster = MemoryCluster(Shop)
     shop = cluster.object()
     shop.set_price("tea", 300)
@@ -213,13 +217,13 @@ def test_a_command_of_a_subclass_may_change_several_structures_at_once() -> None
     assert kept == cluster.app._state.state_hash(True)
 
 
-def test_deadlines_fall_due_alike_after_a_snapshot(cluster: Any) -> None:
-    """A node that began from a snapshot, and one that saw it all, go through the same states as time passes."""
+def test_deadlines_are_equal_after_a_snapshot(cluster: Any) -> None:
+    """A node that started from a snapshot passes through the same states as one that applied the whole log."""
     OneApp = type(cluster)
     store = cluster.store()
     story(store)
     for name in ("d", "x", "y"):
-        for number in range(300):  # so that the heap is made anew, too
+        for number in range(300):  # so that the heap is rebuilt as well
             store.dict_set(name, number % 7, number, 3.0 + number % 5)
     late = OneApp()
     late.app.restore(cluster.app.snapshot())

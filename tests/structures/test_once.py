@@ -1,7 +1,8 @@
-"""Jobs that run at certain times: each slot in one process, and what is missed is treated as was asked."""
+"""Scheduled jobs: each slot runs in one process, and missed slots follow the options."""
 
 from __future__ import annotations
 
+import random
 import threading
 import time
 from datetime import UTC, datetime
@@ -12,12 +13,12 @@ import pytest
 
 from geraft.errors import ConfigError, Refused
 from geraft.structures import Slot
-from geraft.structures.schedules import schedule_of
+from geraft.structures.schedules import parse_schedule
 from geraft.testing.cluster import wait_until
 
 
 @pytest.mark.slow
-def test_each_slot_falls_to_one_process(cluster: Any) -> None:
+def test_each_slot_runs_in_one_process(cluster: Any) -> None:
     cluster.wall_clock = time.time
     slots: list[Slot] = []
     jobs = [cluster.store().once("job", 0.05) for _ in range(6)]
@@ -25,7 +26,7 @@ def test_each_slot_falls_to_one_process(cluster: Any) -> None:
     def work(slot: Slot) -> None:
         slots.append(slot)
         if len(slots) % 5 == 0:
-            raise LookupError("a job that fails is done, too")
+            raise (LookupError if len(slots) % 2 else SystemExit)("a job that fails is done, too")
 
     threads = [threading.Thread(target=job.run, args=[work], daemon=True) for job in jobs]
     for thread in threads:
@@ -44,7 +45,7 @@ def test_each_slot_falls_to_one_process(cluster: Any) -> None:
 
 
 @pytest.mark.parametrize(("missed", "expected"), [("all", [20, 30, 40]), ("latest", [40]), ("skip", [])])
-def test_missed_slots_are_treated_as_was_asked(
+def test_missed_slots_follow_the_missed_option(
     cluster: Any, monkeypatch: Any, missed: Any, expected: list[int]
 ) -> None:
     """No process ran for half a minute, nor until three seconds ago."""
@@ -62,7 +63,7 @@ def test_missed_slots_are_treated_as_was_asked(
     assert ran == expected
 
 
-def test_a_slot_whose_process_died_is_told_or_run_again(cluster: Any) -> None:
+def test_slot_of_a_dead_process_is_listed_or_repeated(cluster: Any) -> None:
     cluster.wall_clock = time.time
     store = cluster.store()
     slot = int(time.time())
@@ -82,7 +83,7 @@ def test_a_slot_whose_process_died_is_told_or_run_again(cluster: Any) -> None:
     assert store.once_slots("job")[1:] == ([], [])
 
 
-def test_a_scheduler_of_its_own_asks_whose_turn_it_is(cluster: Any) -> None:
+def test_external_scheduler_gets_each_slot_in_one_process(cluster: Any) -> None:
     cluster.wall_clock = lambda: 1_800_000_100.0
     jobs = [cluster.store().once("job") for _ in range(2)]
 
@@ -113,10 +114,10 @@ def test_a_scheduler_of_its_own_asks_whose_turn_it_is(cluster: Any) -> None:
 
 
 def test_schedules() -> None:
-    every = schedule_of(900, "UTC")
+    every = parse_schedule(900, "UTC")
     assert (every.after(900), every.after(899.5), every.until(900), every.until(899)) == (1800, 900, 900, 0)
     for seconds in (0.05, 0.7, 1 / 3, 7):
-        every = schedule_of(seconds, "UTC")
+        every = parse_schedule(seconds, "UTC")
         slot = every.after(1_797_705_007.7)
         for _ in range(1000):
             slot, before = every.after(slot), slot
@@ -124,14 +125,111 @@ def test_schedules() -> None:
             assert every.until(slot) == slot and every.until(slot - 0.01) == before
     for wrong, zone in ((0, "UTC"), (-5, "UTC"), (5, "Middle/Earth"), (5, "../etc")):
         with pytest.raises(ConfigError):
-            schedule_of(wrong, zone)
+            parse_schedule(wrong, zone)
 
 
-def test_cron_lines_come_once_where_clocks_are_set() -> None:
+@pytest.mark.parametrize(
+    ("zone", "day"),
+    [
+        ("Europe/Berlin", datetime(2026, 3, 28, tzinfo=UTC)),
+        ("Europe/Berlin", datetime(2026, 10, 24, tzinfo=UTC)),
+        ("Australia/Lord_Howe", datetime(2026, 4, 4, tzinfo=UTC)),
+        ("Pacific/Apia", datetime(2011, 12, 29, tzinfo=UTC)),  # across the date line
+        ("Asia/Pyongyang", datetime(2015, 8, 14, tzinfo=UTC)),
+    ],
+)
+def test_next_slot_is_always_in_the_future(zone: str, day: datetime) -> None:
+    """Otherwise a waiting process would request the slot again and again: it is taken, or still to come."""
+    pytest.importorskip("cronsim")
+    for line in ("30 2 * * *", "0 0 * * *"):
+        schedule = parse_schedule(line, zone)
+        slots = [schedule.after(day.timestamp() - 86400)]
+        while slots[-1] < day.timestamp() + 3 * 86400:
+            slots.append(schedule.after(slots[-1]))
+        for moment in range(int(day.timestamp()), int(day.timestamp()) + 2 * 86400, 10_000):
+            assert schedule.after(moment) == next(slot for slot in slots if slot > moment)
+            assert schedule.until(moment) == max(slot for slot in slots if slot <= moment)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_no_slot_is_repeated_when_the_date_goes_back(cluster: Any, seed: int) -> None:
+    """Clocks are repeatedly wrong for a while. A job with an interval of a hundred seconds runs soon after each
+    change."""
+    rng = random.Random(seed)
+    ahead_seconds = [0.0]
+    cluster.wall_clock = lambda: 1_800_000_000.0 + cluster.seconds + ahead_seconds[0]
+    cluster.app.feature_level_raised(2 if seed % 4 else 1)
+    store, every = cluster.store(), parse_schedule(100, "UTC")
+    store.once_begin("job")
+    taken: list[float] = []
+
+    def work(seconds: int) -> int:
+        """Return how often the job runs in this time."""
+        before = len(taken)
+        for _ in range(seconds // 50):
+            cluster.pass_time(50.0)
+            now = cluster.wall_clock()
+            last, _, _ = store.once_slots("job")
+            slot = every.after(last) if seed % 2 else every.until(now)
+            if last < slot <= now and len(store.once_take("job", slot, b"claim", 5.0)) == 2:
+                taken.append(slot)
+                assert store.once_finish("job", b"claim")
+        return len(taken) - before
+
+    assert work(1000) >= 9
+    cluster.app.feature_level_raised(2)
+    for _ in range(5):
+        ahead_seconds[0] = rng.choice((-1e8, -5000.0, -70.0, 20.0, 3600.0, 3700.0, 1e8))
+        cluster.pass_time(rng.choice((0.0, 1000.0)))  # no process runs the job for a while
+        work(rng.choice((50, 500, 5000)))
+        if rng.random() < 0.5:
+            cluster.app.restore(cluster.app.snapshot())
+            cluster.app.feature_level_raised(2)
+        ahead_seconds[0] = 0.0
+        work(9000)
+        assert work(1000) >= 9, "time is right again"
+    assert len(set(taken)) == len(taken)
+
+
+def test_job_registered_with_a_fast_clock_runs_after_its_correction(cluster: Any) -> None:
+    now = [2_000_000_000.0]
+    cluster.wall_clock = lambda: now[0]
+    store = cluster.store()
+    store.once_begin("job")
+    now[0] += 10
+    assert len(store.once_take("job", now[0], b"a", 5.0)) == 2
+    cluster.app.feature_level_raised(2)
+    now[0] = 1_800_000_000.0
+    cluster.pass_time(1.0)
+    assert store.once_slots("job")[0] == now[0], "what was before is not made up for"
+    assert store.once_take("job", now[0], b"b", 5.0) == []
+    now[0] += 10
+    assert len(store.once_take("job", now[0], b"b", 5.0)) == 2
+    now[0] = 2_000_000_010.0
+    assert store.once_take("job", now[0], b"c", 5.0) == []
+
+
+def test_process_with_a_fast_clock_backs_off(cluster: Any, monkeypatch: Any) -> None:
+    cluster.wall_clock = lambda: 1_800_000_000.0
+    monkeypatch.setattr(time, "time", lambda: 1_800_000_030.0)
+    job = cluster.store().once("job", 10)
+    pauses: list[float] = []
+
+    def sleep(seconds: float) -> None:
+        pauses.append(seconds)
+        if sum(pauses) > 600:
+            job.stop()
+
+    job._sleep = sleep
+    assert not list(job)
+    assert len(pauses) < 200, "each time is an entry in the log"
+
+
+def test_cron_slots_are_unique_at_daylight_saving_changes() -> None:
     pytest.importorskip("cronsim")
     zone = ZoneInfo("Europe/Berlin")
     for line in ("30 2 * * *", "0 * * * *", "15 1,2,3 * * *"):
-        schedule = schedule_of(line, "Europe/Berlin")
+        schedule = parse_schedule(line, "Europe/Berlin")
         for day in (datetime(2026, 3, 28, 12, tzinfo=UTC), datetime(2026, 10, 24, 12, tzinfo=UTC)):
             slot, slots = day.timestamp(), []
             while slot < day.timestamp() + 2 * 86400:
@@ -140,10 +238,10 @@ def test_cron_lines_come_once_where_clocks_are_set() -> None:
                 assert schedule.until(slot) == schedule.until(slot + 0.5) == slot
                 assert len(slots) < 2 or schedule.until(slot - 0.5) == slots[-2]
             assert slots == sorted(set(slots))
-    nightly = schedule_of("30 2 * * *", zone)
+    nightly = parse_schedule("30 2 * * *", zone)
     night = nightly.when(nightly.after(datetime(2026, 3, 28, 12, tzinfo=UTC).timestamp()))
-    assert (night.day, night.hour, night.tzinfo) == (29, 3, zone)  # there is no half past two in that night
+    assert (night.day, night.hour, night.tzinfo) == (29, 3, zone)  # half past two does not exist in that night
     noon = datetime(2026, 3, 28, 12, tzinfo=UTC).timestamp()
-    assert schedule_of("@daily", zone).after(noon) == schedule_of("0 0 * * *", zone).after(noon)
+    assert parse_schedule("@daily", zone).after(noon) == parse_schedule("0 0 * * *", zone).after(noon)
     with pytest.raises(ConfigError, match="no cron line"):
-        schedule_of("61 * * * *", zone)
+        parse_schedule("61 * * * *", zone)

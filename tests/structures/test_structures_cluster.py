@@ -1,4 +1,4 @@
-"""Structures on three real nodes, while leadership goes round and a node is stopped."""
+"""Structures on three real nodes, during leader changes and after a node was stopped."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ import pytest
 import geraft
 from geraft.client import Client
 from geraft.errors import GeraftError, NothingHappened, WrongKind
-from geraft.structures import Structures
+from geraft.structures import Structures, claim_state, queue_state
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.linearizability import Recorder, assert_linearizable
 from geraft.testing.models import Allowance, Dequeue, Enqueue, FencedLock, Hold, Queue, Release, Spend
+from geraft.watches import changes
+from geraft.watches import notifications as news
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 IDS = ("n1", "n2", "n3")
 
@@ -34,8 +36,8 @@ def stores(tmp_path: Path) -> Iterator[dict[str, Structures]]:
         store.node.stop()
 
 
-def test_all_ways_lead_to_the_same_structures_and_time_passes(stores: dict[str, Structures]) -> None:
-    """Also where nobody writes: what expires does so by itself."""
+def test_structures_are_equal_through_node_and_client(stores: dict[str, Structures]) -> None:
+    """Also without writes, as items expire by themselves."""
     members = stores["n1"].node.cluster_info().members
     with Client([member.address for member in members], timeout_seconds=30.0) as client:
         ways = [*stores.values(), Structures.over(client)]
@@ -49,7 +51,7 @@ def test_all_ways_lead_to_the_same_structures_and_time_passes(stores: dict[str, 
             with pytest.raises(WrongKind, match=r"^'n' is a counter, and no set$"):
                 way.set("n").add(1)
         assert ways[3].queue("jobs").get(timeout=30) == "later"
-        # A worker that died
+        # the claim of a dead worker
         assert ways[2].claim("lock", "l", b"dead", 1.0)
         with ways[3].lock("l") as lock:
             assert lock.token.number > 0
@@ -57,8 +59,7 @@ def test_all_ways_lead_to_the_same_structures_and_time_passes(stores: dict[str, 
 
 
 def test_locks_queues_and_limits_are_linearizable_while_leaders_change(stores: dict[str, Structures]) -> None:
-    recorder = Recorder()
-    until = time.monotonic() + 3.0
+    recorder, ended = Recorder(), threading.Event()
 
     def lock(caller: str, store: Structures) -> None:
         held = store.lock("l")
@@ -82,7 +83,7 @@ def test_locks_queues_and_limits_are_linearizable_while_leaders_change(stores: d
             call.output = store.rate_limiter("r", 20, 1e8).acquire(blocking=False)
 
     def work(caller: str, store: Structures, does: Callable[[str, Structures], None]) -> None:
-        while time.monotonic() < until:
+        while not ended.is_set():
             with suppress(NothingHappened):
                 does(caller, store)
 
@@ -97,18 +98,23 @@ def test_locks_queues_and_limits_are_linearizable_while_leaders_change(stores: d
         time.sleep(0.8)
         with suppress(GeraftError):
             stores[id].node.transfer_leadership(id)
+    models = {(Hold, Release): FencedLock(), (Enqueue, Dequeue): Queue(), (Spend,): Allowance(20)}
+
+    def successes(kinds: tuple[type, ...]) -> int:
+        return sum(isinstance(one.input, kinds) and one.output not in (None, False) for one in recorder.history())
+
+    wait_until("each kind has succeeded often enough", lambda: all(successes(kinds) > 10 for kinds in models), 60)
+    ended.set()
     for thread in threads:
         thread.join(60)
         assert not thread.is_alive()
     history = recorder.history()
-    for model, kinds in ((FencedLock(), (Hold, Release)), (Queue(), (Enqueue, Dequeue)), (Allowance(20), (Spend,))):
-        part = [one for one in history if isinstance(one.input, kinds)]
-        assert sum(one.output not in (None, False) for one in part) > 10
-        assert_linearizable(part, model)
+    for kinds, model in models.items():
+        assert_linearizable([one for one in history if isinstance(one.input, kinds)], model)
 
 
-def test_who_waits_goes_on_when_his_node_ends(stores: dict[str, Structures], tmp_path: Path) -> None:
-    """Through a client; and the lock of the node that was stopped is free after its lease."""
+def test_waiting_caller_gets_the_lock_of_a_stopped_node(stores: dict[str, Structures], tmp_path: Path) -> None:
+    """The caller waits through a client. The lock of the stopped node is free after its lease."""
     members = stores["n1"].node.cluster_info().members
     leader = stores["n1"].node.wait_for_leader(30.0)
     lost = stores[leader].lock("l", lease_seconds=2.0)
@@ -128,3 +134,30 @@ def test_who_waits_goes_on_when_his_node_ends(stores: dict[str, Structures], tmp
         waits.join(60)
         assert got and got[0] > token
     assert lost.lost
+
+
+def test_callers_without_a_node_are_notified_of_applied_entries(
+    stores: dict[str, Structures], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Their own polling pauses would take an hour here, and notifications of the state stay within the process of its
+    node."""
+    monkeypatch.setattr(news, "PAUSE_SECONDS", 3600.0)
+    monkeypatch.setattr(news, "PAUSE_SECONDS_FAR", 3600.0)
+    for module in (queue_state, claim_state, changes):
+        monkeypatch.setattr(module, "notify", lambda what: None)
+    members = stores["n1"].node.cluster_info().members
+    with Client([member.address for member in members], timeout_seconds=30.0) as client:
+        far, near = Structures.over(client), stores["n2"]
+        codes = far.dict("codes").watch()
+        waits: list[tuple[Callable[[], Any], Callable[[], object]]] = [
+            (lambda: far.queue("jobs").get(timeout=60), lambda: near.queue("jobs").put("a job")),
+            (lambda: next(codes).value, lambda: near.dict("codes").update(ann="a job")),
+        ]
+        for wait, change in waits:
+            heard: list[Any] = []
+            waiting = threading.Thread(target=lambda wait=wait, heard=heard: heard.append(wait()))
+            waiting.start()
+            time.sleep(0.05)  # usually the caller waits by then
+            change()
+            waiting.join(60)
+            assert heard == ["a job"]

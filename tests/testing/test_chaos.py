@@ -1,4 +1,4 @@
-"""Chaos on real processes: its plan, its journals, a run that must be good, and one that must be found out."""
+"""Chaos on real processes: the plan of faults, the recorded calls, a run that must pass, and one that must fail."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ def test_a_plan_plays_every_kind_and_leaves_time_to_recover() -> None:
     assert {one.kind for one in make_plan(1, 200, ["kill", "mute"])} == {"kill", "mute"}
 
 
-def test_an_unheard_of_kind_is_refused() -> None:
+def test_unknown_kind_of_fault_is_rejected() -> None:
     with pytest.raises(ValueError, match="'earthquake' is no kind"):
         make_plan(1, 60, ["earthquake"])
 
 
-def test_who_is_meant() -> None:
+def test_targets_of_faults_are_resolved() -> None:
     for draw in range(20):
         assert victims(fault(LEADER, draw), NODES, "n3") == ["n3"]
         assert len(victims(fault(LEADER, draw), NODES, "")) == 1, "anyone, if nobody leads"
@@ -63,10 +63,10 @@ def test_who_is_meant() -> None:
     assert victims(fault(LEADER), [], "n3") == []
 
 
-# What callers saw
+# Recorded calls
 
 
-def test_a_journal_tells_every_outcome_apart(tmp_path: Path) -> None:
+def test_journal_records_every_outcome(tmp_path: Path) -> None:
     journal = Journal(tmp_path / "journal")
     with journal.operation("c", Put("k", b"1")) as call:
         call.output = False
@@ -97,7 +97,7 @@ def test_a_journal_tells_every_outcome_apart(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_call_under_way_at_a_sigkill_is_unknown(tmp_path: Path) -> None:
+def test_outcome_of_a_call_during_a_kill_is_unknown(tmp_path: Path) -> None:
     code = """
 import os, pathlib, signal, sys
 from geraft.testing.chaos.history import Journal
@@ -112,7 +112,7 @@ with journal.operation("c", Put("k", b"1")):
     done = subprocess.run([sys.executable, "-c", code, str(path)], check=False, timeout=60)
     assert done.returncode < 0
     with path.open("a") as file:
-        file.write('{"call": 3, "cli')  # its end may be missing
+        file.write('{"call": 3, "cli')  # its end may be missing after a kill
     seen = read_journal(path)
     assert [(operation.input, operation.returned is None) for operation in seen.operations] == [
         (Get("k"), False),
@@ -121,7 +121,7 @@ with journal.operation("c", Put("k", b"1")):
     assert seen.unknown == Counter(lost=1)
 
 
-def test_a_history_is_what_was_written(tmp_path: Path) -> None:
+def test_history_is_read_as_it_was_written(tmp_path: Path) -> None:
     operations = [
         Operation(client="a", called=1, returned=3, input=Put("k", b"1"), output=False),
         Operation(client="b", called=2, returned=4, input=Get("k"), output=b"1"),
@@ -135,7 +135,7 @@ def test_a_history_is_what_was_written(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content", ["", "dear diary\n", "[]\n", '{"format": "geraft chaos history 1"}\n{"client": 1}\n']
 )
-def test_a_file_that_is_no_history_is_refused(tmp_path: Path, content: str) -> None:
+def test_invalid_history_file_is_rejected(tmp_path: Path, content: str) -> None:
     path = tmp_path / "history"
     path.write_text(content)
     with pytest.raises(ValueError, match="is no history of geraft chaos"):
@@ -146,14 +146,14 @@ def test_a_file_that_is_no_history_is_refused(tmp_path: Path, content: str) -> N
 
 
 def answered(history: Iterable[Operation], since: float = 0.0, until: float = inf) -> tuple[int, int]:
-    """How many calls were answered in that time, of time.monotonic(), and how many of them were writes."""
+    """Return the number of calls answered within that time of time.monotonic(), and how many of them were writes."""
     within = [one for one in history if one.returned is not None and since <= one.returned / 1e9 <= until]
     return len(within), sum(not isinstance(one.input, Get) for one in within)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_what_callers_see_under_chaos_is_linearizable(tmp_path: Path) -> None:
+def test_answers_during_chaos_are_linearizable(tmp_path: Path) -> None:
     lines: list[str] = []
     setting = Setting(
         seed=8,
@@ -180,7 +180,7 @@ def test_what_callers_see_under_chaos_is_linearizable(tmp_path: Path) -> None:
     assert calls > 40 and writes > 15, f"callers are answered while faults are played: {calls}, {writes}"
     clients = {operation.client.split(".")[0] for operation in history}
     assert clients == {"n1", "n2", "n3", "outside", "at the end"}, "callers within every node, and outside"
-    # The same history, but for one read that answers what was there before: the check must notice.
+    # The same history, except for one read with an old answer: the check must fail.
     position, stale = next(
         (position, read)
         for position, read in enumerate(history)
@@ -197,7 +197,7 @@ def test_what_callers_see_under_chaos_is_linearizable(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-def test_every_kind_of_fault_is_played_and_survived(tmp_path: Path, tls: bool) -> None:
+def test_cluster_survives_every_kind_of_fault(tmp_path: Path, tls: bool) -> None:
     plans = ((seed, make_plan(seed, 150)) for seed in range(100))
     seed = next(seed for seed, plan in plans if {fault.kind for fault in plan} == set(KINDS))
     outcome = Chaos(tmp_path, Setting(seed=seed, seconds=150, tls=tls)).run()
@@ -206,7 +206,7 @@ def test_every_kind_of_fault_is_played_and_survived(tmp_path: Path, tls: bool) -
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_stale_reads_are_found_out_and_all_is_kept(tmp_path: Path) -> None:
+def test_stale_reads_are_detected_and_all_files_kept(tmp_path: Path) -> None:
     geraft = [sys.executable, "-m", "geraft", "chaos"]
     options = "--seconds 12 --seed 1 --nodes 3 --callers 3 --calls-per-second 200 --reads stale --faults deafen,isolate"
     for attempt in range(3):
@@ -218,7 +218,7 @@ def test_stale_reads_are_found_out_and_all_is_kept(tmp_path: Path) -> None:
             timeout=100,
             check=False,
         )
-        if done.returncode != 0:  # else the machine was too slow for a read to be seen as stale
+        if done.returncode != 0:  # 0 if the machine was too slow for a stale read
             break
     assert done.returncode == 1, done.stdout + done.stderr
     assert "no order of these operations of key" in done.stdout

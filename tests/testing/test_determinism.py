@@ -1,4 +1,4 @@
-"""assert_deterministic and check-app: right apps pass, each that is wrong on purpose is found, by entry and by key."""
+"""assert_deterministic and check-app: correct apps pass, and each wrong one is reported with entry and key."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def first_difference(factory: AppFactory, queries: list[bytes] | None = None) ->
     return outcome.differences[0]
 
 
-def test_it_raises_what_it_found() -> None:
+def test_assertion_has_the_report() -> None:
     with pytest.raises(AssertionError, match=r"entry 1 \(b'alpha'\), with another hash seed: the reply differs"):
         assert_deterministic(wrong_apps.RepliesInSetOrder, WORDS)
 
@@ -74,7 +74,7 @@ def test_a_refusal_is_an_answer_like_any_other() -> None:
     ],
     ids=lambda value: value.__name__ if isinstance(value, type) else None,
 )
-def test_a_wrong_app_is_found(factory: AppFactory, entry: int, changed: str, what: str, key: str | None) -> None:
+def test_wrong_app_is_detected(factory: AppFactory, entry: int, changed: str, what: str, key: str | None) -> None:
     found = check_determinism(factory, WORDS).differences
     assert found
     difference = found[0]
@@ -83,39 +83,39 @@ def test_a_wrong_app_is_found(factory: AppFactory, entry: int, changed: str, wha
     assert difference.command == WORDS[entry - 1]
 
 
-def test_what_is_not_by_key_is_compared_to_the_byte() -> None:
+def test_snapshots_without_keys_are_compared_byte_by_byte() -> None:
     difference = first_difference(wrong_apps.StoresInSetOrder)
     assert "hash seed" in difference.changed
     assert (difference.what, difference.key) == ("state", None)
     assert "from byte 0" in difference.expected
 
 
-def test_unless_one_says_how_to_read_it_by_key() -> None:
+def test_items_of_gives_the_keys_of_a_snapshot() -> None:
     def items(snapshot: bytes) -> dict[bytes, bytes]:
         return dict(line.split() for line in snapshot.splitlines())  # type: ignore[misc]
 
     assert_deterministic(wrong_apps.StoresInSetOrder, WORDS, items_of=items)
 
 
-def test_an_app_that_can_not_be_folded_says_so() -> None:
+def test_missing_fold_is_reported() -> None:
     outcome = assert_deterministic(wrong_apps.make_with_an_argument, WORDS)
     assert outcome.folds == 0
     assert "without arguments" in outcome.note
 
 
-def test_a_raft_app_that_copies_now_and_then() -> None:
+def test_raft_app_with_occasional_copies_passes() -> None:
     outcome = assert_deterministic(wrong_apps.LongHand, WORDS, queries=[b""])
     assert (outcome.states, outcome.copies, outcome.folds) == (4, 4 + 3, 0)
     assert "does not fold" in outcome.note
 
 
-def test_a_raft_app_that_forgets_is_found_by_its_answers() -> None:
+def test_incomplete_snapshot_is_detected_by_answers() -> None:
     difference = first_difference(wrong_apps.LongHandForgets, queries=[b""])
     assert (difference.entry, difference.what) == (9, "answer to query 1")
     assert (difference.expected, difference.actual) == ("b'9'", "b'7'")
 
 
-def test_what_can_not_be_checked_is_refused() -> None:
+def test_unsupported_app_is_rejected() -> None:
     with pytest.raises(ConfigError, match="another process"):
         assert_deterministic(lambda: KeyValueApp(), WORDS)
     with pytest.raises(ConfigError, match="no commands"):
@@ -162,13 +162,14 @@ def test_check_app_with_commands_from_a_file(tmp_path: Path, is_base64: bool) ->
     ("arguments", "stdin", "code", "said"),
     [
         (["wrong_apps:Words", "--commands", "-"], b"", 2, b"no commands"),
+        (["wrong_objects:Right", "--commands", "-"], b"\n", 2, b"no commands"),
         (["wrong_apps:Words", "--commands", "-", "--base64"], b"%%%\n", 2, b"line 1"),
         (["nowhere"], b"", 1, b"module:name"),
         (["wrong_apps:Nothing", "--commands", "-"], b"x", 1, b"Nothing"),
     ],
-    ids=["no commands", "no base64", "no factory", "no such factory"],
+    ids=["no commands", "no calls", "no base64", "no factory", "no such factory"],
 )
-def test_check_app_asked_wrongly(arguments: list[str], stdin: bytes, code: int, said: bytes) -> None:
+def test_check_app_with_wrong_arguments(arguments: list[str], stdin: bytes, code: int, said: bytes) -> None:
     done = check_app(*arguments, stdin=stdin)
     assert done.returncode == code
     assert said in done.stderr

@@ -1,4 +1,4 @@
-"""Processes that are forked are as if started: with arguments, surroundings and an end of their own."""
+"""Forked processes behave like started ones, with their own arguments, environment and exit."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ import os, sys
 told = [hash("a"), os.environ.get("COLOR"), os.getcwd(), sys.argv[1], "HOME" in os.environ]
 print(*told, flush=True)
 """
-"""Loaded as the module of an app that is none, so the command ends with code 2."""
+"""The module of an app without a class, so the command exits with code 2."""
 
 pytestmark = pytest.mark.skipif(not fork_server.POSSIBLE, reason="this system can't wait for the end of any process")
 
@@ -31,7 +31,7 @@ def start(directory: Path, *arguments: str, **environment: str) -> ForkedProcess
         return start_forked(arguments, {"PYTHONPATH": path, **environment}, errors.fileno())
 
 
-def test_each_has_what_it_was_given(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forked_process_has_its_arguments_and_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "telling.py").write_text(APP)
     monkeypatch.chdir(tmp_path)
     node = ("serve", "--id", "n1", "--storage", "memory", "--bootstrap", "n1=127.0.0.1:1", "--app", "telling:App")
@@ -46,7 +46,7 @@ def test_each_has_what_it_was_given(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.slow
-def test_it_ends_by_signals_and_with_its_stdin(tmp_path: Path) -> None:
+def test_forked_process_ends_by_signals_and_with_its_stdin(tmp_path: Path) -> None:
     node = ("serve", "--id", "n1", "--storage", "memory", "--listen", "127.0.0.1:0", "--bootstrap", "n1=127.0.0.1:1")
     killed, ended, left = (start(tmp_path, *node, "--until-stdin-closes") for _ in range(3))
     for process in (killed, ended, left):
@@ -58,11 +58,11 @@ def test_it_ends_by_signals_and_with_its_stdin(tmp_path: Path) -> None:
     ended.terminate()
     left.stdin.close()
     assert [process.wait(60) for process in (killed, ended, left)] == [-signal.SIGKILL, 0, 0]
-    killed.kill()  # again is no error
+    killed.kill()  # repeating is no error
 
 
 @pytest.mark.slow
-def test_another_one_takes_the_place_of_a_process_that_was_killed(tmp_path: Path) -> None:
+def test_killed_fork_server_is_replaced(tmp_path: Path) -> None:
     start(tmp_path, "--version").wait(60)
     for server in fork_server._servers.values():
         server._process.kill()
@@ -72,7 +72,7 @@ def test_another_one_takes_the_place_of_a_process_that_was_killed(tmp_path: Path
 
 
 @pytest.mark.slow
-def test_whoever_forks_ends_with_the_process_that_asked() -> None:
+def test_fork_server_ends_with_its_user() -> None:
     program = f"""
 import os
 from geraft.testing import fork_server
@@ -89,4 +89,4 @@ os._exit(0)
         except OSError:
             return True
 
-    wait_until("it has ended", ended, 100.0)  # it may have much to load first
+    wait_until("it has ended", ended, 100.0)  # it may have to load many modules first

@@ -1,4 +1,4 @@
-"""The checker against histories whose verdict is known, against brute force, and against the clock."""
+"""The checker with histories of known verdict, compared with brute force, and its time limit."""
 
 from __future__ import annotations
 
@@ -121,12 +121,12 @@ LEGAL: dict[str, tuple[Model, list[Operation]]] = {
     ),
 }
 
-# The verdict, and which of the operations (by position) show it best.
+# The history, its model, and the positions of the operations in the shortest explanation.
 ILLEGAL: dict[str, tuple[Model, list[Operation], set[int]]] = {
     "a stale read": (
         KeyValue(),
         [put(0, 1, 1, False), put(2, 3, 2), get(4, 5, 2), get(6, 7, 1)],
-        {0, 1, 3},  # the write of 1 stays: without it one would ask where the 1 comes from
+        {0, 1, 3},  # includes the write of 1, without which the 1 would be unexplained
     ),
     "a read of a value that was never written": (
         KeyValue(),
@@ -191,7 +191,7 @@ ILLEGAL: dict[str, tuple[Model, list[Operation], set[int]]] = {
 def test_a_legal_history(name: str) -> None:
     model, history = LEGAL[name]
     assert check(history, model).verdict is Verdict.OK
-    assert check(history[::-1], model).verdict is Verdict.OK  # the order of the list says nothing
+    assert check(history[::-1], model).verdict is Verdict.OK  # the order of the list has no meaning
 
 
 @pytest.mark.parametrize("name", ILLEGAL)
@@ -204,7 +204,7 @@ def test_an_illegal_history_and_the_part_that_shows_it(name: str) -> None:
     assert check(report.part, model).verdict is Verdict.ILLEGAL
 
 
-def test_the_message_has_a_picture() -> None:
+def test_message_has_a_drawing() -> None:
     model, history, _ = ILLEGAL["a write that was answered and lost"]
     with pytest.raises(AssertionError) as raised:
         assert_linearizable(history, model)
@@ -216,11 +216,11 @@ def test_the_message_has_a_picture() -> None:
     ]
 
 
-def test_a_picture_leaves_open_what_is_unknown() -> None:
+def test_drawing_shows_unknown_ends_as_open() -> None:
     assert picture([put(0, None, 1), get(1, 2, 1)]).splitlines()[0].split("  ")[2].strip() == "[--------..."
 
 
-def test_another_key_is_another_matter() -> None:
+def test_keys_are_checked_separately() -> None:
     history = [op(0, 1, Put("a", b"1"), False), op(2, 3, Get("b"), None), op(4, 5, Get("a"), None)]
     report = check(history, KeyValue())
     assert (report.verdict, report.key) == (Verdict.ILLEGAL, "a")
@@ -236,7 +236,7 @@ def test_a_return_before_its_call_is_refused() -> None:
 
 
 def is_linearizable(history: Sequence[Operation], model: Model) -> bool:
-    """Tries every order of every choice of the operations whose outcome is unknown."""
+    """Try every order of every selection of the operations with unknown outcome."""
 
     def end(operation: Operation) -> float:
         return math.inf if operation.returned is None else operation.returned
@@ -269,7 +269,7 @@ KEY_VALUE_INPUTS = st.one_of(
     st.builds(CompareAndSet, st.just("a"), st.sampled_from([None, *VALUES]), st.sampled_from(VALUES)),
 )
 COUNTER_INPUTS = st.one_of(st.just(Read()), st.builds(Add, st.integers(1, 2)))
-# Made once: to make and check a strategy takes longer than to draw from it.
+# Created once, as creating and checking a strategy takes longer than drawing from it.
 READ_OUTPUTS, WRITE_OUTPUTS = st.sampled_from([None, *VALUES]), st.sampled_from([False, True])
 COUNTER_OUTPUTS = st.sampled_from([0, 1, 2, 3])
 LENGTHS, CALLS, DURATIONS = st.integers(1, 6), st.integers(0, 12), st.one_of(st.none(), st.integers(0, 8))
@@ -279,7 +279,7 @@ LENGTHS, CALLS, DURATIONS = st.integers(1, 6), st.integers(0, 12), st.one_of(st.
 def any_history(
     draw: st.DrawFn, inputs: st.SearchStrategy[Any], outputs: Callable[[Any], st.SearchStrategy[Any]]
 ) -> list[Operation]:
-    """Up to six operations at any time, with any answers: mostly illegal."""
+    """Up to six operations at any time, with any answers. Most histories are illegal."""
     history = []
     for number in range(draw(LENGTHS)):
         called, duration = draw(CALLS), draw(DURATIONS)
@@ -293,14 +293,14 @@ def any_history(
 @pytest.mark.slow
 @given(any_history(KEY_VALUE_INPUTS, lambda input: READ_OUTPUTS if isinstance(input, Get) else WRITE_OUTPUTS))
 @settings(max_examples=400, deadline=None)
-def test_it_says_what_brute_force_says_of_a_key(history: list[Operation]) -> None:
+def test_verdict_equals_brute_force_for_a_key(history: list[Operation]) -> None:
     agrees_with_brute_force(history, KeyValue())
 
 
 @pytest.mark.slow
 @given(any_history(COUNTER_INPUTS, lambda _: COUNTER_OUTPUTS))
 @settings(max_examples=400, deadline=None)
-def test_it_says_what_brute_force_says_of_a_counter(history: list[Operation]) -> None:
+def test_verdict_equals_brute_force_for_a_counter(history: list[Operation]) -> None:
     agrees_with_brute_force(history, Counter())
 
 
@@ -312,7 +312,7 @@ def agrees_with_brute_force(history: list[Operation], model: Model) -> None:
         assert report.failing is not None
         end = report.failing.returned
         assert end is not None
-        # None that was left out could have helped, whenever it took effect, except if it came too late.
+        # No omitted operation could explain the result at any possible time.
         for missing in history:
             if missing not in report.part and missing.called <= end:
                 anytime = replace(missing, called=-1, returned=None, output=None)
@@ -325,9 +325,9 @@ def agrees_with_brute_force(history: list[Operation], model: Model) -> None:
 def execution(
     rng: random.Random, model: Model, clients: int, count: int, make_input: Callable[[int], Any], unknown: float = 0.0
 ) -> list[Operation]:
-    """What clients see of a system that does one operation at a time: each overlaps with those of the others.
+    """Return the history of a system that executes one operation at a time, with overlapping calls of several clients.
 
-    unknown: the share of calls without an answer; half of them took effect, some of those later than others' answers.
+    unknown: share of calls without an answer. Half of them took effect, some after the answers of later calls.
     """
     states: dict[Any, Any] = {}
     history: list[Operation] = []
@@ -357,7 +357,7 @@ def execution(
                 late.append(input)
             history.append(op(called, None, input, None, f"c{client}"))
         else:
-            # The answer is under way for a while: others may be called and answered meanwhile.
+            # The answer takes a while to arrive, and other calls may start and end meanwhile.
             busy_until[client] = now + rng.random() * 2 * clients
             history.append(op(called, busy_until[client], input, take_effect(input), f"c{client}"))
         if len(history) == count:
@@ -366,7 +366,7 @@ def execution(
 
 
 def key_value_input(rng: random.Random, keys: int) -> Callable[[int], Any]:
-    """Values are written once each, so that a wrong one is always wrong."""
+    """Each value is written once, so a wrong value is wrong in any order."""
 
     def make(number: int) -> Any:
         key = f"k{rng.randrange(keys)}"
@@ -406,7 +406,7 @@ def test_a_counter_that_skips_or_repeats_is_illegal(seed: int, clients: int) -> 
     history = execution(rng, Counter(), clients, 40, lambda _: Add(1))
     assert check(history, Counter()).verdict is Verdict.OK
     changed = rng.randrange(len(history))
-    wrong = history[changed].output + rng.choice([-1, 1, 5])  # every sum is answered once: this one twice, or too far
+    wrong = history[changed].output + rng.choice([-1, 1, 5])  # not one of the sums
     history[changed] = replace(history[changed], output=wrong)
     assert check(history, Counter()).verdict is Verdict.ILLEGAL
 
@@ -428,7 +428,7 @@ def test_a_stale_read_in_a_long_history_is_shown_by_a_few_operations() -> None:
     assert len(report.part) <= 4
 
 
-def test_a_chain_that_led_to_the_value_that_is_read_stays_in_the_picture() -> None:
+def test_writes_that_lead_to_the_read_value_stay_in_the_drawing() -> None:
     history = [
         op(1, 2, Put("k", b"a"), False),
         op(3, 4, CompareAndSet("k", b"a", b"b"), True),
@@ -438,14 +438,15 @@ def test_a_chain_that_led_to_the_value_that_is_read_stays_in_the_picture() -> No
     ]
     report = check(history, KeyValue())
     assert report.failing == history[-1]
-    # Alone the read would be a riddle: who wrote that? No set of those left out may explain it, whenever they happened.
+    # The read alone would leave open where its value comes from. No selection of the omitted writes may explain it, at
+    # any time.
     anytime = [replace(one, called=-1.0, returned=None, output=None) for one in history if one not in report.part]
     for count in range(len(anytime) + 1):
         for some in itertools.combinations(anytime, count):
             assert not is_linearizable([*report.part, *some], KeyValue())
 
 
-# How long it takes ---------------------------------------------------------------------------------------------------
+# Time ----------------------------------------------------------------------------------------------------------------
 
 
 def test_ten_thousand_operations_over_a_hundred_keys() -> None:
@@ -481,8 +482,8 @@ def test_a_stale_read_among_two_hundred_operations_on_one_register(seed: int) ->
     assert report.seconds < 30.0  # measured: 0.1 s
 
 
-def test_what_can_not_be_decided_in_time_is_unknown() -> None:
-    # Any subset of 40 additions may have happened, so sums without end have to be tried.
+def test_verdict_after_the_time_limit_is_unknown() -> None:
+    # any subset of the 40 additions may have happened, so there are too many sums to try
     history: list[Operation] = [op(0, None, Add(3**number)) for number in range(40)]
     history.append(op(1, 2, Read(), -1))
     started = time.monotonic()
@@ -493,7 +494,7 @@ def test_what_can_not_be_decided_in_time_is_unknown() -> None:
         assert_linearizable(history, Counter(), time_limit_seconds=0.1)
 
 
-# A model of one's own, and the recorder ------------------------------------------------------------------------------
+# A model of a user, and the recorder ---------------------------------------------------------------------------------
 
 
 class Queue:
@@ -514,16 +515,16 @@ class Queue:
         return (state[1:], state[0]) if state else (state, None)
 
 
-def test_a_model_of_ones_own() -> None:
+def test_model_of_a_user() -> None:
     history = [op(0, 5, ("put", [1])), op(0, 5, ("put", [2])), op(6, 7, ("take",), [2])]
     with pytest.raises(TypeError):
-        check(history, Queue())  # a state with a list in it can't be hashed
+        check(history, Queue())  # a state with a list is not hashable
     history = [op(0, 5, ("put", 1)), op(0, 5, ("put", 2)), op(6, 7, ("take",), 2)]
     assert check(history, Queue()).verdict is Verdict.OK
     assert check([*history, op(8, 9, ("take",), 2)], Queue()).verdict is Verdict.ILLEGAL
 
 
-def test_the_recorder_takes_down_what_many_threads_do() -> None:
+def test_recorder_records_calls_of_many_threads() -> None:
     recorder = Recorder()
     total = 0
     lock = threading.Lock()
@@ -546,7 +547,7 @@ def test_the_recorder_takes_down_what_many_threads_do() -> None:
     assert_linearizable(history, Counter())
 
 
-def test_the_recorder_knows_what_an_error_says_about_the_outcome() -> None:
+def test_recorder_derives_the_outcome_from_the_error() -> None:
     recorder = Recorder()
     with pytest.raises(NoLeader), recorder.operation("a", Add(1)):
         raise NoLeader("nobody leads")

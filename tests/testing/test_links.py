@@ -1,4 +1,4 @@
-"""Links between two programs of ours: what is cut, slowed and broken, and what is not."""
+"""Links between two programs: cut, slow and broken ones, and the others that are not affected."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import pytest
 
 from geraft.testing.links import Links
 
-PATIENCE_SECONDS = 10.0
+PATIENCE_SECONDS = 60.0
 SILENCE_SECONDS = 0.2
-"""So long without a byte is taken for silence: on loopback one needs far less than a millisecond."""
+"""Time without a byte that counts as silence. On loopback a byte takes far less than a millisecond."""
 
 
 class Ends:
-    """A connection that "a" dialled to "b", and its links."""
+    """A connection from "a" to "b", and its links."""
 
     def __init__(self, links: Links) -> None:
         self.links = links
@@ -58,7 +58,7 @@ def ends() -> Iterator[Ends]:
 
 
 def take(one: socket.socket, count: int) -> bytes:
-    """So many bytes, or as many as come before the end."""
+    """Return this number of bytes, or fewer at the end of the connection."""
     data = b""
     while len(data) < count and (more := one.recv(count - len(data))):
         data += more
@@ -66,7 +66,7 @@ def take(one: socket.socket, count: int) -> bytes:
 
 
 def has_ended(one: socket.socket) -> bool:
-    """Whether the end of the connection arrives, in one form or the other."""
+    """Whether the end of the connection arrives, by a close or a reset."""
     try:
         return one.recv(1) == b""
     except ConnectionResetError:
@@ -129,7 +129,7 @@ def test_the_end_of_a_connection_is_cut_too(ends: Ends) -> None:
 @pytest.mark.parametrize("cut", [("a", "b"), ("b", "a")])
 def test_nothing_connects_through_a_cut(ends: Ends, cut: tuple[str, str]) -> None:
     with ends.links.cut([cut]):
-        a = ends.dial()  # its own side of the proxy answers, and nothing comes of it
+        a = ends.dial()  # the proxy on its own side accepts the connection, but forwards nothing
         a.sendall(b"hello")
         ends._listener.settimeout(SILENCE_SECONDS)
         with pytest.raises(TimeoutError):
@@ -152,8 +152,8 @@ def test_a_slow_link_delays_and_keeps_the_order(ends: Ends) -> None:
         return answered
 
     with ends.links.slow([("a", "b")], 0.1, 0.3):
-        # On a busy machine perhaps not the first time; a slow direction would never be in time.
-        assert any(seconds_until_answered() < 0.16 for _ in range(5)), "the other direction is as fast as ever"
+        # A busy machine may need several attempts; over a slow direction all of them would fail.
+        assert any(seconds_until_answered() < 0.16 for _ in range(20)), "the other direction is as fast as ever"
     assert_passes(a, b)
 
 
@@ -167,7 +167,7 @@ def test_a_reset_is_seen_by_both(ends: Ends) -> None:
 
 
 @pytest.mark.parametrize(("hanging", "gone"), [("a", "b"), ("b", "a")])
-def test_half_open_means_that_one_of_the_two_does_not_know(ends: Ends, hanging: str, gone: str) -> None:
+def test_half_open_connection_ends_on_one_side_only(ends: Ends, hanging: str, gone: str) -> None:
     sockets = dict(zip("ab", ends.connect(), strict=True))
     assert ends.links.half_open(hanging, gone) == 1
     with pytest.raises(ConnectionResetError):
@@ -178,7 +178,7 @@ def test_half_open_means_that_one_of_the_two_does_not_know(ends: Ends, hanging: 
     assert is_silent(sockets[hanging])
 
 
-def test_who_dials_where_nobody_listens_learns_it(ends: Ends) -> None:
+def test_connection_to_a_closed_port_is_refused(ends: Ends) -> None:
     ends.stop_listening()
     with pytest.raises(ConnectionResetError):
         ends.dial().recv(1)

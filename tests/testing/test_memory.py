@@ -1,4 +1,4 @@
-"""MemoryCluster where tests sleep, or have a clock of their own."""
+"""MemoryCluster in tests that sleep, or that replace the clock."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ def test_time_passes_by_the_clock_and_never_back() -> None:
     codes.set("ann", 1234, ttl_seconds=60)
     now[0] += 59
     assert "ann" in codes
-    now[0] -= 50  # somebody has set it
+    now[0] -= 50  # the clock was set back
     assert "ann" in codes
     now[0] += 2
     assert "ann" not in codes
 
 
-def test_what_a_test_has_done_to_time_and_cluster_is_over_with_it() -> None:
+def test_changes_of_time_and_cluster_end_with_the_test() -> None:
     cluster = MemoryCluster(Structures)
     codes = cluster.object().cache("codes")
     for _ in range(3):
@@ -34,7 +34,7 @@ def test_what_a_test_has_done_to_time_and_cluster_is_over_with_it() -> None:
     assert "ann" not in codes
 
 
-def test_it_says_whether_it_can_serve_as_a_node_does() -> None:
+def test_readiness_is_that_of_a_node() -> None:
     cluster = MemoryCluster(Structures)
     assert readiness(cluster)[0] == 200
     cluster.unreachable = NoLeader("cut off")

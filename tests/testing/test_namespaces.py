@@ -1,4 +1,5 @@
-"""Nodes in network namespaces: a real cluster whose packets are lost one way. Needs root and the kernel's help."""
+"""Nodes in network namespaces: a real cluster that loses packets in one direction. Needs root and support of the
+kernel."""
 
 from __future__ import annotations
 
@@ -34,7 +35,7 @@ with NamespacedCluster(pathlib.Path(sys.argv[1])) as cluster, cluster.client() a
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_a_leader_whose_packets_are_lost_gives_way(tmp_path: Path) -> None:
+def test_leader_with_lost_packets_is_replaced(tmp_path: Path) -> None:
     if reason := unavailable():
         pytest.skip(f"there can be no network namespaces here: {reason}")
     done = subprocess.run(
@@ -48,6 +49,6 @@ def test_a_leader_whose_packets_are_lost_gives_way(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(inside_own_namespace(), reason="this process has a network of its own")
-def test_a_network_that_is_shared_is_left_alone() -> None:
+def test_shared_network_namespace_is_not_changed() -> None:
     with pytest.raises(NamespacesUnavailable, match="shares its network"):
         Namespaces(["n1"], "outside")

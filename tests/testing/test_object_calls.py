@@ -1,4 +1,5 @@
-"""Replicated objects are replayed and simulated like any app: calls are recorded, read from text, or made up."""
+"""Replicated objects are replayed and simulated like any app, with calls that are recorded, read from text, or
+generated."""
 
 from __future__ import annotations
 
@@ -8,13 +9,15 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import click
 import pytest
 import wrong_objects
 from wrong_objects import Right
 
 import geraft
+from geraft.cli.check_app import calls_in, utf8_of
 from geraft.errors import ConfigError, GeraftError
-from geraft.objects.calls import in_words, pack_at_once
+from geraft.objects.calls import describe_call, pack_batch
 from geraft.testing.determinism import assert_deterministic, check_determinism
 from geraft.testing.objects import make_up, read_calls, record
 from geraft.testing.simulation import Simulation
@@ -32,14 +35,14 @@ def story(right: Right) -> None:
 
 def test_calls_are_recorded() -> None:
     calls = record(Right, story)
-    assert [in_words(command) for command in calls.commands][:3] == [
+    assert [describe_call(command) for command in calls.commands][:3] == [
         "Right.add('a', 1)",
         "Right.add('b', 2)",
         "Right.add('a', 9)",
     ]
-    assert [in_words(query) for query in calls.queries] == ["Right.count('a')"]
-    assert in_words(pack_at_once(calls.commands[:2])) == "Right.add('a', 1); Right.add('b', 2)"
-    assert in_words(b"deposit") is None
+    assert [describe_call(query) for query in calls.queries] == ["Right.count('a')"]
+    assert describe_call(pack_batch(calls.commands[:2])) == "Right.add('a', 1); Right.add('b', 2)"
+    assert describe_call(b"deposit") is None
 
 
 def test_calls_are_read_as_in_python() -> None:
@@ -64,7 +67,7 @@ def test_calls_are_read_as_in_python() -> None:
             read_calls(Right, [line])
 
 
-def test_calls_are_made_up_by_their_annotations() -> None:
+def test_calls_are_generated_from_annotations() -> None:
     calls = make_up(Right)
     assert calls == make_up(Right)
     assert len(set(calls.commands)) > 30
@@ -79,7 +82,7 @@ def test_calls_are_made_up_by_their_annotations() -> None:
 
 
 @pytest.mark.slow
-def test_the_right_one_is_deterministic() -> None:
+def test_correct_object_is_deterministic() -> None:
     outcome = assert_deterministic(Right, *record(Right, story)[:1], queries=record(Right, story).queries)
     assert (outcome.commands, outcome.note) == (6, "")
     assert outcome.folds == 0, "nodes copy it"
@@ -95,13 +98,13 @@ def test_the_right_one_is_deterministic() -> None:
     ],
     ids=lambda value: value.__name__ if isinstance(value, type) else None,
 )
-def test_a_wrong_one_is_found(factory: Any, changed: str, what: str, key: str | None) -> None:
+def test_wrong_object_is_detected(factory: Any, changed: str, what: str, key: str | None) -> None:
     found = check_determinism(factory, record(factory, story).commands).differences
     assert any(changed in one.changed and (one.what, one.key) == (what, key) for one in found), found
 
 
 @pytest.mark.slow
-def test_the_command_line_takes_the_class(tmp_path: Path) -> None:
+def test_command_line_accepts_the_class(tmp_path: Path) -> None:
     def run(*arguments: str, **more: Any) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [sys.executable, "-m", "geraft", *arguments],
@@ -124,6 +127,18 @@ def test_the_command_line_takes_the_class(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_simulated_cluster_runs_it() -> None:
+def test_simulated_cluster_runs_the_object() -> None:
     for seed in range(1, 4):
         Simulation(seed, seconds=5.0, app_factory=Right, commands=make_up(Right).commands).run()
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_commands_are_read_in_the_encodings_that_editors_save(encoding: str) -> None:
+    text = 'deposit("änn", 5)\r\nbalance("änn")\r\n'
+    assert calls_in(utf8_of(text.encode(encoding))) == ['deposit("änn", 5)', 'balance("änn")']
+
+
+@pytest.mark.parametrize(("encoding", "line"), [("latin-1", 2), ("utf-16-le", 1)])
+def test_commands_in_another_encoding_are_refused_with_the_line(encoding: str, line: int) -> None:
+    with pytest.raises(click.UsageError, match=f"line {line} of the commands is not UTF-8: save the file"):
+        calls_in(utf8_of('deposit("ann", 5)\ndeposit("änn", 5)\n'.encode(encoding)))

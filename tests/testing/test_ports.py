@@ -1,10 +1,9 @@
-"""Addresses for nodes that are started a moment later: nobody else may be given them meanwhile."""
+"""Addresses for nodes that start a moment later: no other process may get them meanwhile."""
 
 from __future__ import annotations
 
 import os
 import socket
-import sys
 
 import pytest
 
@@ -13,7 +12,7 @@ from geraft.testing.ports import PORTS_OF_A_PROCESS, free_addresses
 
 
 def ports_in_a_child(count: int) -> set[str]:
-    """What a forked child is given."""
+    """Return the ports that a forked child gets."""
     reads, writes = os.pipe()
     child = os.fork()
     if child == 0:
@@ -27,7 +26,7 @@ def ports_in_a_child(count: int) -> set[str]:
     return set(given)
 
 
-def test_none_is_given_twice_in_a_row_nor_one_that_somebody_listens_on() -> None:
+def test_ports_are_free_and_not_repeated_soon() -> None:
     (taken,) = free_addresses(1)
     given = free_addresses(PORTS_OF_A_PROCESS - 50)
     assert len({taken, *given}) == len(given) + 1
@@ -37,14 +36,16 @@ def test_none_is_given_twice_in_a_row_nor_one_that_somebody_listens_on() -> None
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="there are no such names")
-def test_another_process_is_given_others() -> None:
-    ours = set(free_addresses(100))
-    theirs = [ports_in_a_child(PORTS_OF_A_PROCESS - 50) for _ in range(20)]
-    assert not any(ours & given for given in theirs)
+def test_another_process_gets_ports_of_another_range() -> None:
+    def range_of(address: str) -> int:
+        return int(address.rpartition(":")[2]) // PORTS_OF_A_PROCESS
+
+    (ours,) = free_addresses(1)
+    theirs = [ports_in_a_child(1) for _ in range(200)]  # so many, since each takes a random range
+    assert range_of(ours) not in {range_of(address) for given in theirs for address in given}
 
 
-def test_more_than_there_are_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_request_for_too_many_ports_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ports, "_is_free", lambda port: False)
     with pytest.raises(OSError, match="only 0 are free"):
         free_addresses(1)

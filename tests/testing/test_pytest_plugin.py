@@ -1,4 +1,4 @@
-"""The pytest plugin, in a pytest of its own, as a user's tests load it."""
+"""The pytest plugin, in a separate pytest, as the tests of a user load it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.timeout(300)  # each test runs a pytest of its own
+pytestmark = pytest.mark.timeout(300)  # each test runs a separate pytest
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 PLUGIN = "geraft.testing.pytest_plugin"
@@ -59,7 +59,7 @@ def test_pytest_finds_it() -> None:
 
 
 @pytest.mark.slow
-def test_an_app_that_keeps_its_promises_passes_and_one_that_does_not_is_shown(tmp_path: Path) -> None:
+def test_correct_app_passes_and_wrong_one_is_reported(tmp_path: Path) -> None:
     done = run_pytest(
         tmp_path,
         APPS
@@ -95,7 +95,7 @@ def test_it(simulated_cluster):
 
 
 @pytest.mark.slow
-def test_a_run_that_does_not_use_it_loads_next_to_nothing(tmp_path: Path) -> None:
+def test_unused_plugin_imports_almost_nothing(tmp_path: Path) -> None:
     test = """
 import sys
 

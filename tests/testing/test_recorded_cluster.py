@@ -1,4 +1,4 @@
-"""A real cluster under faults: what callers of geraft.kv see while leaders die is linearizable."""
+"""A real cluster under faults: the answers to callers of geraft.kv are linearizable while leaders die."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ def any_input(rng: random.Random, value: bytes) -> KeyValueInput:
     return rng.choice([Get(key), Get(key), Get(key), *others])
 
 
+@pytest.mark.essential
 @pytest.mark.slow
-def test_callers_see_one_store_while_leaders_are_killed(tmp_path: Path) -> None:
+def test_answers_are_linearizable_while_leaders_are_killed(tmp_path: Path) -> None:
     recorder = Recorder()
     ending = threading.Event()
     unexpected: list[BaseException] = []

@@ -1,4 +1,4 @@
-"""Apps that are wrong on purpose, and some that are right in an unusual way; other processes import them."""
+"""Apps that are wrong on purpose, and some that are correct in an unusual way, for import by other processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from geraft.simple import MemoryRepository, SimpleRaftApp
 
 
 class Words(SimpleRaftApp):
-    """Right: counts words, as JSON."""
+    """Correct: counts words, as JSON."""
 
     def __init__(self) -> None:
         self.state: dict[str, Any] = {}
@@ -59,7 +59,7 @@ class RepliesInSetOrder(Words):
 
 
 class StoresInSetOrder(Words):
-    """The snapshot is text, which is compared to the byte."""
+    """The snapshot is text in the order of a set, and is compared byte by byte."""
 
     def snapshot(self) -> bytes:
         return "\n".join(f"{word} {self.state[word]}" for word in set(self.state)).encode()
@@ -70,7 +70,7 @@ class StoresInSetOrder(Words):
 
 
 class ForgetsOverASnapshot(Words):
-    """How many commands there were is in no snapshot, but in the replies."""
+    """The number of commands is part of the replies, but missing in snapshots."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -110,7 +110,7 @@ class Raises(Words):
 
 
 class RefusesGamma(Words):
-    """Right."""
+    """Correct: refuses a command before it changes anything."""
 
     def process_write(self, request: bytes, entry_index: int) -> bytes:
         if request == b"gamma":
@@ -142,7 +142,7 @@ def make_with_an_argument() -> NeedsAnArgument:
 
 
 class LongHand(RaftApp):
-    """Right: a RaftApp that makes a copy after every third entry, and folds nothing."""
+    """Correct: a RaftApp that copies its state after every third entry, and does not fold."""
 
     def __init__(self) -> None:
         self.words: list[str] = []
@@ -178,7 +178,7 @@ class LongHand(RaftApp):
 
 
 class AppliesAgainOnAFullDisk(LongHand):
-    """Its state has changed when it finds that the snapshot has no room."""
+    """Changes its state before it finds that there is no space for the snapshot."""
 
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
         self.words.append(request.decode())
@@ -187,7 +187,7 @@ class AppliesAgainOnAFullDisk(LongHand):
 
 
 class WritesAFileTooLate(Words):
-    """The same, with a file of its own."""
+    """The same with a file that it writes itself."""
 
     def process_write(self, request: bytes, entry_index: int) -> bytes:
         reply = super().process_write(request, entry_index)

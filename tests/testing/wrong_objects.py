@@ -1,4 +1,4 @@
-"""Replicated objects that are wrong on purpose, and one that is right."""
+"""Replicated objects that are wrong on purpose, and one that is correct."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Right(geraft.ReplicatedObject):
         if times > 8:
             raise Refused("too many")
         self.seen.add(word)
-        self.words[word] = self.words.get(word, 0) + 100 // times  # may divide by zero, half way through
+        self.words[word] = self.words.get(word, 0) + 100 // times  # may divide by zero after half of the changes
         return self.words[word]
 
     @geraft.query
@@ -34,7 +34,7 @@ class ReadsTheClock(Right):
 
 
 class KeepsOneListTwice(Right):
-    """It is two lists after a restart."""
+    """Holds one list in two places, which become two lists after a restart."""
 
     def __init__(self) -> None:
         super().__init__()

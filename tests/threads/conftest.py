@@ -1,4 +1,4 @@
-"""The tests here use runtime_parts, which stands beside the tests of the runtime."""
+"""Makes runtime_parts, a module beside the tests of the runtime, importable here."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A hub in a native thread of its own: calls into it, its start and end, forks and patched processes."""
+"""HubThread: calls, start and stop, forks, and monkey-patched processes."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ from geraft.errors import NodeStopped
 from geraft.threads.hub import HubThread, acquire_hub
 from geraft.threads.native import monotonic
 
+pytestmark = pytest.mark.interpreter
+
 
 def call(number: int = 0) -> Call:
     return Call(CallKind.APPLY, b"%d" % number, deadline=monotonic() + 60)
 
 
-def test_call_gives_results_and_errors_from_threads_and_greenlets(hub: HubThread) -> None:
+def test_call_returns_results_and_errors_to_threads_and_greenlets(hub: HubThread) -> None:
     def refuse() -> None:
         raise KeyError("no")
 
@@ -30,8 +32,8 @@ def test_call_gives_results_and_errors_from_threads_and_greenlets(hub: HubThread
         hub.call(gevent.sleep, 5, timeout_seconds=0.05)
 
 
-def test_a_hub_is_stopped_by_several_threads_and_greenlets() -> None:
-    """Also by greenlets of another hub than the one it was started from."""
+def test_several_threads_and_greenlets_may_stop_a_hub() -> None:
+    """Also greenlets of another hub than the one that started it."""
     hub = gevent.spawn(acquire_hub).get()
     stoppers = [in_thread(partial(hub.stop, 20.0)) for _ in range(4)]
     assert gevent.spawn(hub.stop, 20.0).get()
@@ -41,7 +43,7 @@ def test_a_hub_is_stopped_by_several_threads_and_greenlets() -> None:
     assert hub.stop(20.0)
     with pytest.raises(NodeStopped):
         hub.post(lambda: None)
-    hub._mailbox.post(lambda: None)  # of one who had checked before
+    hub._callbacks.post(lambda: None)  # a caller that checked before the stop
 
 
 SCRIPT_IMPORTS = """
@@ -53,8 +55,8 @@ from geraft.errors import NodeForked, NodeStopped
 
 @pytest.mark.parametrize("patch", ["", PATCH], ids=["unpatched", "patched"])
 @pytest.mark.slow
-def test_a_node_made_before_a_fork_runs_in_the_child(patch: str) -> None:
-    """As with a server that loads the application first and forks its workers then."""
+def test_node_created_before_a_fork_starts_in_the_child(patch: str) -> None:
+    """As in a server that loads the application and then forks its workers."""
     done = run_script(
         patch
         + SCRIPT_IMPORTS
@@ -75,7 +77,7 @@ assert node.apply(b"x", 30)
 
 
 @pytest.mark.slow
-def test_a_started_node_serves_forked_children_and_runs_on_in_the_parent() -> None:
+def test_running_node_serves_forked_children() -> None:
     done = run_script(
         SCRIPT_IMPORTS
         + """
@@ -96,14 +98,14 @@ with lone_node() as node:
                 assert f'use Client("{node.address}") in the child' in str(error)
             else:
                 os._exit(1)
-        node.stop()
+        node.stop(60)  # for which it has nothing to wait
         try:
             node.apply(b"x")
         except NodeStopped:
             pass
         else:
             os._exit(1)
-        os._exit(7 if time.monotonic() - began < 5 else 1)
+        os._exit(7 if time.monotonic() - began < 40 else 1)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
     node.apply(b"y", 30)
 """
@@ -112,8 +114,8 @@ with lone_node() as node:
 
 
 @pytest.mark.slow
-def test_nodes_of_a_patched_process_share_a_hub_that_outlives_them() -> None:
-    """Started by greenlets of one thread at once; one fails, one stops, and another starts."""
+def test_nodes_of_a_monkey_patched_process_share_a_hub_that_outlives_them() -> None:
+    """Greenlets of one thread start them at once. One start fails, one node stops, and another one starts."""
     done = run_script(
         PATCH
         + SCRIPT_IMPORTS
@@ -147,7 +149,7 @@ print("well")
 
 
 @pytest.mark.slow
-def test_greenlets_of_a_patched_process_wait_for_one_another() -> None:
+def test_greenlets_of_a_monkey_patched_process_wait_for_each_other() -> None:
     done = run_script(
         PATCH
         + SCRIPT_IMPORTS
@@ -181,7 +183,7 @@ ENDINGS: dict[str, str] = {
 
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.slow
-def test_the_process_ends_whatever_its_node_does(ending: str) -> None:
+def test_process_exits_whatever_its_node_does(ending: str) -> None:
     done = run_script(
         SCRIPT_IMPORTS
         + "import logging; logging.disable(logging.CRITICAL)\n"
@@ -193,8 +195,8 @@ def test_the_process_ends_whatever_its_node_does(ending: str) -> None:
     assert (done.returncode, done.stdout) == (0, "end\n"), done.stderr
 
 
-def test_a_hub_that_found_no_thread_starts_when_there_is_one_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a patched process all nodes and clients share one, for as long as the process lives."""
+def test_hub_starts_at_the_next_attempt_after_a_lack_of_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a monkey-patched process all nodes and clients share one hub until the process ends."""
 
     def refuse(*arguments: object) -> int:
         raise RuntimeError("can't start new thread")

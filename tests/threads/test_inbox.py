@@ -1,4 +1,4 @@
-"""A loop is woken for whatever is put into its inbox, loses nothing of it, and keeps count."""
+"""An inbox wakes its loop for every item, and loses none."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ from geraft.threads.hub import HubThread
 from geraft.threads.inbox import Inbox
 from geraft.threads.waiters import Waiter, finish
 
+pytestmark = pytest.mark.interpreter
 
-def test_an_inbox_hammered_by_threads_loses_nothing_and_the_loop_keeps_count(hub: HubThread) -> None:
-    """Six threads put, and a timer expires all the while: what breaks a loop that is touched from other threads."""
+
+def test_inbox_loses_nothing_under_concurrent_puts(hub: HubThread) -> None:
+    """Six threads add items while timers expire. A loop that other threads modify breaks under this load."""
     inbox: Inbox = hub.call(hub.inbox)
     hub.call(gevent.sleep, 0.05)
     count_before = hub.call(lambda: hub.hub.loop.activecnt)
@@ -47,14 +49,14 @@ def test_an_inbox_hammered_by_threads_loses_nothing_and_the_loop_keeps_count(hub
         thread.join(100)
         assert outcome == [None]
     wait_until(lambda: len(taken) == 6 * per_thread)
-    for number in range(6):  # of each putter in order
+    for number in range(6):  # the items of each thread are in order
         assert [item for item in taken if item[0] == number] == [(number, each) for each in range(per_thread)]
     hub.call(gevent.sleep, 0.05)
     assert hub.call(lambda: hub.hub.loop.activecnt) == count_before
 
 
-def test_each_put_wakes_a_sleeping_loop(hub: HubThread) -> None:
-    """One at a time, so that a lost wake-up could not be made good by the next."""
+def test_put_wakes_a_sleeping_loop(hub: HubThread) -> None:
+    """One at a time, so that the next put can't make up for a lost wake-up."""
     inbox: Inbox = hub.call(hub.inbox)
 
     def loop() -> None:
@@ -70,7 +72,7 @@ def test_each_put_wakes_a_sleeping_loop(hub: HubThread) -> None:
         assert waiter.wait(10), "a wake-up was lost"
 
 
-def test_quiet_news_is_taken_with_the_next_that_is_loud(hub: HubThread) -> None:
+def test_item_put_without_waking_is_taken_with_the_next_one(hub: HubThread) -> None:
     inbox: Inbox = hub.call(hub.inbox)
     taken: list[str] = []
 
@@ -82,7 +84,7 @@ def test_quiet_news_is_taken_with_the_next_that_is_loud(hub: HubThread) -> None:
 
     hub.spawn(loop)
     hub.call(gevent.sleep, 0)
-    inbox.put_quietly("quiet")
+    inbox.put_without_waking("quiet")
     hub.call(gevent.sleep, 0.01)
     assert taken == []
     inbox.put("loud")
@@ -90,8 +92,8 @@ def test_quiet_news_is_taken_with_the_next_that_is_loud(hub: HubThread) -> None:
 
 
 @pytest.mark.slow
-def test_each_item_of_a_closed_inbox_belongs_to_one_only(hub: HubThread) -> None:
-    """Putters race against the close: each finds its item its own, or the closer has it; never both, never neither."""
+def test_each_item_of_a_closed_inbox_is_handled_once(hub: HubThread) -> None:
+    """Threads race against close: each item is handled either by its thread or by the caller of close."""
     for _ in range(20):
         inbox: Inbox = hub.call(hub.inbox)
         kept: list[object] = []
@@ -123,7 +125,7 @@ def test_each_item_of_a_closed_inbox_belongs_to_one_only(hub: HubThread) -> None
         inbox.put("late")
 
 
-def test_a_function_that_raises_in_the_hub_does_not_hold_up_the_next(hub: HubThread) -> None:
+def test_failing_callback_does_not_delay_the_next_one(hub: HubThread) -> None:
     ran: list[str] = []
     hub.hub.handle_error = lambda *_: ran.append("error")
 

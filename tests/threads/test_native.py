@@ -1,4 +1,4 @@
-"""Threads of the operating system's, and forks."""
+"""Native threads and forks."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ import pytest
 
 from geraft.threads import native
 
+pytestmark = pytest.mark.interpreter
 
-def test_a_fork_waits_until_threads_that_end_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A child that is copied in the midst of that hangs at its own end (test_forks.py meets it once in a while)."""
+
+def test_fork_waits_for_ending_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A child forked while a thread ends would hang at its own exit (test_forks.py meets that now and then)."""
     monkeypatch.setattr(native, "ENDING_SECONDS_MAX", 30.0)
     thread = threading.Thread(target=time.sleep, args=[0.1])
     thread.start()
     assert thread.native_id is not None
-    native._ending.add(thread.native_id)  # as a thread of ours that has left the interpreter
+    native._ending.add(thread.native_id)  # as a thread that has left the interpreter does
     child = os.fork()
     if child == 0:
         os._exit(0)
@@ -25,7 +27,7 @@ def test_a_fork_waits_until_threads_that_end_are_gone(monkeypatch: pytest.Monkey
     os.waitpid(child, 0)
 
 
-def test_what_has_ended_long_ago_is_forgotten() -> None:
+def test_ids_of_ended_threads_are_removed() -> None:
     for _ in range(2 * native.ENDING_COUNT_MAX):
         ended = native.native_lock()
         ended.acquire()

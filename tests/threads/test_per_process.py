@@ -14,8 +14,10 @@ from geraft import PerProcess
 from geraft.threads.per_process import ProcessLocal
 from geraft.threads.single_flight import SingleFlight
 
+pytestmark = pytest.mark.interpreter
 
-def test_all_threads_get_the_one_that_the_first_of_them_made() -> None:
+
+def test_all_threads_get_the_object_of_the_first_one() -> None:
     all_here = threading.Barrier(16)
     made = PerProcess(object)
 
@@ -30,7 +32,7 @@ def test_all_threads_get_the_one_that_the_first_of_them_made() -> None:
     assert made.made() is first
 
 
-def test_greenlets_of_an_unpatched_process_wait_for_the_one_that_makes_it() -> None:
+def test_greenlets_wait_for_the_one_that_creates_the_object() -> None:
     def make() -> object:
         gevent.sleep(0.05)
         return object()
@@ -41,7 +43,7 @@ def test_greenlets_of_an_unpatched_process_wait_for_the_one_that_makes_it() -> N
     assert {greenlet.value for greenlet in greenlets} == {made.made()}
 
 
-def test_a_forked_child_makes_its_own_even_if_the_parent_was_making_one() -> None:
+def test_forked_child_creates_its_own_object_even_if_forked_during_creation() -> None:
     making, may_go_on = threading.Event(), threading.Event()
     parent = os.getpid()
 
@@ -54,7 +56,7 @@ def test_a_forked_child_makes_its_own_even_if_the_parent_was_making_one() -> Non
     made = PerProcess(make)
     thread = threading.Thread(target=made.get)
     thread.start()
-    making.wait(30)  # the parent holds the lock from now on
+    making.wait(30)  # the parent holds the lock from here on
     child = os.fork()
     if child == 0:
         os._exit(0 if made.made() is None and made.get() == os.getpid() == made.made() else 1)
@@ -64,7 +66,7 @@ def test_a_forked_child_makes_its_own_even_if_the_parent_was_making_one() -> Non
     assert made.get() == parent
 
 
-def test_what_could_not_be_made_is_tried_again() -> None:
+def test_failed_creation_is_repeated() -> None:
     answers = iter([OSError("not yet"), "made"])
 
     def make() -> str:
@@ -79,12 +81,12 @@ def test_what_could_not_be_made_is_tried_again() -> None:
     assert made.get() == made.get() == "made"
 
 
-def test_who_comes_when_the_first_has_just_ended_gets_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_thread_that_arrives_after_the_creation_gets_the_same_object(monkeypatch: pytest.MonkeyPatch) -> None:
     local: ProcessLocal[str] = ProcessLocal()
     fly = SingleFlight.run
 
     def late(flight: SingleFlight, work: Callable[[], object]) -> bool:
-        """Another thread has made it since we looked."""
+        """Another thread has created it after this one's check."""
         monkeypatch.setattr(SingleFlight, "run", fly)
         assert local.get(lambda: "first") == "first"
         return flight.run(work)

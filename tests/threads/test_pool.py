@@ -1,21 +1,27 @@
-"""Native threads that many workers share: each gets its turn, in its own order, whatever the others do."""
+"""ThreadPool and SerialQueue: each worker gets its turn and keeps the order of its items."""
 
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from runtime_parts import wait_until
 
-from geraft.threads.pool import Pool, Strand
-from geraft.threads.worker import Worker
+from geraft.errors import NodeStopped
+from geraft.threads.backends import NativeThreads
+from geraft.threads.pool import SerialQueue, ThreadPool
+from geraft.threads.worker import WorkerThread
+
+pytestmark = pytest.mark.interpreter
 
 
-class Steps(Worker):
-    """Its items are functions."""
+class Steps(WorkerThread):
+    """A worker whose items are functions."""
 
-    def __init__(self, pool: Pool) -> None:
+    def __init__(self, pool: ThreadPool) -> None:
         super().__init__("steps", self._crash, pool)
         self.crashes: list[BaseException] = []
         self.start()
@@ -25,9 +31,9 @@ class Steps(Worker):
 
 
 class Hog:
-    """A worker that always has more to do."""
+    """A worker whose queue is never empty."""
 
-    def __init__(self, pool: Pool) -> None:
+    def __init__(self, pool: ThreadPool) -> None:
         self.worker = Steps(pool)
         self.turns = 0
         self.enough = False
@@ -39,13 +45,13 @@ class Hog:
             self.worker.queue.put(self._turn)
 
 
-def run_on(worker: Worker, run: Callable[[], Any]) -> Any:
+def run_on(worker: WorkerThread, run: Callable[[], Any]) -> Any:
     return worker.run(run, 10.0, lambda: AssertionError("its turn did not come"))
 
 
-def test_workers_that_always_have_more_to_do_hold_no_thread_for_themselves() -> None:
-    """As many of them as there are threads: a group whose log is written all the time starves no other group."""
-    pool = Pool("test", 2)
+def test_busy_workers_share_the_threads_of_a_pool() -> None:
+    """As many such workers as threads: a group with constant writes does not starve the others."""
+    pool = ThreadPool("test", 2)
     hogs = [Hog(pool), Hog(pool)]
     wait_until(lambda: all(hog.turns for hog in hogs))
     late = Steps(pool)
@@ -58,8 +64,8 @@ def test_workers_that_always_have_more_to_do_hold_no_thread_for_themselves() -> 
     pool.end_soon()
 
 
-def test_a_worker_that_gives_way_keeps_its_order_and_runs_on_one_thread_at_a_time() -> None:
-    pool = Pool("test", 3)
+def test_worker_that_yields_its_thread_keeps_the_order_of_items() -> None:
+    pool = ThreadPool("test", 3)
     workers = [Steps(pool) for _ in range(8)]
     done: dict[int, list[int]] = {which: [] for which in range(8)}
     busy: set[int] = set()
@@ -83,8 +89,8 @@ def test_a_worker_that_gives_way_keeps_its_order_and_runs_on_one_thread_at_a_tim
     pool.end_soon()
 
 
-def test_what_was_put_before_the_end_of_a_crowded_pool_is_done() -> None:
-    pool = Pool("test", 1)
+def test_crowded_pool_finishes_queued_work_before_it_ends() -> None:
+    pool = ThreadPool("test", 1)
     gate, done = threading.Event(), [0, 0]
     workers = [Steps(pool), Steps(pool)]
 
@@ -100,8 +106,8 @@ def test_what_was_put_before_the_end_of_a_crowded_pool_is_done() -> None:
     wait_until(lambda: done == [100, 100])
 
 
-def test_an_item_that_can_not_be_worked_off_does_not_hold_up_those_behind_it() -> None:
-    pool = Pool("test", 1)
+def test_failing_item_does_not_block_later_items() -> None:
+    pool = ThreadPool("test", 1)
     done: list[str] = []
 
     def work_off() -> None:
@@ -111,10 +117,32 @@ def test_an_item_that_can_not_be_worked_off_does_not_hold_up_those_behind_it() -
                 raise ValueError(item)
             done.append(item)
 
-    strand = Strand(pool, work_off)
+    strand = SerialQueue(pool, work_off)
     for item in ("good", "bad", "better"):
         strand.put(item)
     wait_until(lambda: done == ["good", "better"])
     strand.put("best")
     wait_until(lambda: done == ["good", "better", "best"])
     pool.end_soon()
+
+
+def test_pool_continues_with_its_threads_if_no_more_can_be_started() -> None:
+    """As at the end of the interpreter, when few threads are left."""
+    begun: list[str] = []
+
+    class OneThread(NativeThreads):
+        def start(self, run: Callable[[], None], *, name: str) -> None:
+            if begun:
+                raise NodeStopped("no thread")
+            begun.append(name)
+            super().start(run, name=name)
+
+    pool = ThreadPool("test", 4)
+    pool.use_backend(OneThread())
+    done: list[int] = []
+    for number in range(8):
+        pool.submit(lambda number=number: (time.sleep(0.005), done.append(number)))
+    wait_until(lambda: len(done) == 8)
+    pool.end_soon()
+    assert done == list(range(8))
+    assert len(begun) == 1

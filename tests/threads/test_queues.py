@@ -1,4 +1,4 @@
-"""Queue and lock that native threads and greenlets share: they block only who waits, and lose no wake-up."""
+"""CooperativeQueue and CooperativeLock block only the caller that waits, and lose no wake-up."""
 
 from __future__ import annotations
 
@@ -9,17 +9,18 @@ from collections import Counter
 import gevent
 import pytest
 
-from geraft.threads.backends import HostGreenlets
-from geraft.threads.mailbox import Mailbox
+from geraft.threads.backends import UserHubGreenlets
 from geraft.threads.native import start_native_thread
-from geraft.threads.queues import Lock, Queue
-from geraft.threads.waiters import Waiter, finish
+from geraft.threads.queues import CooperativeLock, CooperativeQueue
+from geraft.threads.waiters import HubCallbacks, Waiter, finish
+
+pytestmark = pytest.mark.interpreter
 
 
-def test_each_item_is_taken_once_whoever_puts_and_whoever_takes() -> None:
-    queue, taken = Queue(), Counter[tuple[int, int]]()
+def test_each_item_is_taken_once_by_threads_and_greenlets() -> None:
+    queue, taken = CooperativeQueue(), Counter[tuple[int, int]]()
     putters, takers, each = 4, 6, 500
-    gevent.get_hub()  # or we would wait as a mere thread, and the greenlets with us
+    gevent.get_hub()  # else this thread would wait without a hub, and block the greenlets
     done = [Waiter() for _ in range(takers)]
 
     def put(number: int) -> None:
@@ -47,20 +48,25 @@ def test_each_item_is_taken_once_whoever_puts_and_whoever_takes() -> None:
     assert set(taken.values()) == {1} and len(taken) == putters * each and queue.empty()
 
 
-def test_who_stops_waiting_leaves_the_item_to_the_next_one() -> None:
-    queue: Queue = Queue()
+def test_taker_that_stops_waiting_leaves_the_item_to_the_next_one() -> None:
+    queue: CooperativeQueue = CooperativeQueue()
     with pytest.raises(Empty):
         queue.get(timeout=0.001)
-    first, second = gevent.spawn(queue.get), gevent.spawn(queue.get)
-    gevent.sleep(0.01)
-    queue.put("item")  # wakes the first, which is killed before it comes to it
-    first.kill(block=False)
+    for _ in range(100):
+        first, second = gevent.spawn(queue.get), gevent.spawn(queue.get)
+        gevent.sleep(0.01)
+        queue.put("item")  # wakes the first taker, which is killed before it takes the item, unless it was faster
+        first.kill(block=False)
+        first.join(10)
+        if first.value != "item":
+            break
+        second.kill()
     assert second.get(timeout=10) == "item"
 
 
-def test_a_lock_held_over_a_wait_blocks_only_who_wants_it() -> None:
-    """With a native lock the hub would stand still, and its holder could never let go."""
-    lock, order = Lock(), []
+def test_lock_held_across_a_wait_blocks_only_its_waiters() -> None:
+    """A native lock would block the hub, and the greenlet that holds it could never release it."""
+    lock, order = CooperativeLock(), []
 
     def hold(name: str) -> None:
         with lock:
@@ -72,15 +78,15 @@ def test_a_lock_held_over_a_wait_blocks_only_who_wants_it() -> None:
     assert order == list("aabbcc")
 
 
-def test_only_a_hub_that_lets_work_wait_for_long_stands_still(monkeypatch: pytest.MonkeyPatch) -> None:
-    mailbox = Mailbox(gevent.get_hub(), ref=False)
-    threads = HostGreenlets(mailbox)
-    mailbox.post(lambda: None)
-    monkeypatch.setattr("geraft.threads.backends.HUB_SILENT_SECONDS", 60.0)
-    assert threads.why_silent == ""  # a busy hub always has something to do
+def test_user_hub_counts_as_stalled_only_while_work_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    callbacks = HubCallbacks(gevent.get_hub(), ref=False)
+    threads = UserHubGreenlets(callbacks)
+    callbacks.post(lambda: None)
+    monkeypatch.setattr("geraft.threads.backends.HUB_STALLED_SECONDS", 60.0)
+    assert threads.stall_reason == ""  # a busy hub always has posted functions
     time.sleep(0.1)
-    monkeypatch.setattr("geraft.threads.backends.HUB_SILENT_SECONDS", 0.1)
-    assert "stands still" in threads.why_silent
+    monkeypatch.setattr("geraft.threads.backends.HUB_STALLED_SECONDS", 0.1)
+    assert "stands still" in threads.stall_reason
     gevent.sleep(0.01)
-    assert threads.why_silent == ""
-    mailbox.close()
+    assert threads.stall_reason == ""
+    callbacks.close()

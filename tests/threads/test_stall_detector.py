@@ -1,4 +1,4 @@
-"""What stands still in a process is noticed while it does, or right after, with who held it."""
+"""StallDetector reports stalls of a hub, the interpreter or the process, with the thread that caused them."""
 
 from __future__ import annotations
 
@@ -15,10 +15,12 @@ import gevent
 import pytest
 
 from geraft.testing.cluster import wait_until
-from geraft.threads import stalls as watching
+from geraft.threads import stalls as stall_module
 from geraft.threads.hub import HubThread
 from geraft.threads.native import native_ident
-from geraft.threads.stalls import Pulse, Stall, Watch
+from geraft.threads.stalls import Stall, StallDetector, WatchedHub
+
+pytestmark = pytest.mark.interpreter
 
 
 @pytest.fixture
@@ -29,132 +31,132 @@ def hub() -> Iterator[HubThread]:
     hub.stop()
 
 
-def beat(pulse: Pulse) -> None:
+def beat(pulse: WatchedHub) -> None:
     while True:
         pulse.beat(0.05)
         gevent.sleep(0.05)
 
 
 @pytest.mark.slow
-def test_a_hub_that_is_blocked_is_told_of_once_and_with_what_blocks_it(hub: HubThread) -> None:
+def test_blocked_hub_is_reported_once_with_its_cause(hub: HubThread) -> None:
     stalls: list[Stall] = []
-    watch, pulse = Watch(), Pulse(hub.call(native_ident), stalls.append)
-    hub.spawn(beat, pulse)
-    watch.add(pulse)
+    detector, watched = StallDetector(), WatchedHub(hub.call(native_ident), stalls.append)
+    hub.spawn(beat, watched)
+    detector.add(watched)
 
     def compute_in_the_hub() -> None:
         while not any(stall.what == "hub" for stall in stalls):
-            time.sleep(0.01)  # the whole thread, as this process is not patched
-        time.sleep(2 * watching.LOOK_SECONDS)
+            time.sleep(0.01)  # blocks the whole thread, because this process is not monkey-patched
+        time.sleep(2 * stall_module.CHECK_SECONDS)
 
     hub.call(compute_in_the_hub, timeout_seconds=60)
     (stall,) = [stall for stall in stalls if stall.what == "hub"]
-    assert stall.seconds >= watching.STALL_SECONDS
+    assert stall.seconds >= stall_module.STALL_SECONDS
     assert "compute_in_the_hub" in stall.stack
-    watch.discard(pulse)
-    wait_until("the thread ends with the last pulse", lambda: not watch._runs)
+    detector.discard(watched)
+    wait_until("the thread ends with the last pulse", lambda: not detector._running)
 
 
-def test_nobody_is_said_to_hold_a_hub_that_was_given_no_time(hub: HubThread) -> None:
-    """On a busy machine, or after it has slept: it waits in its own loop, which would be no help to anybody."""
+def test_hub_without_cpu_time_is_reported_without_a_cause(hub: HubThread) -> None:
+    """On a busy machine, or after it was suspended, the hub waits in its event loop. Its stack would say nothing."""
     stalls: list[Stall] = []
     hub.call(lambda: None)
-    watching._look_at(Pulse(hub.call(native_ident), stalls.append), watching.monotonic() + 60)
+    stall_module._check(WatchedHub(hub.call(native_ident), stalls.append), stall_module.monotonic() + 60)
     assert [(stall.what, stall.stack) for stall in stalls] == [("hub", "")]
 
 
 @pytest.mark.slow
-def test_a_thread_that_keeps_the_interpreter_is_told_of_right_after(hub: HubThread) -> None:
-    """One call into C that computes for long: no other thread runs meanwhile, the watch neither."""
+def test_thread_that_held_the_interpreter_lock_is_reported(hub: HubThread) -> None:
+    """A long computation in one C call: no other thread runs meanwhile, including the detector's."""
     stalls: list[Stall] = []
-    watch, pulse = Watch(), Pulse(hub.call(native_ident), stalls.append)
-    hub.spawn(beat, pulse)
-    watch.add(pulse)
+    detector, watched = StallDetector(), WatchedHub(hub.call(native_ident), stalls.append)
+    hub.spawn(beat, watched)
+    detector.add(watched)
     try:
-        keep_the_interpreter(length_that_keeps_it(3 * watching.STALL_SECONDS))
+        keep_the_interpreter(length_that_keeps_it(3 * stall_module.STALL_SECONDS))
         wait_until("it is told", lambda: any(stall.what == "interpreter" for stall in stalls))
     finally:
-        watch.discard(pulse)
+        detector.discard(watched)
     told = [stall for stall in stalls if stall.what == "interpreter"]
-    assert told and told[0].seconds >= watching.STALL_SECONDS
-    assert "test_a_thread_that_keeps_the_interpreter" in told[0].stack
+    assert told and told[0].seconds >= stall_module.STALL_SECONDS
+    assert "test_thread_that_held" in told[0].stack
 
 
 @pytest.mark.slow
-def test_it_is_told_as_well_if_it_begins_while_the_watch_counts(
+def test_stall_is_reported_if_it_begins_while_cpu_times_are_read(
     hub: HubThread, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    length = length_that_keeps_it(3 * watching.STALL_SECONDS)
-    counts, count = threading.Event(), watching._seconds_by_thread
+    length = length_that_keeps_it(3 * stall_module.STALL_SECONDS)
+    counts, count = threading.Event(), stall_module._seconds_by_thread
 
     def count_slowly() -> dict[int, float]:
         counts.set()
-        time.sleep(0.05)  # as reading files does: others get the interpreter
+        time.sleep(0.05)  # releases the interpreter lock, as reading files does
         return count()
 
     stalls: list[Stall] = []
-    watch, pulse = Watch(), Pulse(hub.call(native_ident), stalls.append)
-    hub.spawn(beat, pulse)
-    watch.add(pulse)
-    time.sleep(watching.LOOK_SECONDS)  # it has begun to look
-    monkeypatch.setattr(watching, "_seconds_by_thread", count_slowly)
+    detector, watched = StallDetector(), WatchedHub(hub.call(native_ident), stalls.append)
+    hub.spawn(beat, watched)
+    detector.add(watched)
+    time.sleep(stall_module.CHECK_SECONDS)  # the detector has begun to check
+    monkeypatch.setattr(stall_module, "_seconds_by_thread", count_slowly)
     try:
         while not counts.is_set():
-            sum(range(1000))  # it counts only if somebody computes
+            sum(range(1000))  # the detector reads CPU times only if the process uses CPU time
         keep_the_interpreter(length)
         wait_until("it is told", lambda: any(stall.what == "interpreter" for stall in stalls))
     finally:
-        watch.discard(pulse)
+        detector.discard(watched)
     stall = next(stall for stall in stalls if stall.what == "interpreter")
-    assert "test_it_is_told_as_well" in stall.stack
+    assert "test_stall_is_reported" in stall.stack
 
 
 @pytest.mark.slow
-def test_it_is_told_as_well_if_it_begins_when_the_watch_does(hub: HubThread, monkeypatch: pytest.MonkeyPatch) -> None:
-    length = length_that_keeps_it(3 * watching.STALL_SECONDS)
-    count, begins = watching._seconds_by_thread, threading.Event()
+def test_stall_is_reported_if_it_begins_with_the_detector(hub: HubThread, monkeypatch: pytest.MonkeyPatch) -> None:
+    length = length_that_keeps_it(3 * stall_module.STALL_SECONDS)
+    count, begins = stall_module._seconds_by_thread, threading.Event()
 
     def count_slowly() -> dict[int, float]:
         begins.set()
         time.sleep(0.05)
         return count()
 
-    monkeypatch.setattr(watching, "_seconds_by_thread", count_slowly)
+    monkeypatch.setattr(stall_module, "_seconds_by_thread", count_slowly)
     stalls: list[Stall] = []
-    watch, pulse = Watch(), Pulse(hub.call(native_ident), stalls.append)
-    hub.spawn(beat, pulse)
-    watch.add(pulse)
+    detector, watched = StallDetector(), WatchedHub(hub.call(native_ident), stalls.append)
+    hub.spawn(beat, watched)
+    detector.add(watched)
     try:
         assert begins.wait(30)
         keep_the_interpreter(length)
         wait_until("it is told", lambda: any(stall.what == "interpreter" for stall in stalls))
     finally:
-        watch.discard(pulse)
+        detector.discard(watched)
 
 
 @pytest.mark.slow
-def test_it_is_told_as_well_if_it_begins_while_the_watch_tells_of_something_else(hub: HubThread) -> None:
-    length = length_that_keeps_it(3 * watching.STALL_SECONDS)
+def test_stall_is_reported_if_it_begins_during_another_report(hub: HubThread) -> None:
+    length = length_that_keeps_it(3 * stall_module.STALL_SECONDS)
     told, stalls = threading.Event(), list[Stall]()
 
     def note(stall: Stall) -> None:
         stalls.append(stall)
         if stall.what == "hub":
             told.set()
-            time.sleep(0.05)  # as writing a log does: others get the interpreter
+            time.sleep(0.05)  # releases the interpreter lock, as writing a log does
 
-    watch, pulse = Watch(), Pulse(hub.call(native_ident), note)  # a hub that never beats
-    watch.add(pulse)
+    detector, watched = StallDetector(), WatchedHub(hub.call(native_ident), note)  # a hub that never beats
+    detector.add(watched)
     try:
         assert told.wait(30)
         keep_the_interpreter(length)
         wait_until("it is told", lambda: any(stall.what == "interpreter" for stall in stalls))
     finally:
-        watch.discard(pulse)
+        detector.discard(watched)
 
 
 def length_that_keeps_it(at_least_seconds: float) -> int:
-    """However fast the machine is, and whatever else it has to do: what counts is the shortest time of several."""
+    """Return an input that takes that long on this machine: the shortest time of several runs counts."""
     length, seconds = 18, 0.0
     while seconds < 0.05:
         length += 1
@@ -163,25 +165,25 @@ def length_that_keeps_it(at_least_seconds: float) -> int:
 
 
 def seconds_that_it_is_kept(length: int) -> float:
-    """Of the thread's own time, which a processor that others use as well makes longer, too."""
+    """Measured in CPU time of the thread, which other processes on the same core also lengthen."""
     began = time.thread_time()
     keep_the_interpreter(length)
     return time.thread_time() - began
 
 
 def keep_the_interpreter(length: int) -> None:
-    """Twice as long for each character more."""
+    """Takes twice as long for each further character."""
     assert re.match(r"(a+)+$", "a" * length + "b") is None
 
 
-def test_a_process_that_did_not_run_is_told_from_one_that_waited_for_the_interpreter() -> None:
-    assert watching._what_held_all(2.0, 1, {}, 0) == Stall("process", 2.0, "")
-    assert watching._what_held_all(2.0, 300, {}, 0).what == "interpreter"
+def test_stopped_process_is_distinguished_from_a_held_interpreter_lock() -> None:
+    assert stall_module._find_cause(2.0, 1, {}, 0) == Stall("process", 2.0, "")
+    assert stall_module._find_cause(2.0, 300, {}, 0).what == "interpreter"
 
 
 @pytest.mark.slow
-def test_in_a_patched_process_the_hub_of_the_app_is_watched_too() -> None:
-    """There the app runs in the hub of the host, which a view may block."""
+def test_user_hub_of_a_monkey_patched_process_is_watched() -> None:
+    """There the app runs in the user hub, which a view may block."""
     program = """
         import geraft.testing.patched
         import time, gevent

@@ -1,4 +1,4 @@
-"""Every answer arrives once, whoever waits: a thread, a greenlet of any hub, or a stream."""
+"""Every answer arrives once: in a native thread, a greenlet of any hub, or a remote stream."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ from geraft.errors import OutcomeUnknown
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, fail, finish
 
+pytestmark = pytest.mark.interpreter
+
 
 def too_late() -> BaseException:
     return TimeoutError("too late")
@@ -26,7 +28,7 @@ def call(number: int = 0) -> Call:
     return Call(CallKind.APPLY, b"%d" % number, deadline=monotonic() + 60)
 
 
-def test_a_native_thread_waits_for_its_answer() -> None:
+def test_native_thread_waits_for_its_answer() -> None:
     waiters: list[Waiter] = []
 
     def wait() -> Any:
@@ -63,7 +65,7 @@ def test_one_batch_answers_threads_and_greenlets_of_two_hubs() -> None:
     assert found == [b"%d" % number for number in range(60)]
 
 
-def test_a_batch_wakes_a_hub_and_a_remote_stream_once() -> None:
+def test_batch_wakes_each_hub_and_remote_stream_once() -> None:
     batches: list[list[RemoteCall]] = []
     remote = [RemoteCall(CallKind.APPLY, b"", deadline=0, number=number, sink=batches.append) for number in range(100)]
     sent = []
@@ -71,9 +73,9 @@ def test_a_batch_wakes_a_hub_and_a_remote_stream_once() -> None:
     def greenlets() -> None:
         waiting = [gevent.spawn(lambda: calls.append(one := call()) or one.result(30, too_late)) for _ in range(100)]
         gevent.sleep(0)
-        mailbox = calls[0]._home
-        post = mailbox.post  # type: ignore[union-attr]
-        mailbox.post = lambda *args: sent.append(1) or post(*args)  # type: ignore[union-attr, method-assign]
+        callbacks = calls[0]._deliver_to
+        post = callbacks.post  # type: ignore[union-attr]
+        callbacks.post = lambda *args: sent.append(1) or post(*args)  # type: ignore[union-attr, method-assign]
         mixed: list[Waiter] = [one for pair in zip(calls, remote, strict=True) for one in pair]
         finish(mixed, range(200))
         gevent.joinall(waiting)
@@ -89,7 +91,7 @@ def test_a_batch_wakes_a_hub_and_a_remote_stream_once() -> None:
 
 @pytest.mark.parametrize("seconds", [0.0, 0.05, 1.05], ids=["at once", "precise", "coarse"])
 @pytest.mark.parametrize("greenlet", [False, True], ids=["thread", "greenlet"])
-def test_a_wait_ends_when_its_time_is_up_and_not_before(seconds: float, greenlet: bool) -> None:
+def test_wait_ends_at_its_timeout_and_not_before(seconds: float, greenlet: bool) -> None:
     def wait() -> float:
         began = time.monotonic()
         with pytest.raises(TimeoutError, match="too late"):
@@ -101,7 +103,7 @@ def test_a_wait_ends_when_its_time_is_up_and_not_before(seconds: float, greenlet
     assert seconds - 0.005 <= outcome[0] < seconds + 5
 
 
-def test_an_answer_after_the_time_harms_nobody() -> None:
+def test_answer_after_the_timeout_is_ignored() -> None:
     late: list[Call] = []
 
     def wait() -> None:
@@ -115,14 +117,14 @@ def test_an_answer_after_the_time_harms_nobody() -> None:
     finish(late, [1, 2])
 
 
-def test_a_greenlet_that_is_killed_or_timed_out_by_its_host_leaves_no_trace() -> None:
+def test_killed_or_timed_out_greenlet_leaves_no_waiter() -> None:
     def host() -> int:
         killed = gevent.spawn(lambda: call().result(60, too_late))
         gevent.sleep(0.01)
         killed.kill()
         with pytest.raises(gevent.Timeout), gevent.Timeout(0.01):
             call().result(60, too_late)
-        return gevent.get_hub()._geraft_mailbox.waiters  # type: ignore[attr-defined, no-any-return]
+        return gevent.get_hub()._geraft_callbacks.waiters  # type: ignore[attr-defined, no-any-return]
 
     thread, outcome = in_thread(lambda: gevent.spawn(host).get())
     thread.join(30)
@@ -131,8 +133,8 @@ def test_a_greenlet_that_is_killed_or_timed_out_by_its_host_leaves_no_trace() ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["answered", "too late"])
-def test_a_raw_greenlet_that_raises_does_not_keep_the_others_waiting(how: str) -> None:
-    """Errors of raw greenlets come up in whoever switched to them, which is the one that wakes the others next."""
+def test_failing_raw_greenlet_does_not_block_other_waiters(how: str) -> None:
+    """An error of a raw greenlet propagates to the greenlet that switched to it, which has to wake the others."""
     seconds = 30.0 if how == "answered" else 1.0
 
     def host() -> int:
@@ -141,7 +143,7 @@ def test_a_raw_greenlet_that_raises_does_not_keep_the_others_waiting(how: str) -
 
         def wait(number: int) -> None:
             calls.append(call())
-            calls[-1]._home.hub.print_exception = lambda *_: None  # type: ignore[union-attr]
+            calls[-1]._deliver_to.hub.print_exception = lambda *_: None  # type: ignore[union-attr]
             try:
                 calls[-1].result(seconds, lambda: OutcomeUnknown("too late"))
             finally:
@@ -163,7 +165,7 @@ def test_a_raw_greenlet_that_raises_does_not_keep_the_others_waiting(how: str) -
 
 
 @pytest.mark.slow
-def test_those_who_fail_together_raise_their_own_traceback_and_no_cycle() -> None:
+def test_callers_of_a_failed_batch_get_tracebacks_of_their_own() -> None:
     calls = [call(), call()]
     fail(calls, OutcomeUnknown("lost leadership"))
 
@@ -193,8 +195,8 @@ def test_those_who_fail_together_raise_their_own_traceback_and_no_cycle() -> Non
         gc.enable()
 
 
-def test_an_answer_for_a_hub_that_has_ended_harms_nobody_else() -> None:
-    """A host's thread ended, and its hub with it, while a greenlet of it still waited."""
+def test_answer_for_an_ended_hub_does_not_affect_others() -> None:
+    """The thread of a user ended, and its hub with it, while one of its greenlets was waiting."""
     gone: list[Call] = []
 
     def host() -> None:

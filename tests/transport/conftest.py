@@ -1,4 +1,4 @@
-"""What tests of the transport share."""
+"""Fixtures of the transport tests."""
 
 from __future__ import annotations
 
@@ -8,6 +8,6 @@ from transport_harness import OpenStream, open_framed, open_over_grpc
 
 @pytest.fixture(params=[open_framed, open_over_grpc], ids=["frames", "grpc"])
 def open_stream(request: pytest.FixtureRequest) -> OpenStream:
-    """Both ways in which callers' calls come to a node."""
+    """Streams of calls over both carriers, frames and gRPC."""
     opens: OpenStream = request.param
     return opens

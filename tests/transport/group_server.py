@@ -1,4 +1,4 @@
-"""One port with a node for each of several groups behind it, each of which notes what it is told."""
+"""A server with nodes of several groups on one port. Each node records what it receives."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from transport_harness import CONFIG, Peer
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.hub import acquire_hub, release_hub
 from geraft.transport import failures
-from geraft.transport.groups import group_of, unknown_group
+from geraft.transport.groups import group_in_metadata, unknown_group
 from geraft.transport.grpc_mode import mode_for
 from geraft.transport.grpc_server import server_options
 from geraft.transport.server import RaftHandlers
 from geraft.transport.services import Services
 
 METHODS = {method.name: method for method in pb.DESCRIPTOR.services_by_name["Raft"].methods}
-METHODS.pop("Carry")  # between processes, of all groups
+METHODS.pop("Carry")  # between processes, for all groups
 
 
 def open_rpc(channel: grpc.Channel, name: str) -> Any:
-    """The method of that name, for bytes; called with one message in any case."""
+    """The method as a callable for bytes that sends a single message, whatever its type."""
     method, path = METHODS[name], f"/geraft.Raft/{name}"
     if method.client_streaming:
         rpc: Any = channel.stream_stream(path)
@@ -34,7 +34,7 @@ def open_rpc(channel: grpc.Channel, name: str) -> Any:
 
 
 class GroupServer(grpc.GenericRpcHandler):
-    """Routes each RPC by its metadata, and notes it in `rpcs`, as (method, group)."""
+    """Routes each RPC by its metadata and records it in `rpcs` as (method, group)."""
 
     def __init__(self, *groups: str) -> None:
         self.peers: dict[str, Peer] = {}
@@ -62,7 +62,7 @@ class GroupServer(grpc.GenericRpcHandler):
         self._handlers[group] = RaftHandlers(peer, mode_for(peer.hub), CONFIG, group, self.services_of)
 
     def lead(self, leader: GroupServer, members: Iterable[GroupServer] = ()) -> None:
-        """Have the nodes here say that those of that server lead."""
+        """Make the nodes here report those of the other server as leaders."""
         for group, peer in self.peers.items():
             peer.leader = (f"n-{group}", leader.address)
             peer.members = {f"n-{group}-{number}": member.address for number, member in enumerate(members or [self])}
@@ -92,7 +92,7 @@ class GroupServer(grpc.GenericRpcHandler):
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
         method: Any = handler_call_details.method
-        group = group_of(handler_call_details.invocation_metadata)
+        group = group_in_metadata(handler_call_details.invocation_metadata)
         self.rpcs.append((method.rpartition("/")[2], group))
         if group in self._handlers:
             return self._handlers[group].generic_handler().service(handler_call_details)

@@ -1,5 +1,4 @@
-"""Admin requests of callers for the leader, over the wire: what is asked is what arrives, and what is wrong is
-refused."""
+"""Admin requests over the wire: valid ones arrive unchanged, invalid ones are rejected."""
 
 from __future__ import annotations
 
@@ -7,7 +6,7 @@ import grpc
 import pytest
 from transport_harness import MEMBERS, Peer, wait_until
 
-from geraft.calls.requests import AdminRequest, Change, Transfer
+from geraft.calls.requests import AdminRequest, MembershipRequest, TransferRequest
 from geraft.core.membership import (
     AddServer,
     DemoteServer,
@@ -35,14 +34,14 @@ CHANGES = [
 
 
 def forwarded(leader: Peer, follower: Peer, admin_request: AdminRequest, timeout_seconds: float = 10.0) -> object:
-    """What the leader answers to an admin request that the follower hands on."""
+    """The leader's result for an admin request that a follower forwards."""
     follower.transport.set_peers({leader.node_id: leader.address})
     follower.transport.forward_admin_request(leader.node_id, admin_request)
     return admin_request.result(timeout_seconds, lambda: AssertionError("no answer"))
 
 
 def ask(peer: Peer, method: str, record: object) -> bytes:
-    """Raises the error that the peer answers."""
+    """Send a request. Raises the peer's error."""
     with grpc.insecure_channel(peer.address) as channel:
         try:
             call = channel.unary_unary(f"/geraft.Raft/{method}")
@@ -52,47 +51,47 @@ def ask(peer: Peer, method: str, record: object) -> bytes:
 
 
 @pytest.mark.parametrize("change", CHANGES, ids=lambda change: type(change).__name__)
-def test_a_change_arrives_as_it_was_asked_and_the_members_come_back(change: MembershipChange) -> None:
+def test_a_membership_change_arrives_unchanged_and_returns_the_members(change: MembershipChange) -> None:
     with Peer("n1") as leader, Peer("n2") as follower:
-        assert forwarded(leader, follower, Change(change, monotonic() + 60)) == MEMBERS
+        assert forwarded(leader, follower, MembershipRequest(change, monotonic() + 60)) == MEMBERS
         (admin_request,) = leader.admin_requests
-        assert isinstance(admin_request, Change)
+        assert isinstance(admin_request, MembershipRequest)
         assert (admin_request.change, admin_request.forwarded) == (change, True)
         assert 50 < admin_request.deadline - monotonic() <= 60
 
 
-def test_so_does_a_transfer() -> None:
+def test_a_leadership_transfer_arrives_unchanged() -> None:
     with Peer("n1") as leader, Peer("n2") as follower:
-        assert forwarded(leader, follower, Transfer("n2", monotonic() + 60, forwarded=False)) is None
+        assert forwarded(leader, follower, TransferRequest("n2", monotonic() + 60, forwarded=False)) is None
         (admin_request,) = leader.admin_requests
-        assert isinstance(admin_request, Transfer)
+        assert isinstance(admin_request, TransferRequest)
         assert (admin_request.target, admin_request.forwarded) == ("n2", True)
 
 
 @pytest.mark.parametrize("kind", [MembershipRefused, MembershipPending, CatchUpFailed, OutcomeUnknown])
-def test_the_leaders_reason_comes_back(kind: type[GeraftError]) -> None:
+def test_the_leaders_error_is_returned(kind: type[GeraftError]) -> None:
     with Peer("n1") as leader, Peer("n2") as follower:
         leader.call_error = kind("the reason")
         with pytest.raises(kind, match="the reason"):
-            forwarded(leader, follower, Change(CHANGES[0], monotonic() + 60))
+            forwarded(leader, follower, MembershipRequest(CHANGES[0], monotonic() + 60))
 
 
 @pytest.mark.slow
-def test_who_leads_no_more_gives_it_back_to_wait_for_the_next() -> None:
+def test_a_request_to_a_former_leader_waits_for_the_next_leader() -> None:
     with Peer("n1") as leader, Peer("n2") as follower:
         leader.call_error = NotLeader("ask n3")
-        admin_request = Change(CHANGES[0], monotonic() + 60)
+        admin_request = MembershipRequest(CHANGES[0], monotonic() + 60)
         with pytest.raises(AssertionError, match="no answer"):
             forwarded(leader, follower, admin_request, 1.0)
         wait_until(lambda: follower.admin_requests_resubmitted == [admin_request])
 
 
-def test_an_answer_that_is_under_way_outlives_the_membership_of_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is removed by the very admin request that it answers."""
-    monkeypatch.setattr(transport, "GONE_SECONDS", 30.0)  # what we do meanwhile may take a busy machine long
+def test_a_removed_leader_still_answers_the_request_that_removed_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The admin request that it answers removes it."""
+    monkeypatch.setattr(transport, "GONE_SECONDS", 30.0)  # the steps below may take long on a busy machine
     with Peer("n1") as leader, Peer("n2") as follower:
         leader.answer_calls = False
-        admin_request = Change(RemoveServer(id="n1"), monotonic() + 60)
+        admin_request = MembershipRequest(RemoveServer(id="n1"), monotonic() + 60)
         follower.transport.set_peers({"n1": leader.address})
         follower.transport.forward_admin_request("n1", admin_request)
         while not leader.admin_requests:
@@ -119,7 +118,7 @@ def test_an_answer_that_is_under_way_outlives_the_membership_of_the_leader(monke
         ("TransferLeadership", pb.TransferLeadershipReq(target="n" * 2000)),
     ],
 )
-def test_what_no_node_would_ask_is_refused(method: str, record: object) -> None:
+def test_invalid_admin_requests_are_rejected(method: str, record: object) -> None:
     with Peer("n1") as peer:
         with pytest.raises(GeraftError):
             ask(peer, method, record)
@@ -127,7 +126,7 @@ def test_what_no_node_would_ask_is_refused(method: str, record: object) -> None:
         assert ask(peer, "RequestClusterInfo", pb.ClusterInfoReq()), "it lives on"
 
 
-def test_bytes_that_are_no_message_are_refused() -> None:
+def test_invalid_protobuf_is_rejected() -> None:
     class Garbage:
         def SerializeToString(self) -> bytes:
             return b"\xff\xff\xff"
@@ -138,9 +137,9 @@ def test_bytes_that_are_no_message_are_refused() -> None:
                 ask(peer, method, Garbage())
 
 
-def test_a_server_of_another_cluster_is_not_let_in() -> None:
+def test_a_server_of_another_cluster_cannot_be_added() -> None:
     with Peer("n1") as peer:
-        admin_request = Change(CHANGES[1], monotonic() + 5)
+        admin_request = MembershipRequest(CHANGES[1], monotonic() + 5)
         with pytest.raises(MembershipRefused, match="holds the state of cluster other"):
             ask(peer, *encode_admin_request(admin_request, forwarded=False, cluster_id="other"))
         assert ask(peer, *encode_admin_request(admin_request, forwarded=False, cluster_id=peer.cluster_id))

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import socket
+import sys
 import threading
 from collections import deque
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -19,20 +21,23 @@ from transport_harness import MESSAGE_BYTES_MAX, OpenStream, Peer, open_framed, 
 from geraft import Client, errors
 from geraft.calls.requests import Call, CallKind, Consistency, SessionWrite
 from geraft.errors import GeraftError, NotLeader, OutcomeUnknown, ProposalDropped, Unreachable
+from geraft.names import printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import finish
-from geraft.transport import call_client as calls_module
-from geraft.transport import call_server
-from geraft.transport.budget import Budget, Share
-from geraft.transport.call_client_frames import FramedCalls, WaitingCalls
-from geraft.transport.call_server import CallSession
+from geraft.transport import call_client, call_client_frames, call_server
+from geraft.transport.call_client import CallStream, GrpcCallStream
+from geraft.transport.call_client_frames import FramedCallStream, PendingCalls
+from geraft.transport.call_server import InboundCallStream
 from geraft.transport.call_server_frames import AnswerOutbox
 from geraft.transport.dialer import Dialer
-from geraft.transport.failures import FAILURE_KEY, error_from_failure, failure_from_error
+from geraft.transport.failures import FAILURE_KEY, error_from_failure, failure_from_error, status_from_error
 from geraft.transport.frames import PREFACE, FrameOutbox, frame
-from geraft.transport.grpc_calls import GrpcCalls
+from geraft.transport.limits import BudgetShare, MemoryBudget
+
+sys.path.append(str(Path(__file__).parent.parent / "client"))
+from interruptions import Interrupted, interrupted_at
 
 
 @pytest.fixture
@@ -59,19 +64,19 @@ def result(waiting: Call) -> Any:
 @pytest.mark.parametrize(
     "kind", [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, GeraftError)]
 )
-def test_every_error_of_ours_survives_the_wire(kind: type[GeraftError]) -> None:
+def test_every_geraft_error_survives_the_wire(kind: type[GeraftError]) -> None:
     there = error_from_failure(failure_from_error(kind("a sentence")))
     assert type(there) is kind
     assert str(there) == "a sentence"
 
 
-def test_not_leader_keeps_its_hint() -> None:
+def test_not_leader_keeps_the_leaders_address() -> None:
     there = error_from_failure(failure_from_error(NotLeader("no", leader_id="n2", leader_address="h:2")))
     assert isinstance(there, NotLeader)
     assert (there.leader_id, there.leader_address) == ("n2", "h:2")
 
 
-def test_an_error_nobody_knows_is_read_with_care() -> None:
+def test_an_unknown_error_becomes_outcome_unknown() -> None:
     assert isinstance(error_from_failure(pb.Failure(error="FromTheFuture", message="x")), OutcomeUnknown)
     assert isinstance(error_from_failure(pb.Failure(error="Exception", message="x")), OutcomeUnknown)
     assert failure_from_error(KeyError("x")).error == "OutcomeUnknown"
@@ -138,7 +143,7 @@ def test_sessions_over_unary_calls(node: Peer) -> None:
         (errors.StorageFailed("disk full"), grpc.StatusCode.INTERNAL),
     ],
 )
-def test_a_unary_call_that_fails_has_a_status_and_the_error_beside_it(
+def test_a_failed_unary_call_has_a_grpc_status_and_the_geraft_error(
     node: Peer, error: GeraftError, status: grpc.StatusCode
 ) -> None:
     node.call_error = error
@@ -151,7 +156,20 @@ def test_a_unary_call_that_fails_has_a_status_and_the_error_beside_it(
     assert (type(there), str(there)) == (type(error), str(error))
 
 
-def test_a_unary_write_that_nobody_answers_ends_as_unknown(node: Peer) -> None:
+@pytest.mark.parametrize("letter", ["a", "\u044f", "\u65e5", "%", "\n", "\ud800"])
+def test_a_long_error_text_in_any_script_fits_into_grpc_metadata(node: Peer, letter: str) -> None:
+    node.call_error = errors.Refused(letter * 2000)
+    with channel_to(node) as channel, pytest.raises(grpc.RpcError) as caught:
+        RaftStub(channel).RequestApply(pb.ApplyReq(message=b"w", mutation=True), timeout=10)
+    failed: Any = caught.value
+    assert failed.code() is status_from_error(node.call_error)
+    there = error_from_failure(pb.Failure.FromString(dict(failed.trailing_metadata())[FAILURE_KEY]))
+    shown = printable(letter * 20)
+    assert type(there) is errors.Refused and str(there).startswith(shown)
+    assert printable(failed.details()).startswith(shown)
+
+
+def test_an_unanswered_unary_write_has_an_unknown_outcome(node: Peer) -> None:
     node.answer_calls = False
     with channel_to(node) as channel, pytest.raises(grpc.RpcError) as caught:
         RaftStub(channel).RequestApply(pb.ApplyReq(message=b"w", mutation=True, timeout_ms=100), timeout=10)
@@ -198,7 +216,7 @@ def test_thousands_of_calls_by_many_threads_travel_in_few_messages(node: Peer, o
 
 
 @pytest.mark.slow
-def test_a_commit_answers_its_index_and_large_messages_go_alone(node: Peer, open_stream: OpenStream) -> None:
+def test_a_commit_returns_its_index_and_large_messages_travel_alone(node: Peer, open_stream: OpenStream) -> None:
     with closing(open_stream(node)) as stream:
         commit, large = call(b"c", CallKind.COMMIT), call(bytes(12 * 1024 * 1024))
         stream.submit([commit, large, call(b"after")])
@@ -206,9 +224,7 @@ def test_a_commit_answers_its_index_and_large_messages_go_alone(node: Peer, open
         assert len(result(large)) == 12 * 1024 * 1024 + 5
 
 
-def test_calls_of_sessions_keep_their_names_on_the_stream_and_wrong_ones_are_refused_alone(
-    node: Peer, open_stream: OpenStream
-) -> None:
+def test_session_fields_survive_the_stream_and_an_invalid_call_fails_alone(node: Peer, open_stream: OpenStream) -> None:
     def of_session(kind: CallKind, *name: int) -> Call:
         return Call(kind, b"m", deadline=monotonic() + 20, session=SessionWrite(*name))
 
@@ -235,7 +251,7 @@ def test_calls_of_sessions_keep_their_names_on_the_stream_and_wrong_ones_are_ref
     assert [each.session for each in node.calls] == [*(each.session for each in good), None]
 
 
-def test_errors_come_back_as_they_are(node: Peer, open_stream: OpenStream) -> None:
+def test_errors_of_streamed_calls_keep_their_type(node: Peer, open_stream: OpenStream) -> None:
     node.call_error = ProposalDropped("slow down")
     with closing(open_stream(node)) as stream:
         mine = [call(), call()]
@@ -245,7 +261,7 @@ def test_errors_come_back_as_they_are(node: Peer, open_stream: OpenStream) -> No
                 result(each)
 
 
-def test_what_a_broken_stream_leaves_is_unknown_for_writes_and_nothing_for_reads(
+def test_after_a_broken_stream_writes_are_unknown_and_reads_can_be_repeated(
     node: Peer, open_stream: OpenStream
 ) -> None:
     node.answer_calls = False
@@ -265,7 +281,7 @@ def test_what_a_broken_stream_leaves_is_unknown_for_writes_and_nothing_for_reads
             result(late)
 
 
-def test_writes_to_a_server_that_is_not_there_certainly_did_not_happen(node: Peer, open_stream: OpenStream) -> None:
+def test_writes_to_an_unreachable_server_were_certainly_not_executed(node: Peer, open_stream: OpenStream) -> None:
     node.transport.stop()
     with closing(open_stream(node)) as stream:
         mine = [call() for _ in range(20)]
@@ -276,7 +292,7 @@ def test_writes_to_a_server_that_is_not_there_certainly_did_not_happen(node: Pee
                 result(each)
 
 
-def test_a_stream_that_is_closed_answers_everything(node: Peer, open_stream: OpenStream) -> None:
+def test_closing_a_stream_answers_all_calls(node: Peer, open_stream: OpenStream) -> None:
     node.answer_calls = False
     with closing(open_stream(node)) as stream:
         sent = call()
@@ -291,16 +307,14 @@ def test_a_stream_that_is_closed_answers_everything(node: Peer, open_stream: Ope
             result(unsent)
 
 
-def test_who_stops_between_two_messages_loses_no_call(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As gRPC does when the stream ends while a message waits for room, and a signal handler that raises.
-
-    In frames, where nobody else sends what waits.
-    """
+def test_an_interruption_between_two_messages_loses_no_call(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """gRPC does this when the stream ends while a message waits for room, and so does a signal handler that raises. In
+    frames, when no other thread sends the queue."""
     with closing(open_framed(node)) as stream:
         first = call()
         stream.submit([first])
         result(first)
-        monkeypatch.setattr(calls_module, "PACK_COUNT", 2)
+        monkeypatch.setattr(call_client, "PACK_COUNT", 2)
         calls = [call(b"%d" % number) for number in range(5)]
         for each in calls[1:]:
             stream._waiting.put(each)
@@ -314,24 +328,69 @@ def test_who_stops_between_two_messages_loses_no_call(node: Peer, monkeypatch: p
             result(each)
 
 
-def test_two_may_empty_the_calls_that_wait_at_once() -> None:
-    """Who sends, and who ends the stream."""
-    waiting = WaitingCalls()
+@pytest.mark.parametrize("again", [False, True])
+def test_other_callers_get_answers_wherever_the_sending_thread_is_interrupted(
+    node: Peer, monkeypatch: pytest.MonkeyPatch, again: bool
+) -> None:
+    """again: a second signal interrupts the thread while it handles the first one."""
+    monkeypatch.setattr(call_client_frames, "LOOK_SECONDS", 0.02)
+    streams: list[CallStream] = []
+    point = missed = 0
+    while missed < 5:  # another thread may send the queue, and this one then runs less
+        stream = stream_that_is_up(node, streams)
+        other, own = call(b"of another thread"), call()
+        CallStream.submit(stream, [other])  # left to a thread that is sending
+        with ExitStack() as stack:
+            if again:
+                stack.enter_context(patch.object(FramedCallStream, "_interrupted", interrupt))
+            reached = stack.enter_context(interrupted_at(point))
+            with suppress(Interrupted):
+                stream.submit([own])
+        with suppress(OutcomeUnknown, Unreachable):
+            assert result(other) == b"echo of another thread", reached
+        if reached:
+            point, missed = point + 1, 0
+        else:
+            missed += 1
+    assert point > 20
+    for stream in streams:
+        stream.close()
+
+
+def stream_that_is_up(node: Peer, streams: list[CallStream]) -> CallStream:
+    """The current stream, or a new one if an interruption has ended that."""
+    while True:
+        if streams:
+            streams[-1].submit([asked := call()])
+            with suppress(OutcomeUnknown, Unreachable):
+                result(asked)
+                return streams[-1]
+        streams.append(open_framed(node))
+
+
+def interrupt(stream: FramedCallStream) -> None:
+    if threading.current_thread() is threading.main_thread():
+        raise Interrupted
+
+
+def test_two_threads_may_empty_the_queue_at_the_same_time() -> None:
+    """The sender, and the thread that ends the stream."""
+    waiting = PendingCalls()
 
     class Emptied(deque[Call]):
-        def __bool__(self) -> bool:  # another thread takes the last one between a look and what follows from it
+        def __bool__(self) -> bool:  # another thread takes the last call between the check and the next step
             there = len(self) > 0
             self.clear()
             return there
 
-    waiting._calls = Emptied([call()])
+    waiting.calls = Emptied([call()])
     assert waiting.take_more() is None or not waiting.waiting_count
     assert waiting.take_more() is None
 
 
-def session_of(node: Any, share: Share) -> CallSession:
+def session_of(node: Any, share: BudgetShare) -> InboundCallStream:
     outbox = AnswerOutbox(FrameOutbox(node.hub))
-    session = outbox.session = CallSession(lambda group: node, outbox, MESSAGE_BYTES_MAX, share, lambda: None)
+    session = outbox.session = InboundCallStream(lambda group: node, outbox, MESSAGE_BYTES_MAX, share, lambda: None)
     return session
 
 
@@ -340,10 +399,10 @@ def reads(count: int) -> bytes:
     return pb.CallReq(calls=items).SerializeToString()
 
 
-def test_a_read_that_waits_for_those_before_it_does_not_keep_them_back(node: Peer) -> None:
-    budget = Budget(MESSAGE_BYTES_MAX)
+def test_a_read_that_waits_for_its_turn_does_not_delay_earlier_calls(node: Peer) -> None:
+    budget = MemoryBudget(MESSAGE_BYTES_MAX)
     account = budget.account("ann")
-    account.took(0.1)  # so that each read has to wait for the one before
+    account.took(0.1)  # each read has to wait for the one before
     session = session_of(node, budget.share(account))
     reader = threading.Thread(target=session.read, args=(iter([reads(3)]),), daemon=True)
     reader.start()
@@ -351,20 +410,20 @@ def test_a_read_that_waits_for_those_before_it_does_not_keep_them_back(node: Pee
     assert len(node.calls) == 3
 
 
-def test_what_was_read_before_a_fault_is_handed_in(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    budget = Budget(MESSAGE_BYTES_MAX)
+def test_calls_decoded_before_an_error_are_submitted(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    budget = MemoryBudget(MESSAGE_BYTES_MAX)
     session = session_of(node, budget.share())
-    checks = iter([True])  # and for the second call an error that nobody expects
+    checks = iter([True])  # the second call causes an unexpected error
     monkeypatch.setattr(call_server, "well_formed", lambda kind, session: next(checks))
     session.read(iter([reads(2)]))
     assert len(node.calls) == 1
 
 
-def test_calls_whose_answer_never_comes_are_swept(
+def test_calls_without_an_answer_fail_after_their_deadline(
     node: Peer, open_stream: OpenStream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(calls_module, "SWEEP_SECONDS", 0.05)
-    monkeypatch.setattr(calls_module, "SWEEP_GRACE_SECONDS", 0.05)
+    monkeypatch.setattr(call_client, "SWEEP_SECONDS", 0.05)
+    monkeypatch.setattr(call_client, "SWEEP_GRACE_SECONDS", 0.05)
     node.answer_calls = False
     with closing(open_stream(node)) as stream:
         lost = call(seconds=0.05)
@@ -373,7 +432,7 @@ def test_calls_whose_answer_never_comes_are_swept(
         assert isinstance(lost.error, OutcomeUnknown)
 
 
-def test_a_stream_holds_a_bounded_number_of_unanswered_calls(
+def test_unanswered_calls_of_a_stream_are_limited(
     node: Peer, open_stream: OpenStream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(call_server, "UNANSWERED_MAX", 5)
@@ -391,7 +450,7 @@ def test_a_stream_holds_a_bounded_number_of_unanswered_calls(
 # Forwarding between members
 
 
-def test_a_member_forwards_to_the_leader_once() -> None:
+def test_a_call_is_forwarded_only_once() -> None:
     with Peer("n1") as n1, Peer("n2") as n2:
         n1.transport.set_peers({"n2": n2.address})
         mine = [call(b"%d" % number) for number in range(10)]
@@ -403,7 +462,7 @@ def test_a_member_forwards_to_the_leader_once() -> None:
         assert result(numbered) == b"echo m" and n2.calls[-1].session == SessionWrite(9, 7, 5)
 
 
-def test_forwarded_calls_that_did_not_happen_come_back_and_others_do_not() -> None:
+def test_only_unexecuted_forwarded_calls_are_returned() -> None:
     with Peer("n1") as n1, Peer("n2") as n2:
         n1.transport.set_peers({"n2": n2.address})
         nowhere = call()
@@ -432,7 +491,7 @@ def test_forwarded_calls_that_did_not_happen_come_back_and_others_do_not() -> No
 # Frames alone
 
 
-def test_a_lone_call_in_frames_passes_no_other_thread_on_its_way_out(node: Peer) -> None:
+def test_a_single_call_in_frames_is_sent_without_another_thread(node: Peer) -> None:
     with closing(open_framed(node)) as stream:
         first = call()
         stream.submit([first])
@@ -453,15 +512,15 @@ def test_a_lone_call_in_frames_passes_no_other_thread_on_its_way_out(node: Peer)
         assert wrote == [threading.get_native_id()] * 3
 
 
-def test_greenlets_that_call_in_one_turn_share_a_message(node: Peer) -> None:
+def test_calls_of_greenlets_in_one_turn_share_a_message(node: Peer) -> None:
     messages: list[int] = []
-    take = CallSession.read
+    take = InboundCallStream.read
 
-    def noted(session: CallSession, requests: Iterator[bytes]) -> None:
+    def noted(session: InboundCallStream, requests: Iterator[bytes]) -> None:
         take(session, (messages.append(len(pb.CallReq.FromString(each).calls)) or each for each in requests))
 
     way = node.hub, Dialer(MESSAGE_BYTES_MAX), node.address, node.node_id
-    with patch.object(CallSession, "read", noted), closing(FramedCalls(*way, gathers=True)) as stream:
+    with patch.object(InboundCallStream, "read", noted), closing(FramedCallStream(*way, gathers=True)) as stream:
 
         def write() -> None:
             for _ in range(5):
@@ -473,12 +532,12 @@ def test_greenlets_that_call_in_one_turn_share_a_message(node: Peer) -> None:
     assert sum(messages) == 100 and len(messages) < 50
 
 
-def test_a_caller_who_was_idle_loses_no_call_when_his_connection_makes_room(node: Peer) -> None:
+def test_no_call_is_lost_when_an_idle_connection_is_closed(node: Peer) -> None:
     with closing(open_framed(node)) as stream:
         mine = call()
         stream.submit([mine])
         result(mine)
-        (place,) = node.transport.rooms.clients._places
+        (place,) = node.transport.server_limits.clients._slots
         stream._frames.put((pb.ITEM_KIND_KEEPALIVE_REQ, b""))  # type: ignore[attr-defined]  # what crosses the end
         assert place.end()
         late = call(b"late")
@@ -491,14 +550,14 @@ def test_a_caller_who_was_idle_loses_no_call_when_his_connection_makes_room(node
 LARGE_BYTES = 8 * 1024 * 1024
 
 
-def test_who_does_not_take_his_answers_holds_their_bytes(node: Peer) -> None:
+def test_unread_answers_keep_their_memory_reserved(node: Peer) -> None:
     sock = socket.create_connection(node.address.split(":"))
     hello = pb.CallerHelloReq(message_bytes_max=2**28)
     sock.sendall(PREFACE + frame(pb.ITEM_KIND_CALLER_HELLO_REQ, hello.SerializeToString()))
     request = pb.CallReq()
     request.calls.add(number=1, kind=int(CallKind.APPLY), message=bytes(LARGE_BYTES), timeout_ms=20_000)
     sock.sendall(frame(pb.ITEM_KIND_CALL_REQ, request.SerializeToString()))
-    budget = node.transport.rooms.budget
+    budget = node.transport.server_limits.budget
     wait_until(lambda: node.calls)
     assert budget.held_bytes >= LARGE_BYTES
     received = 0
@@ -508,8 +567,8 @@ def test_who_does_not_take_his_answers_holds_their_bytes(node: Peer) -> None:
     sock.close()
 
 
-def test_a_caller_goes_on_over_grpc_where_nobody_takes_frames() -> None:
+def test_a_caller_uses_grpc_where_frames_are_unsupported() -> None:
     with GroupServer("a") as server, Client(server.address, group="a") as client:
         assert client.apply(b"m") == b"echo m"
         connection = client._gateway.connection(server.address)
-        assert isinstance(connection._streams[True], GrpcCalls)
+        assert isinstance(connection._streams[True], GrpcCallStream)

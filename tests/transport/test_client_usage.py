@@ -1,4 +1,4 @@
-"""Who has much under way takes turns with others; who is alone may do as he likes."""
+"""A busy client takes turns with others; a client alone may use the whole node."""
 
 from __future__ import annotations
 
@@ -9,10 +9,16 @@ from typing import Any
 import pytest
 
 from geraft.errors import NodeFull
-from geraft.transport import fairness
-from geraft.transport.budget import Budget
-from geraft.transport.fairness import ALONE_BYTES, LONG_SECONDS, TURN_SECONDS, WINDOW_BYTES, Newcomers
-from geraft.transport.limits import Room
+from geraft.transport import limits, tls_terminator
+from geraft.transport.limits import (
+    ALONE_BYTES,
+    CLIENT_TURN_SECONDS,
+    LONG_SECONDS,
+    WINDOW_BYTES,
+    ConcurrencyLimit,
+    MemoryBudget,
+)
+from geraft.transport.tls_terminator import HandshakeLimiter
 
 
 class Clock:
@@ -26,113 +32,115 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    monkeypatch.setattr(fairness, "monotonic", clock)
+    monkeypatch.setattr(limits, "monotonic", clock)
+    monkeypatch.setattr(tls_terminator, "monotonic", clock)
     return clock
 
 
 def pair(clock: Clock) -> tuple[Any, Any]:
-    """Shares of somebody who floods, known for some time, and of somebody else."""
-    budget = Budget(2**30)
+    """Shares of a client that has flooded the node for some time, and of another one."""
+    budget = MemoryBudget(2**30)
     flood, other = (budget.share(budget.account(name)) for name in ("flood", "other"))
     clock.now += 1.0
-    assert not flood.account.must_wait()
+    assert not flood.account.is_others_turn()
     return flood, other
 
 
-def test_who_is_alone_may_have_much_under_way_and_others_make_him_take_turns(clock: Clock) -> None:
+def test_a_busy_client_takes_turns_only_while_others_are_active(clock: Clock) -> None:
     flood, other = pair(clock)
-    flood.take(ALONE_BYTES - 1)
-    assert not flood.account.must_wait()
-    flood.take(1)
-    assert flood.account.must_wait()
-    other.take(1)
+    flood.reserve(ALONE_BYTES - 1)
+    assert not flood.account.is_others_turn()
+    flood.reserve(1)
+    assert flood.account.is_others_turn()
+    other.reserve(1)
     heard = waited = 0
-    flood.give(ALONE_BYTES)
-    for _ in range(3000):  # a millisecond each, in which all is done that he has sent
+    flood.release(ALONE_BYTES)
+    for _ in range(3000):  # one millisecond each, after which all its calls are answered
         clock.now += 0.001
-        if flood.account.must_wait():
+        if flood.account.is_others_turn():
             waited += 1
-            flood.give(flood.held_bytes)
+            flood.release(flood.held_bytes)
         else:
             heard += 1
-            flood.take(WINDOW_BYTES)
-        assert not other.account.must_wait()
+            flood.reserve(WINDOW_BYTES)
+        assert not other.account.is_others_turn()
     assert 0.3 < 2 * heard / waited < 1.5, (heard, waited)
 
 
-def test_who_has_little_under_way_never_waits(clock: Clock) -> None:
+def test_a_modest_client_never_waits(clock: Clock) -> None:
     flood, other = pair(clock)
-    flood.take(ALONE_BYTES)
+    flood.reserve(ALONE_BYTES)
     for _ in range(1000):
         clock.now += 0.001
-        other.take(WINDOW_BYTES - 1)
-        assert not other.account.must_wait()
-        other.give(WINDOW_BYTES - 1)
+        other.reserve(WINDOW_BYTES - 1)
+        assert not other.account.is_others_turn()
+        other.release(WINDOW_BYTES - 1)
 
 
-def test_all_connections_of_a_client_have_one_account(clock: Clock) -> None:
-    budget = Budget(1000)
+def test_all_connections_of_a_client_count_together(clock: Clock) -> None:
+    budget = MemoryBudget(1000)
     first, second = budget.share(budget.account("ann")), budget.share(budget.account("ann"))
     assert first.account is second.account
-    assert first.take(400) and not second.take(201), "together they leave half"
-    first.give(400)
+    assert first.reserve(400) and not second.reserve(201), "together they leave half"
+    first.release(400)
     assert budget.account("ann").held_bytes == 0
 
 
-def test_a_long_read_is_paid_for_and_so_many_run_at_a_time_as_take_little(clock: Clock) -> None:
+def test_slow_reads_cause_a_pause_and_limit_parallel_reads(clock: Clock) -> None:
     flood, other = pair(clock)
-    other.take(1)
+    other.reserve(1)
     assert not flood.account.has_enough_reads
     flood.account.count_reads(1)
     assert flood.account.has_enough_reads, "nobody knows yet how long it takes"
     for _ in range(100):
         flood.account.took(LONG_SECONDS / 10)
-    assert not flood.account.has_enough_reads and not flood.account.must_wait()
+    assert not flood.account.has_enough_reads and not flood.account.is_others_turn()
     flood.account.count_reads(1000)
     assert flood.account.has_enough_reads
     flood.account.count_reads(-1000)
     for _ in range(100):
         flood.account.took(0.02)
     flood.account.count_reads(1)
-    assert flood.account.has_enough_reads and flood.account.must_wait()
+    assert flood.account.has_enough_reads and flood.account.is_others_turn()
     clock.now += 1.0
-    other.take(1)
-    assert not flood.account.must_wait()
+    other.reserve(1)
+    assert not flood.account.is_others_turn()
 
 
-def test_the_next_connection_is_told_when_there_is_room() -> None:
-    budget = Budget(2**30)
+def test_the_next_waiting_connection_is_woken() -> None:
+    budget = MemoryBudget(2**30)
     flood, other = budget.share(budget.account("flood")), budget.share(budget.account("other"))
-    other.take(1)
-    flood.take(WINDOW_BYTES)
+    other.reserve(1)
+    flood.reserve(WINDOW_BYTES)
     passed = threading.Event()
     waiting = threading.Thread(target=lambda: (flood.account.wait_for_turn(lambda: True), passed.set()))
     waiting.start()
-    assert not passed.wait(3 * TURN_SECONDS)
-    flood.give(WINDOW_BYTES)
+    assert not passed.wait(3 * CLIENT_TURN_SECONDS)
+    flood.release(WINDOW_BYTES)
     assert passed.wait(30)
-    flood.take(WINDOW_BYTES)
-    flood.account.wait_for_turn(lambda: False)  # whose caller is gone
+    flood.reserve(WINDOW_BYTES)
+    flood.account.wait_for_turn(lambda: False)  # its caller has disconnected
 
 
-def test_who_connects_and_leaves_again_makes_the_next_one_from_there_wait(
+def test_short_connections_delay_the_next_handshake_of_their_address(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slept: list[float] = []
-    monkeypatch.setattr(fairness, "gevent", SimpleNamespace(sleep=slept.append))  # here alone: others sleep on
-    newcomers = Newcomers()
+    # Only in this module: other greenlets must really sleep.
+    monkeypatch.setattr(tls_terminator, "gevent", SimpleNamespace(sleep=slept.append))
+    limiter = HandshakeLimiter()
 
     def connect(address: str, lasts_seconds: float) -> None:
-        newcomers.wait_for_turn(address)
-        newcomers.took(0.002)
-        newcomers.left(address, lasts_seconds)
+        limiter.wait_for_turn(address)
+        limiter.took(0.002)
+        limiter.left(address, lasts_seconds)
 
     for _ in range(100):
         connect("10.0.0.2", 60.0)
     assert not slept, "after a restart all come at once, and stay"
     for _ in range(100):
         connect("10.0.0.1", 0.1)
-    assert 0.5 < slept[-1] <= fairness.LINE_SECONDS
+    assert 0.5 < slept[-1] <= tls_terminator.LINE_SECONDS
     before = len(slept)
     connect("10.0.0.2", 60.0)
     clock.now += 10.0
@@ -140,14 +148,14 @@ def test_who_connects_and_leaves_again_makes_the_next_one_from_there_wait(
     assert len(slept) == before
 
 
-def test_the_last_places_are_for_those_who_have_few() -> None:
-    room = Room("guests", 16)
+def test_the_last_slots_are_reserved_for_clients_with_few() -> None:
+    limit = ConcurrencyLimit("guests", 16)
     for _ in range(14):
-        room.take(lambda: False, "ann").silent_since = None
+        limit.acquire(lambda: False, "ann").idle_since = None
     with pytest.raises(NodeFull):
-        room.take(lambda: False, "ann")
-    bob = room.take(lambda: False, "bob")
-    room.take(lambda: False)
-    bob.leave()
-    bob.leave()
-    assert len(room) == 15
+        limit.acquire(lambda: False, "ann")
+    bob = limit.acquire(lambda: False, "bob")
+    limit.acquire(lambda: False)
+    bob.release()
+    bob.release()
+    assert len(limit) == 15

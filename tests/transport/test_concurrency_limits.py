@@ -1,4 +1,4 @@
-"""Silence holds no place, and no kind of RPC takes the places of another."""
+"""Idle RPCs lose their slots, and each kind of RPC has its own limit."""
 
 from __future__ import annotations
 
@@ -25,49 +25,47 @@ from geraft.runtime.snapshot_fetch import FetchFailed, SnapshotFetch
 from geraft.testing.cluster import free_addresses
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import finish
-from geraft.transport import limits as places
-from geraft.transport import peer_inbound as accepted
-from geraft.transport import wire
-from geraft.transport.limits import Place, Room
+from geraft.transport import limits, peer_inbound, wire
+from geraft.transport.limits import ConcurrencyLimit, ConcurrencySlot
 
-# One room
+# One limit
 
 
-def test_a_newcomer_takes_the_place_of_who_has_been_silent_longest() -> None:
+def test_a_new_rpc_replaces_the_longest_idle_one() -> None:
     ended: list[str] = []
-    room = Room("guests", 3)
-    places = {name: room.take(lambda name=name: ended.append(name)) for name in "abc"}
-    places["a"].silent_since, places["b"].silent_since, places["c"].silent_since = 3.0, 1.0, None
-    room.take(lambda: None).silent_since = None
-    assert ended == ["b"] and len(room) == 3
-    room.take(lambda: None).silent_since = None
+    limit = ConcurrencyLimit("guests", 3)
+    places = {name: limit.acquire(lambda name=name: ended.append(name)) for name in "abc"}
+    places["a"].idle_since, places["b"].idle_since, places["c"].idle_since = 3.0, 1.0, None
+    limit.acquire(lambda: None).idle_since = None
+    assert ended == ["b"] and len(limit) == 3
+    limit.acquire(lambda: None).idle_since = None
     assert ended == ["b", "a"]
     with pytest.raises(NodeFull, match="3 guests"):
-        room.take(lambda: None)
-    places["c"].leave()
-    room.take(lambda: None)
+        limit.acquire(lambda: None)
+    places["c"].release()
+    limit.acquire(lambda: None)
 
 
-def test_who_is_served_after_all_keeps_its_place() -> None:
-    room = Room("guests", 1)
-    room.take(lambda: False)
+def test_an_rpc_that_is_being_served_keeps_its_slot() -> None:
+    limit = ConcurrencyLimit("guests", 1)
+    limit.acquire(lambda: False)
     with pytest.raises(NodeFull):
-        room.take(lambda: None)
-    assert len(room) == 1
+        limit.acquire(lambda: None)
+    assert len(limit) == 1
 
 
-def test_silence_ends_after_a_while_and_is_borne_for_a_moment() -> None:
+def test_idle_rpcs_end_after_a_grace_period() -> None:
     ended: list[str] = []
-    room = Room("guests", 2, patience_seconds=60.0, grace_seconds=30.0)
-    late, served = room.take(lambda: ended.append("late")), room.take(lambda: ended.append("served"))
-    served.silent_since = None
-    with pytest.raises(NodeFull):  # who comes must bear with who has just come
-        room.take(lambda: None)
-    late.silent_since = monotonic() - 40.0
-    room.end_silent()
+    limit = ConcurrencyLimit("guests", 2, patience_seconds=60.0, grace_seconds=30.0)
+    late, served = limit.acquire(lambda: ended.append("late")), limit.acquire(lambda: ended.append("served"))
+    served.idle_since = None
+    with pytest.raises(NodeFull):  # a new RPC has to wait for others that are new
+        limit.acquire(lambda: None)
+    late.idle_since = monotonic() - 40.0
+    limit.end_idle()
     assert ended == []
-    late.silent_since = monotonic() - 61.0
-    room.end_silent()
+    late.idle_since = monotonic() - 61.0
+    limit.end_idle()
     assert ended == ["late"]
 
 
@@ -81,7 +79,7 @@ def node() -> Iterator[Peer]:
 
 
 class Silent:
-    """Holds RPCs open over which it says nothing."""
+    """Keeps RPCs open without sending anything."""
 
     def __init__(self, peer: Peer | RaftNode) -> None:
         self.channel = grpc.insecure_channel(peer.address, [("grpc.use_local_subchannel_pool", 1)])
@@ -106,24 +104,24 @@ class Silent:
         self.channel.close()
 
 
-def test_silent_streams_of_any_kind_keep_nobody_out(node: Peer) -> None:
-    rooms = node.transport.rooms
+def test_idle_streams_of_any_kind_block_no_other_caller(node: Peer) -> None:
+    server_limits = node.transport.server_limits
     kinds = {
-        "/geraft.Raft/SendAppendEntry": rooms.newcomers,
-        "/geraft.Raft/SendHeartbeat": rooms.newcomers,
-        "/geraft.Raft/Call": rooms.clients,
-        "/geraft.Raft/RequestVote": rooms.votes,
-        "/geraft.Raft/RequestApply": rooms.calls,
-        "/geraft.Raft/Status": rooms.questions,
-        "/geraft.Raft/AddServer": rooms.admin_requests,
-        "/geraft.Raft/GetSnapshot": rooms.snapshots,
-        "/geraft.Raft/Backup": rooms.backups,
-        "/grpc.health.v1.Health/Check": rooms.health,
-        "/grpc.health.v1.Health/Watch": rooms.health,
+        "/geraft.Raft/SendAppendEntry": server_limits.newcomers,
+        "/geraft.Raft/SendHeartbeat": server_limits.newcomers,
+        "/geraft.Raft/Call": server_limits.clients,
+        "/geraft.Raft/RequestVote": server_limits.votes,
+        "/geraft.Raft/RequestApply": server_limits.calls,
+        "/geraft.Raft/Status": server_limits.questions,
+        "/geraft.Raft/AddServer": server_limits.admin_requests,
+        "/geraft.Raft/GetSnapshot": server_limits.snapshots,
+        "/geraft.Raft/Backup": server_limits.backups,
+        "/grpc.health.v1.Health/Check": server_limits.health,
+        "/grpc.health.v1.Health/Watch": server_limits.health,
     }
-    for room in kinds.values():
-        room.places_max = 3
-        room._grace_seconds = 0.0
+    for limit in kinds.values():
+        limit.slots_max = 3
+        limit._grace_seconds = 0.0
     with Silent(node) as silent, Peer("n2") as member:
         for method in kinds:
             silent.open(method, 5)
@@ -143,22 +141,22 @@ def test_silent_streams_of_any_kind_keep_nobody_out(node: Peer) -> None:
 
 
 @pytest.mark.slow
-def test_silence_ends_by_itself() -> None:
+def test_idle_rpcs_are_ended_periodically() -> None:
     (address,) = free_addresses(1)
     app = to_raft_app(KeyValueApp(), MemoryRepository())
     with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": address}) as node, Silent(node) as silent:
         for method in ("SendHeartbeat", "Call", "Status"):
             silent.open(f"/geraft.Raft/{method}", 1)
-        rooms = node._runtime.transport.rooms
-        silent_rooms = (rooms.newcomers, rooms.clients, rooms.questions)
-        wait_until(lambda: all(len(room) == 1 for room in silent_rooms))
-        for room in silent_rooms:
-            room._patience_seconds = 0.001
+        server_limits = node._runtime.transport.server_limits
+        silent_rooms = (server_limits.newcomers, server_limits.clients, server_limits.questions)
+        wait_until(lambda: all(len(limit) == 1 for limit in silent_rooms))
+        for limit in silent_rooms:
+            limit._patience_seconds = 0.001
         wait_until(lambda: silent.ended() == 3)
-        wait_until(lambda: not any(len(room) for room in silent_rooms))
+        wait_until(lambda: not any(len(limit) for limit in silent_rooms))
 
 
-def test_a_member_has_one_silent_stream_of_a_kind(node: Peer) -> None:
+def test_a_member_has_at_most_one_unused_stream_of_each_kind(node: Peer) -> None:
     with Peer("n2") as member:
         member.transport.set_peers({"n1": node.address})
         header = member.transport._links["n1"].header()
@@ -170,7 +168,7 @@ def test_a_member_has_one_silent_stream_of_a_kind(node: Peer) -> None:
                 for _ in range(6)
             ]
             wait_until(lambda: sum(rpc.is_active() for rpc in opened) == 1)
-            assert len(node.transport.rooms.newcomers) == 0
+            assert len(node.transport.server_limits.newcomers) == 0
 
 
 # Clients
@@ -181,10 +179,8 @@ def call(message: bytes = b"m") -> Call:
 
 
 @pytest.mark.slow
-def test_more_clients_than_places_take_turns_and_no_write_is_lost_or_unknown(
-    node: Peer, open_stream: OpenStream
-) -> None:
-    node.transport.rooms.clients.places_max = 2
+def test_more_clients_than_slots_take_turns_without_losing_writes(node: Peer, open_stream: OpenStream) -> None:
+    node.transport.server_limits.clients.slots_max = 2
     written: list[bytes] = []
 
     def write(client: int) -> None:
@@ -201,7 +197,7 @@ def test_more_clients_than_places_take_turns_and_no_write_is_lost_or_unknown(
                     written.append(message)
                     break
                 except (NodeFull, ProposalDropped):
-                    pass  # it surely did not happen
+                    pass  # it was certainly not executed
         stream.close()
 
     clients = [threading.Thread(target=write, args=(client,)) for client in range(5)]
@@ -210,11 +206,11 @@ def test_more_clients_than_places_take_turns_and_no_write_is_lost_or_unknown(
     for client in clients:
         client.join(60)
     assert len(written) == 100
-    assert sorted(each.message for each in node.calls) == sorted(written)  # each was handed in once
+    assert sorted(each.message for each in node.calls) == sorted(written)  # each was submitted once
 
 
-def test_a_node_whose_clients_are_all_busy_says_so_at_once(node: Peer, open_stream: OpenStream) -> None:
-    node.transport.rooms.clients.places_max = 1
+def test_a_node_with_only_busy_clients_refuses_at_once(node: Peer, open_stream: OpenStream) -> None:
+    node.transport.server_limits.clients.slots_max = 1
     node.answer_calls = False
     waits, late = call(), call()
     busy = open_stream(node)
@@ -230,11 +226,11 @@ def test_a_node_whose_clients_are_all_busy_says_so_at_once(node: Peer, open_stre
     refused.close()
 
 
-# What is sent and not read, or never ends
+# Unread replies and endless requests
 
 
-def test_a_peer_that_does_not_read_its_replies_is_cut_off(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(accepted, "REPLIES_WAITING_MAX", 20)
+def test_a_peer_that_does_not_read_replies_is_disconnected(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_inbound, "REPLIES_WAITING_MAX", 20)
     with Peer("n2") as member, grpc.insecure_channel(node.address) as channel:
         member.transport.set_peers({"n1": node.address})
         ended = threading.Event()
@@ -253,22 +249,22 @@ def test_a_peer_that_does_not_read_its_replies_is_cut_off(node: Peer, monkeypatc
         deaf.cancel()
 
 
-def test_requests_that_never_end_leave_room_for_others(node: Peer) -> None:
-    node.transport.rooms.calls._turns.places_max = 2  # type: ignore[union-attr]
+def test_endless_requests_leave_slots_for_others(node: Peer) -> None:
+    node.transport.server_limits.calls._turns.slots_max = 2  # type: ignore[union-attr]
     with Silent(node) as silent, grpc.insecure_channel(node.address) as channel:
         silent.open("/geraft.Raft/RequestApply", 3)
-        wait_until(lambda: len(node.transport.rooms.calls) == 3)
+        wait_until(lambda: len(node.transport.server_limits.calls) == 3)
         assert RaftStub(channel).RequestApply(pb.ApplyReq(message=b"w", mutation=True), timeout=15).message == b"echo w"
 
 
-def test_few_requests_arrive_at_a_time_unless_they_are_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_slow_requests_arrive_in_parallel(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1.0
-    monkeypatch.setattr(places, "monotonic", lambda: now)
-    ended: list[Place] = []
-    room = Room("requests", 4, grace_seconds=0.5, new_max=2)
+    monkeypatch.setattr(limits, "monotonic", lambda: now)
+    ended: list[ConcurrencySlot] = []
+    limit = ConcurrencyLimit("requests", 4, grace_seconds=0.5, new_max=2)
 
-    def take() -> Place:
-        return room.take(lambda: ended.append(place))
+    def take() -> ConcurrencySlot:
+        return limit.acquire(lambda: ended.append(place))
 
     place = take()
     take()
@@ -279,13 +275,13 @@ def test_few_requests_arrive_at_a_time_unless_they_are_slow(monkeypatch: pytest.
     take()
     with pytest.raises(NodeFull):
         take()
-    assert not ended and len(room) == 4
+    assert not ended and len(limit) == 4
     now = 2.2
     take()
     assert ended == [place]
 
 
-def test_a_snapshot_ends_where_its_record_says() -> None:
+def test_a_snapshot_must_have_the_size_in_its_record() -> None:
     fetch = SnapshotFetch("n1", EntryId(1, 5))
     record = Snapshot(last_entry=EntryId(1, 5), size_bytes=10, checksum=0, configuration=MEMBERS, configuration_index=1)
     assert fetch.begin(record)

@@ -1,4 +1,4 @@
-"""Messages in frames: whole and in order, from any thread, whatever the other end does in the middle."""
+"""Messages in frames arrive complete and in order, from any thread, whatever the other end does."""
 
 from __future__ import annotations
 
@@ -13,17 +13,18 @@ import gevent
 import pytest
 from transport_harness import wait_until
 
+from geraft.core import entries
 from geraft.errors import NodeFull
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
-from geraft.transport.budget import Budget
-from geraft.transport.frames import PREFACE, FrameConnection, FrameReader, frame
+from geraft.transport.frames import PREFACE, FrameConnection, FrameOutbox, FrameReader, LargeMessages, frame
+from geraft.transport.limits import MemoryBudget
 from geraft.transport.wire import BadMessage
 
 MIB = 1024 * 1024
 
 
 class Pieces(FrameReader):
-    """What comes, in these pieces."""
+    """Receives data in these pieces."""
 
     def __init__(self, pieces: list[bytes], bytes_max: int = MIB) -> None:
         super().__init__(bytes_max)
@@ -39,8 +40,8 @@ class Pieces(FrameReader):
 
 
 def cut(data: bytes, chance: random.Random) -> list[bytes]:
-    cuts = sorted(chance.randrange(len(data) + 1) for _ in range(chance.randrange(12)))
-    return [data[begin:end] for begin, end in zip([0, *cuts], [*cuts, len(data)], strict=True)]
+    splits_large = sorted(chance.randrange(len(data) + 1) for _ in range(chance.randrange(12)))
+    return [data[begin:end] for begin, end in zip([0, *splits_large], [*splits_large, len(data)], strict=True)]
 
 
 def taken(reader: FrameReader) -> list[tuple[int, bytes]]:
@@ -51,7 +52,7 @@ def taken(reader: FrameReader) -> list[tuple[int, bytes]]:
     return got
 
 
-def test_messages_are_found_however_the_bytes_come() -> None:
+def test_frames_are_decoded_from_any_split_of_the_bytes() -> None:
     chance = random.Random(7)
     for _ in range(300):
         sent = [(chance.randrange(256), chance.randbytes(chance.choice((0, 1, 40, 3000)))) for _ in range(5)]
@@ -60,22 +61,22 @@ def test_messages_are_found_however_the_bytes_come() -> None:
         assert taken(reader) == sent
 
 
-def test_a_message_that_breaks_off_is_none() -> None:
+def test_an_incomplete_message_is_not_delivered() -> None:
     whole = frame(1, b"first") + frame(2, b"second")
     for length in range(len(whole)):
         got = taken(Pieces([whole[:length]]))
         assert got == ([(1, b"first")] if length >= len(frame(1, b"first")) else [])
 
 
-def test_a_message_that_is_too_large_is_refused_before_any_of_it_is_kept() -> None:
+def test_a_message_beyond_the_limit_is_rejected_by_its_head() -> None:
     for size in (MIB + 1, 2**32 - 1):
         reader = Pieces([size.to_bytes(4, "little") + b"\x01" + bytes(100)])
         with pytest.raises(BadMessage, match="message_bytes_max"):
             next(reader.frames())
 
 
-def test_half_messages_take_no_more_than_their_share() -> None:
-    budget = Budget(200_000)
+def test_incomplete_messages_stay_within_their_memory_share() -> None:
+    budget = MemoryBudget(200_000)
     reader = Pieces([frame(1, bytes(50_000)), frame(1, bytes(400_000))])
     reader.share = budget.share()
     frames = reader.frames()
@@ -83,6 +84,41 @@ def test_half_messages_take_no_more_than_their_share() -> None:
     with pytest.raises(NodeFull):
         next(frames)
     assert budget.held_bytes == 0
+
+
+def test_only_one_kind_of_message_may_exceed_the_limit() -> None:
+    budget = MemoryBudget(6 * MIB)
+    sent = [(1, b"small"), (2, bytes(2 * MIB)), (1, b"behind it")]
+
+    def reader(kind: int, size: int) -> Pieces:
+        reader = Pieces([frame(1, b"small"), frame(kind, bytes(size)), frame(1, b"behind it")])
+        reader.large = LargeMessages(2, 4 * MIB, budget.share())
+        return reader
+
+    assert taken(reader(2, 2 * MIB)) == sent
+    for kind, size in ((1, 2 * MIB), (2, 5 * MIB)):
+        frames = reader(kind, size).frames()
+        assert next(frames) == (1, b"small")
+        with pytest.raises(BadMessage, match="set message_bytes_max to"):
+            next(frames)
+    frames = reader(2, 4 * MIB).frames()  # a single share gets half of the budget
+    assert next(frames) == (1, b"small")
+    with pytest.raises(NodeFull):
+        next(frames)
+    assert budget.held_bytes == 0
+
+
+def test_an_arriving_large_message_is_a_sign_of_life() -> None:
+    reader = Pieces([frame(1, bytes(MIB))])
+    signs = []
+
+    def arriving(size_bytes: int) -> None:
+        signs.append(reader.has_received)
+        reader.has_received = False
+
+    reader.arriving = arriving
+    assert len(next(reader.frames())[1]) == MIB
+    assert signs == [True] * len(signs) and len(signs) > 4
 
 
 # Over a socket
@@ -98,16 +134,18 @@ def hub() -> Iterator[HubThread]:
 class End:
     """One end of a connection, served by the hub."""
 
-    def __init__(self, hub: HubThread, sock: socket.socket) -> None:
+    def __init__(self, hub: HubThread, sock: socket.socket, *, takes_pieces: bool = False) -> None:
         self.got: list[tuple[int, bytes]] = []
         self.ended = threading.Event()
         self._hub = hub
+        self._takes_pieces = takes_pieces
         self._raw = native_socket(fileno=sock.detach())
         self.connection: FrameConnection = hub.call(self._begin, timeout_seconds=10.0)
         self.outbox = self.connection.outbox
 
     def _begin(self) -> FrameConnection:
         connection = FrameConnection(self._hub, self._raw, 64 * MIB)
+        connection.takes_pieces = self._takes_pieces  # before the first piece can arrive
         connection.begin()
         gevent.spawn(self._read, connection)
         return connection
@@ -118,7 +156,7 @@ class End:
         except OSError:
             pass
         finally:
-            connection.let_go()
+            connection.release()
             self.ended.set()
 
 
@@ -127,7 +165,7 @@ def connected() -> tuple[socket.socket, socket.socket]:
         return socket.create_connection(server.getsockname()), server.accept()[0]
 
 
-def test_messages_of_many_threads_arrive_whole_and_each_thread_in_order(hub: HubThread) -> None:
+def test_messages_of_many_threads_arrive_whole_and_in_each_threads_order(hub: HubThread) -> None:
     ours, theirs = (End(hub, each) for each in connected())
     chance = random.Random(1)
     sizes = [chance.choice((0, 10, 20_000, 200_000)) for _ in range(60)]
@@ -151,21 +189,27 @@ def test_messages_of_many_threads_arrive_whole_and_each_thread_in_order(hub: Hub
     assert ours.ended.wait(10) and theirs.ended.wait(10)
 
 
-def test_what_the_other_end_does_not_read_waits_here_and_is_counted(hub: HubThread) -> None:
+def test_empty_parts_of_a_message_are_not_queued(hub: HubThread) -> None:
+    outbox = FrameOutbox(hub)
+    outbox.put((1, entries.Pieces([b"", b"ab", b""])))
+    assert outbox.waiting_count == 2, "the head of the frame, and the only part with bytes"
+
+
+def test_unread_messages_are_queued_and_counted(hub: HubThread) -> None:
     mine, other = connected()
     ours = End(hub, mine)
     for _ in range(20):
         ours.outbox.put((1, bytes(MIB)))
     assert ours.outbox.waiting_bytes > 5 * MIB
     left = 20 * len(frame(1, bytes(MIB)))
-    while left:  # the hub sends the rest as soon as there is room
+    while left:  # the hub sends the rest as soon as the socket has room
         left -= len(other.recv(min(left, MIB)))
     wait_until(lambda: not ours.outbox.waiting_bytes)
     other.close()
     assert ours.ended.wait(10)
 
 
-def test_a_reset_in_the_middle_ends_the_connection_and_what_waits_is_dropped(hub: HubThread) -> None:
+def test_a_reset_ends_the_connection_and_drops_the_queue(hub: HubThread) -> None:
     mine, other = connected()
     ours = End(hub, mine)
     for _ in range(20):
@@ -178,8 +222,8 @@ def test_a_reset_in_the_middle_ends_the_connection_and_what_waits_is_dropped(hub
 
 
 @pytest.mark.slow
-def test_a_connection_may_end_while_others_send_on_it(hub: HubThread) -> None:
-    """Nobody writes into whatever is opened under the same number next."""
+def test_a_connection_may_end_while_threads_send_on_it(hub: HubThread) -> None:
+    """No thread writes to a file that was opened under the same descriptor number."""
     for _ in range(30):
         ours, theirs = (End(hub, each) for each in connected())
         stop = time.monotonic() + 0.02

@@ -1,4 +1,4 @@
-"""Which group a call is meant for: in its metadata, inside a Call stream, and refused where it is not."""
+"""Calls reach the group named in their metadata or in a Call stream, and are rejected elsewhere."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ import pytest
 from group_server import METHODS, GroupServer, open_rpc
 from transport_harness import CONFIG, Peer, wait_until
 
-from geraft.calls.requests import Call, CallKind, Transfer
+from geraft.calls.requests import Call, CallKind, TransferRequest
 from geraft.errors import ConfigError, GeraftError, OutcomeUnknown, UnknownGroup, Unreachable
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.hub import acquire_hub, release_hub
 from geraft.threads.native import monotonic
 from geraft.transport import failures
+from geraft.transport.call_client import GrpcCallStream
 from geraft.transport.dialer import LazyChannel, channel_options
-from geraft.transport.groups import GROUP_KEY, check_group, group_of, metadata_of, unknown_group
-from geraft.transport.grpc_calls import GrpcCalls
+from geraft.transport.groups import GROUP_KEY, check_group, group_in_metadata, group_metadata, unknown_group
 from geraft.transport.grpc_mode import mode_for
-from geraft.transport.seeds import Seeds
+from geraft.transport.seeds import SeedClient
 
 
 @pytest.fixture
@@ -39,10 +39,10 @@ def result(waiting: Call) -> Any:
 
 
 @contextmanager
-def stream_to(server: GroupServer | Peer, group: str, **options: Any) -> Iterator[GrpcCalls]:
+def stream_to(server: GroupServer | Peer, group: str, **options: Any) -> Iterator[GrpcCallStream]:
     hub = acquire_hub()
     mode, channel = mode_for(hub), LazyChannel(server.address, channel_options(256 * 1024 * 1024))
-    stream = GrpcCalls(channel, mode, "the server", group=group, **options)
+    stream = GrpcCallStream(channel, mode, "the server", group=group, **options)
     yield stream
     stream.close()
     mode.call(channel.close)
@@ -53,27 +53,27 @@ def stream_to(server: GroupServer | Peer, group: str, **options: Any) -> Iterato
 
 
 @pytest.mark.parametrize("name", ["", "orders", "a", "A-z_0.9", "x" * 100])
-def test_a_name_for_a_group(name: str) -> None:
+def test_valid_group_names(name: str) -> None:
     check_group(name)
-    assert group_of([("user-agent", "grpc"), *metadata_of(name)]) == name
+    assert group_in_metadata([("user-agent", "grpc"), *group_metadata(name)]) == name
 
 
 @pytest.mark.parametrize(
     "name", [" ", "a b", "a/b", "a:b", "größe", "a\n", "\n", "x" * 101, "a,b", ".", "..", None, 7, b"a"], ids=repr
 )
-def test_no_name_for_a_group(name: Any) -> None:
+def test_invalid_group_names(name: Any) -> None:
     with pytest.raises(ConfigError, match="choose such a name"):
         check_group(name)
 
 
-def test_metadata_without_a_group_names_none() -> None:
-    assert metadata_of("") == ()
-    assert metadata_of("orders") == ((GROUP_KEY, "orders"),)
+def test_metadata_without_a_group() -> None:
+    assert group_metadata("") == ()
+    assert group_metadata("orders") == ((GROUP_KEY, "orders"),)
     for nothing in (None, (), [("other", "orders")], [(GROUP_KEY, "")]):
-        assert group_of(nothing) == ""
+        assert group_in_metadata(nothing) == ""
 
 
-def test_who_asks_for_an_unknown_group_hears_what_there_is_and_what_to_do() -> None:
+def test_the_error_for_an_unknown_group_lists_the_groups() -> None:
     assert str(unknown_group("orders", "127.0.0.1:7001", {"c", "a", "b"})) == (
         "no group 'orders' at 127.0.0.1:7001, which has a, b, c: correct the group's name, or start it there"
     )
@@ -83,15 +83,15 @@ def test_who_asks_for_an_unknown_group_hears_what_there_is_and_what_to_do() -> N
     assert failures.status_from_error(unknown_group("x", "h:1")) is grpc.StatusCode.NOT_FOUND
 
 
-# Refused in one place
+# Rejected in one place
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_a_node_without_a_group_refuses_every_call_that_names_one(name: str) -> None:
+def test_a_node_without_a_group_rejects_calls_for_a_group(name: str) -> None:
     with Peer("n1") as peer, grpc.insecure_channel(peer.address) as channel:
         rpc = open_rpc(channel, name)
         with pytest.raises(grpc.RpcError) as caught:
-            rpc(b"", timeout=10, metadata=metadata_of("orders"))
+            rpc(b"", timeout=10, metadata=group_metadata("orders"))
         failed: Any = caught.value
         assert failed.code() is grpc.StatusCode.NOT_FOUND
         error = failures.error_from_rpc(failed, peer.address)
@@ -102,22 +102,22 @@ def test_a_node_without_a_group_refuses_every_call_that_names_one(name: str) -> 
         assert not (peer.calls or peer.admin_requests or peer.delivered)
 
 
-def test_a_call_that_names_no_group_is_answered_by_the_only_node_there() -> None:
+def test_a_call_without_a_group_reaches_the_only_node() -> None:
     with Peer("n1") as peer, grpc.insecure_channel(peer.address) as channel:
         for metadata in (None, (), ((GROUP_KEY, ""),)):
             answer = open_rpc(channel, "Status")(b"", timeout=10, metadata=metadata)
             assert pb.StatusRep.FromString(answer).id == "n1"
 
 
-def test_each_group_is_asked_by_its_name(server: GroupServer) -> None:
+def test_calls_reach_the_group_that_they_name(server: GroupServer) -> None:
     with grpc.insecure_channel(server.address) as channel:
         status = open_rpc(channel, "Status")
         for group in ("a", "b"):
-            answer = status(b"", timeout=10, metadata=metadata_of(group))
+            answer = status(b"", timeout=10, metadata=group_metadata(group))
             assert pb.StatusRep.FromString(answer).id == f"n-{group}"
         for group, said in (("c", "which has a, b: correct"), ("", "has several groups (a, b)")):
             with pytest.raises(grpc.RpcError) as caught:
-                status(b"", timeout=10, metadata=metadata_of(group))
+                status(b"", timeout=10, metadata=group_metadata(group))
             error = failures.error_from_rpc(caught.value, server.address)
             assert isinstance(error, UnknownGroup)
             assert said in str(error)
@@ -127,7 +127,7 @@ def test_each_group_is_asked_by_its_name(server: GroupServer) -> None:
 # Call streams
 
 
-def test_the_calls_of_a_stream_are_for_the_group_that_its_metadata_names(server: GroupServer) -> None:
+def test_calls_of_a_stream_reach_the_group_in_its_metadata(server: GroupServer) -> None:
     with stream_to(server, "b") as stream:
         mine = [call(b"%d" % number) for number in range(3)]
         stream.submit(mine)
@@ -146,13 +146,13 @@ def test_one_stream_carries_the_calls_of_many_groups(server: GroupServer) -> Non
             assert result(of_b) == b"echo b%d" % number
             assert result(of_a) == b"echo a%d" % number
             assert result(of_stream) == b"echo s%d" % number
-        assert not stream._notes, "nothing is kept of calls that are answered"
+        assert not stream._own_returns, "nothing is kept of calls that are answered"
     assert server.rpcs == [("Call", "a")]
     assert {each.message[:1] for each in server.peers["a"].calls} == {b"s", b"a"}
     assert {each.message[:1] for each in server.peers["b"].calls} == {b"b"}
 
 
-def test_groups_come_and_go_while_the_stream_lives(server: GroupServer) -> None:
+def test_groups_may_start_and_stop_during_a_stream(server: GroupServer) -> None:
     with stream_to(server, "a") as stream:
         stream.submit([first := call()], "b")
         assert result(first) == b"echo m"
@@ -166,11 +166,11 @@ def test_groups_come_and_go_while_the_stream_lives(server: GroupServer) -> None:
         stream.submit([again := call()], "b")
         assert result(again) == b"echo m"
         assert len(removed.calls) == len(server.peers["b"].calls) == 1
-        assert not stream._notes
+        assert not stream._own_returns
     assert len(server.rpcs) == 1
 
 
-def test_calls_that_did_not_happen_go_back_to_whoever_submitted_them(server: GroupServer) -> None:
+def test_unexecuted_calls_are_returned_to_their_submitter(server: GroupServer) -> None:
     back: dict[str, list[tuple[list[Call], GeraftError]]] = {"mine": [], "theirs": []}
 
     def mine(calls: list[Call], error: GeraftError) -> None:
@@ -180,13 +180,13 @@ def test_calls_that_did_not_happen_go_back_to_whoever_submitted_them(server: Gro
         back["theirs"].append((calls, error))
 
     with stream_to(server, "a", returned=mine) as stream:
-        # One by one, as the group is not known there.
+        # One by one, as the server does not have the group.
         stream.submit(unknown := [call(), call()], "c", theirs)
         wait_until(lambda: sum(len(calls) for calls, _ in back["theirs"]) == 2)
         assert all(isinstance(error, UnknownGroup) for _, error in back["theirs"])
         assert [each for calls, _ in back["theirs"] for each in calls] == unknown
         assert not back["mine"]
-        # All at once, as the stream breaks: reads may be asked elsewhere, writes that were sent can't.
+        # All at once, as the stream breaks: reads can be repeated elsewhere, but not writes that were sent.
         back["theirs"].clear()
         for peer in server.peers.values():
             peer.answer_calls = False
@@ -202,13 +202,13 @@ def test_calls_that_did_not_happen_go_back_to_whoever_submitted_them(server: Gro
             ((calls, error),) = back[who]
             assert calls == reads
             assert isinstance(error, Unreachable)
-        assert not stream._notes
-        # And afterwards, as it takes no more.
+        assert not stream._own_returns
+        # Calls submitted afterwards are returned as well.
         stream.submit(late := [call()], "b", theirs)
         assert back["theirs"][1][0] == late
 
 
-def test_a_stream_to_a_server_without_the_group_gives_its_calls_back_as_that(server: GroupServer) -> None:
+def test_a_stream_to_an_unknown_group_returns_its_calls(server: GroupServer) -> None:
     back: list[GeraftError] = []
     with (
         Peer("n1") as plain,
@@ -219,7 +219,7 @@ def test_a_stream_to_a_server_without_the_group_gives_its_calls_back_as_that(ser
         wait_until(lambda: back)
         assert isinstance(back[0], UnknownGroup)
         assert stream.broken
-        # Inside a stream that names none it is refused alone.
+        # In a stream without a group, only the call itself is rejected.
         of_none.submit([other := call()], "a")
         of_none.submit([good := call()])
         with pytest.raises(UnknownGroup, match="no group 'a' at node n1, which has no groups"):
@@ -231,16 +231,16 @@ def test_a_stream_to_a_server_without_the_group_gives_its_calls_back_as_that(ser
 # Seeds
 
 
-def test_a_node_asks_seeds_for_its_own_group(server: GroupServer) -> None:
+def test_seeds_are_asked_for_the_nodes_own_group(server: GroupServer) -> None:
     hub = acquire_hub()
     with Peer("n1") as plain:
-        seeds = Seeds(hub, CONFIG, {}, "b")
+        seeds = SeedClient(hub, CONFIG, {}, "b")
         answers, reasons = seeds.cluster_infos([server.address, plain.address])
         assert [answer.cluster_id for answer in answers] == ["c-b"]
         assert len(reasons) == 1 and f"{plain.address}: no group 'b' at node n1" in str(reasons[0])
-        admin_request = Transfer("n2", monotonic() + 20, forwarded=False)
+        admin_request = TransferRequest("n2", monotonic() + 20, forwarded=False)
         seeds.fulfil(server.address, admin_request, "c-b", 20.0)
         assert len(server.peers["b"].admin_requests) == 1 and not server.peers["a"].admin_requests
         with pytest.raises(UnknownGroup):
-            Seeds(hub, CONFIG, {}, "c").fulfil(server.address, admin_request, "c-c", 5.0)
+            SeedClient(hub, CONFIG, {}, "c").fulfil(server.address, admin_request, "c-c", 5.0)
     release_hub(hub)

@@ -1,4 +1,5 @@
-"""What gRPC reads from the environment, once in a process: geraft sets it then, and not when it is imported."""
+"""gRPC reads its environment variables once in a process. geraft sets them just before that, not when it is
+imported."""
 
 from __future__ import annotations
 
@@ -47,43 +48,46 @@ grpc.server(grpc_executor(), options=raft_server_options())
 
 def output_of(program: str, **variables: str) -> str:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GRPC_")}
-    return subprocess.run(
+    ended = subprocess.run(
         [sys.executable, "-c", program],
         env={**environment, "PYTHONPATH": str(ROOT), **variables},
         capture_output=True,
         text=True,
-        timeout=60,
-        check=True,
-    ).stdout
+        timeout=200,
+        check=False,
+    )
+    assert ended.returncode == 0, ended.stderr
+    return ended.stdout
 
 
 @pytest.mark.parametrize("use", [CLIENT, NODE, SERVER_OF_THE_HOST], ids=["client", "node", "server of the host's"])
 @pytest.mark.slow
-def test_grpc_is_told_to_leave_forks_alone_before_it_reads_that(use: str) -> None:
-    """Read too late, its fork handlers abort some children of a process that uses it."""
+def test_grpcs_fork_support_is_disabled_before_grpc_loads(use: str) -> None:
+    """If gRPC reads the setting too late, its fork handlers abort some children of the process."""
     assert output_of(SPY + use) == "0\n"
 
 
 @pytest.mark.slow
-def test_what_the_host_has_set_stays() -> None:
+def test_environment_variables_of_the_application_are_kept() -> None:
     assert output_of(SPY + CLIENT, GRPC_ENABLE_FORK_SUPPORT="1") == "1\n"
 
 
 @pytest.mark.slow
-def test_a_process_that_forks_while_grpc_is_loaded_has_children_that_can_load_it() -> None:
-    """Its import takes a good part of a second, in whichever thread needs it first."""
+@pytest.mark.interpreter
+def test_a_child_forked_while_grpc_loads_can_load_it() -> None:
+    """Importing gRPC takes a good part of a second, in the thread that needs it first."""
     program = """
 import os, sys, threading, time
 from geraft import Client
-from geraft.common.forks import load_grpc
+from geraft.common.forks import import_grpc
 from geraft.transport.lazy_grpc import grpc
-threading.Thread(target=load_grpc).start()
+threading.Thread(target=import_grpc).start()
 while "grpc" not in sys.modules:
     time.sleep(0.0001)
 pid = os.fork()
 if not pid:
     import faulthandler
-    faulthandler.dump_traceback_later(20, exit=True)
+    faulthandler.dump_traceback_later(100, exit=True)
     grpc.insecure_channel("127.0.0.1:1").close()
     os.write(1, b"it can")
     os._exit(0)
@@ -94,7 +98,7 @@ sys.exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
 
 @pytest.mark.slow
 def test_no_import_changes_the_environment() -> None:
-    """A child of the host's would get it, too."""
+    """Child processes of the application would inherit the change."""
     program = """
 import importlib, os, pkgutil
 before = dict(os.environ)

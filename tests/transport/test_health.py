@@ -1,4 +1,4 @@
-"""The health and reflection services of a node, asked as a load balancer and grpcurl ask them."""
+"""Health and reflection services of a node, used as load balancers and grpcurl do."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def make(id: str, voters: dict[str, str], config: Config = PATIENT) -> RaftNode:
 
 @pytest.fixture
 def two() -> Iterator[list[RaftNode]]:
-    """Of a cluster of two; not started."""
+    """A cluster of two nodes, not started."""
     voters = dict(zip(["n1", "n2"], free_addresses(2), strict=True))
     nodes = [make(id, voters) for id in voters]
     yield nodes
@@ -66,7 +66,7 @@ class Asker:
         return int(self.stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=10).status)
 
     def watch(self, service: str) -> tuple[list[int], threading.Thread]:
-        """What comes over a Watch stream, until it ends."""
+        """Messages of a Watch stream until it ends."""
         came: list[int] = []
         stream = self.stub.Watch(health_pb2.HealthCheckRequest(service=service), timeout=60)
 
@@ -83,7 +83,7 @@ class Asker:
 
 
 @pytest.mark.slow
-def test_a_node_serves_while_it_runs_and_its_raft_service_while_a_leader_is_known(two: list[RaftNode]) -> None:
+def test_health_follows_the_node_and_readiness_follows_the_leader(two: list[RaftNode]) -> None:
     first, second = two
     first.start()
     with Asker(first.address) as asker:
@@ -105,7 +105,7 @@ def test_a_node_serves_while_it_runs_and_its_raft_service_while_a_leader_is_know
         wait_until("the end is told before the stream ends", lambda: overall[:2] == [SERVING, NOT_SERVING])
 
 
-def test_a_service_that_is_none_is_unknown(two: list[RaftNode]) -> None:
+def test_the_health_of_an_unknown_service_is_not_found(two: list[RaftNode]) -> None:
     two[0].start()
     with Asker(two[0].address) as asker:
         with pytest.raises(grpc.RpcError) as caught:
@@ -115,7 +115,7 @@ def test_a_service_that_is_none_is_unknown(two: list[RaftNode]) -> None:
         wait_until("it may come one day", lambda: came == [health.SERVICE_UNKNOWN])
 
 
-def test_watchers_are_bounded_and_make_room_when_they_go(two: list[RaftNode], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_streams_are_limited(two: list[RaftNode], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "WATCHES_MAX", 2)
     two[0].start()
     with Asker(two[0].address) as asker:
@@ -125,7 +125,7 @@ def test_watchers_are_bounded_and_make_room_when_they_go(two: list[RaftNode], mo
             refused, thread = asker.watch("")
             thread.join(20)
             assert refused == [-grpc.StatusCode.RESOURCE_EXHAUSTED.value[0]]
-        # Those of the guest end with its channel, which the node learns of a moment later.
+        # The node notices a moment later that the client's streams ended with its channel.
         wait_until("room again", lambda: let_in(asker))
 
 
@@ -135,7 +135,7 @@ def let_in(asker: Asker) -> bool:
     return came == [SERVING]
 
 
-def test_reflection_is_for_who_asks_for_it(two: list[RaftNode]) -> None:
+def test_reflection_must_be_enabled(two: list[RaftNode]) -> None:
     two[0].start()
     with Asker(two[0].address) as asker:
         stub = reflection_pb2_grpc.ServerReflectionStub(asker.channel)
@@ -146,7 +146,7 @@ def test_reflection_is_for_who_asks_for_it(two: list[RaftNode]) -> None:
         assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-def test_reflection_tells_the_services_and_their_messages() -> None:
+def test_reflection_lists_services_and_messages() -> None:
     config = replace(PATIENT, reflection_streams_max=1)
     with make("n1", {"n1": free_addresses(1)[0]}, config) as node, Asker(node.address) as asker:
         stub = reflection_pb2_grpc.ServerReflectionStub(asker.channel)

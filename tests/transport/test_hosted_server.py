@@ -1,4 +1,4 @@
-"""A node on a gRPC server of the host's, beside a service of the host's."""
+"""A node on a gRPC server of the application, beside a service of its own."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ from geraft import Config, MemoryStorage, RaftNode, make_raft_service, raft_serv
 from geraft.client import Client
 from geraft.errors import AccessDenied, NodeStopped, Unreachable
 from geraft.kv import KeyValueApp, decode_value, get, put
-from geraft.security.identity import Identity, Role
+from geraft.security.identity import SecurityRole, TlsIdentity
 from geraft.security.tls import Tls
 from geraft.service import grpc_executor, raft_server_credentials
 from geraft.simple import MemoryRepository, to_raft_app
 from geraft.testing.certificates import Certificates
 from geraft.testing.cluster import free_addresses, wait_until
-from geraft.transport.authorization import HostedAccess
+from geraft.transport.authorization import HostedServerAuthorizer
 from geraft.transport.dialer import Dialer
 from geraft.transport.grpc_mode import NativeMode
-from geraft.transport.hosted import HostedHandler, HostedServer
+from geraft.transport.server import HostedHandler, HostedServer
 
 PATIENT = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=1.0, acceptable_pause_seconds=6.0)
-"""A busy machine may let one of the servers stand still for seconds, and nobody shall lead in its place."""
+"""On a busy machine a server may pause for seconds; no other node shall take over the leadership meanwhile."""
 
 
 class Host:
-    """A server with a service of its own, example.Echo, and a node; neither started."""
+    """A server with the application's service example.Echo, and a node; neither is started."""
 
     def __init__(
         self, id: str, voters: dict[str, str], executor: Any = None, options: Any = None, tls: str | None = None
@@ -75,7 +75,7 @@ class Host:
 
 @pytest.fixture
 def hosts() -> Iterator[list[Host]]:
-    """Three, of one cluster."""
+    """Three servers of one cluster."""
     voters = dict(zip(["n1", "n2", "n3"], free_addresses(3), strict=True))
     hosts = [Host(id, voters) for id in voters]
     yield hosts
@@ -84,7 +84,7 @@ def hosts() -> Iterator[list[Host]]:
 
 
 @pytest.mark.slow
-def test_one_port_serves_the_node_and_a_service_of_the_users(hosts: list[Host]) -> None:
+def test_one_port_serves_the_node_and_the_applications_service(hosts: list[Host]) -> None:
     for host in hosts:
         host.node.start()
         host.server.start()
@@ -92,7 +92,7 @@ def test_one_port_serves_the_node_and_a_service_of_the_users(hosts: list[Host]) 
     for number, host in enumerate(hosts):
         assert host.ask(b"%d" % number) == b"wrote %d" % number, "on each of the three, leader or not"
     with Client([host.address for host in hosts]) as client:
-        large = bytes(6 * 1024 * 1024)  # more than a server without our options takes
+        large = bytes(6 * 1024 * 1024)  # more than a server without geraft's options takes
         client.apply(put("large", large), timeout_seconds=30)
         assert decode_value(client.read(get("large"), timeout_seconds=20)) == large
         assert decode_value(client.read(get("echo"), timeout_seconds=20)) == b"2"
@@ -102,11 +102,11 @@ def test_one_port_serves_the_node_and_a_service_of_the_users(hosts: list[Host]) 
     assert serving.status == health_pb2.HealthCheckResponse.SERVING
 
 
-def test_without_its_node_the_server_goes_on_and_says_what_is_missing(hosts: list[Host]) -> None:
+def test_a_server_without_its_node_continues_and_returns_clear_errors(hosts: list[Host]) -> None:
     host = hosts[0]
     host.server.start()
     with Client(host.address) as client:
-        with pytest.raises(NodeStopped, match="the node on this server does not run"):
+        with pytest.raises(NodeStopped, match="no node runs on this server"):
             client.status(host.address)
         for each in hosts:
             each.node.start()
@@ -123,7 +123,7 @@ def test_without_its_node_the_server_goes_on_and_says_what_is_missing(hosts: lis
 
 
 @pytest.mark.slow
-def test_a_server_with_tls_lets_members_and_clients_in_by_their_certificates(certificates: Certificates) -> None:
+def test_a_hosted_server_authenticates_members_and_clients_by_certificate(certificates: Certificates) -> None:
     voters = dict(zip(["n1", "n2", "n3"], free_addresses(3), strict=True))
     hosts = [Host(id, voters, tls=certificates.member(id)) for id in voters]
     try:
@@ -145,14 +145,14 @@ def test_a_server_with_tls_lets_members_and_clients_in_by_their_certificates(cer
             host.stop()
 
 
-def test_a_server_with_tls_believes_the_uri_in_a_certificate_and_nothing_else(
+def test_a_hosted_server_reads_only_uris_from_certificates(
     certificates: Certificates, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tls = certificates.tls("n1")
 
     def who(request: bytes, context: grpc.ServicerContext) -> bytes:
         try:
-            return str(HostedAccess(tls).caller(context)).encode()
+            return str(HostedServerAuthorizer(tls).caller(context)).encode()
         except AccessDenied as error:
             return str(error).encode()
 
@@ -172,7 +172,7 @@ def test_a_server_with_tls_believes_the_uri_in_a_certificate_and_nothing_else(
     try:
         assert ask(encrypted, Tls(certificates.client("read"))) == "client read with the role read"
         monkeypatch.setattr(x509, "UniformResourceIdentifier", x509.RFC822Name)
-        eve = certificates.write(tmp_path, Identity("bank", Role.ADMIN, "eve@example.com"))
+        eve = certificates.write(tmp_path, TlsIdentity("bank", SecurityRole.ADMIN, "eve@example.com"))
         assert "and has none" in ask(encrypted, Tls(eve))
         assert "the call came without TLS" in ask(plain)
         tls.plain = "accept"
@@ -181,7 +181,7 @@ def test_a_server_with_tls_believes_the_uri_in_a_certificate_and_nothing_else(
         server.stop(None)
 
 
-def test_what_a_server_lacks_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_missing_server_options_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     (address,) = free_addresses(1)
     with caplog.at_level(logging.WARNING, "geraft"):
         host = Host("n1", {"n1": address}, executor=ThreadPoolExecutor(10), options=())
@@ -195,7 +195,7 @@ def test_what_a_server_lacks_is_logged(caplog: pytest.LogCaptureFixture) -> None
             host.stop()
 
 
-def test_it_is_logged_that_others_reach_a_node_without_tls(
+def test_a_reachable_server_without_tls_is_logged(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(HostedServer, "_probe", lambda self: None)
@@ -211,7 +211,7 @@ def test_it_is_logged_that_others_reach_a_node_without_tls(
         assert ("without TLS" in caplog.text) == is_told, address
 
 
-def test_nothing_is_logged_of_a_server_that_lacks_nothing(hosts: list[Host], caplog: pytest.LogCaptureFixture) -> None:
+def test_nothing_is_logged_for_a_complete_server(hosts: list[Host], caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING, "geraft"):
         for host in hosts:
             host.node.start()

@@ -1,4 +1,4 @@
-"""What no process with many groups would send: it is refused, and neither the node nor the other groups notice."""
+"""Invalid messages between processes with many groups are rejected without an effect on the node or other groups."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from geraft.transport import multiplexer
 from geraft.transport.failures import FAILURE_KEY
 from geraft.transport.grpc_server import server_options
 from geraft.transport.keepalive import QuiesceOffer
-from geraft.transport.opening import say_up
+from geraft.transport.rpcs import accept_stream
 
 METHOD = "/geraft.Raft/Carry"
 A, B = Messages("c-a", "a"), Messages("c-b", "b")
@@ -52,7 +52,7 @@ def process() -> Iterator[Process]:
 
 
 class Stream:
-    """To a process, as another one opens it. answers: (kind, bytes), as they come."""
+    """A stream to a process, as another one opens it. answers: (kind, bytes) in order of arrival."""
 
     def __init__(self, address: str) -> None:
         self._channel = grpc.insecure_channel(address)
@@ -106,21 +106,21 @@ def stream(process: Process) -> Iterator[Stream]:
         peer.notes.clear()
     with Stream(process.address) as stream:
         yield stream
-    # A stream that follows is served, for each group.
+    # A later stream is served for each group.
     with Stream(process.address) as later:
         later.send(message_batch((pb.ITEM_KIND_HEARTBEAT_REQ, A.heartbeat()), GOOD_OF_B, KEEPALIVE))
         wait_until(lambda: len(later.got(pb.ITEM_KIND_HEARTBEAT_REP)) == 2)
         wait_until(lambda: later.got(pb.ITEM_KIND_KEEPALIVE_REP))
 
 
-def not_heard(stream: Stream) -> pb.NotHeard:
-    """The one refusal that came."""
+def sender_rejected(stream: Stream) -> pb.NotHeard:
+    """The single rejection that arrived."""
     [encoded] = stream.got(pb.ITEM_KIND_NOT_HEARD)
     return pb.NotHeard.FromString(encoded)
 
 
 def refused(stream: Stream) -> str:
-    """Why the stream was ended."""
+    """The reason why the stream ended."""
     wait_until(lambda: stream.error is not None)
     assert stream.error.code() is grpc.StatusCode.INVALID_ARGUMENT
     [failure] = [pb.Failure.FromString(value) for key, value in stream.error.trailing_metadata() if key == FAILURE_KEY]
@@ -129,12 +129,12 @@ def refused(stream: Stream) -> str:
 
 
 @pytest.mark.parametrize("case", [case for case in BAD if case[1] != "no protobuf"], ids=" with ".join)
-def test_a_message_of_one_group_that_is_wrong_is_told_and_ends_nothing(
+def test_an_invalid_message_of_one_group_is_reported_and_ends_no_stream(
     process: Process, stream: Stream, case: tuple[str, str]
 ) -> None:
     stream.send(message_batch(BAD[case], GOOD_OF_B))
     wait_until(lambda: stream.got(pb.ITEM_KIND_HEARTBEAT_REP))
-    refusal = not_heard(stream)
+    refusal = sender_rejected(stream)
     assert refusal.group == "a" and refusal.sentence and not refusal.unknown_group
     stream.send(message_batch((pb.ITEM_KIND_HEARTBEAT_REQ, A.heartbeat(round=7))))
     wait_until(lambda: len(stream.got(pb.ITEM_KIND_HEARTBEAT_REP)) == 2)
@@ -145,7 +145,7 @@ def test_a_message_of_one_group_that_is_wrong_is_told_and_ends_nothing(
 
 
 @pytest.mark.parametrize("case", [case for case in BAD if case[1] == "no protobuf"], ids=" with ".join)
-def test_an_item_that_is_no_protobuf_ends_the_stream(process: Process, stream: Stream, case: tuple[str, str]) -> None:
+def test_an_item_with_invalid_protobuf_ends_the_stream(process: Process, stream: Stream, case: tuple[str, str]) -> None:
     stream.send(message_batch(BAD[case]))
     assert refused(stream)
     assert not process.peers["a"].delivered
@@ -161,12 +161,12 @@ NO_REQUESTS = {
 
 
 @pytest.mark.parametrize("case", NO_REQUESTS)
-def test_what_is_no_request_ends_the_stream(process: Process, stream: Stream, case: str) -> None:
+def test_an_item_of_another_kind_ends_the_stream(process: Process, stream: Stream, case: str) -> None:
     stream.send(message_batch((NO_REQUESTS[case], A.append())))
-    assert f"kind {int(NO_REQUESTS[case])} is no request" in refused(stream)
+    assert f"kind {int(NO_REQUESTS[case])} is not a request" in refused(stream)
 
 
-def test_a_message_batch_that_is_none_ends_the_stream(process: Process, stream: Stream) -> None:
+def test_an_invalid_batch_ends_the_stream(process: Process, stream: Stream) -> None:
     stream.send(b"\xff\xff\xff")
     assert refused(stream)
 
@@ -179,7 +179,7 @@ def test_a_message_batch_that_is_none_ends_the_stream(process: Process, stream: 
         ({"group": "b"}, "belongs to cluster c-b"),
     ],
 )
-def test_a_message_for_someone_else_is_not_heard(
+def test_a_batched_message_for_another_node_is_rejected(
     process: Process, stream: Stream, changes: dict[str, str], sentence: str
 ) -> None:
     for kind, make in (
@@ -199,16 +199,16 @@ def test_a_message_for_someone_else_is_not_heard(
 
 
 @pytest.mark.parametrize("group", ["", "nowhere", "a" * 5000])
-def test_a_group_that_is_not_there_is_told_in_few_words(process: Process, stream: Stream, group: str) -> None:
+def test_an_unknown_group_is_reported_briefly(process: Process, stream: Stream, group: str) -> None:
     stream.send(message_batch((pb.ITEM_KIND_APPEND_ENTRY_REQ, A.append(header=A.header(group=group))), GOOD_OF_B))
     wait_until(lambda: stream.got(pb.ITEM_KIND_HEARTBEAT_REP))
-    refusal = not_heard(stream)
+    refusal = sender_rejected(stream)
     assert refusal.unknown_group
     assert process.address in refusal.sentence and len(refusal.sentence) < 300
     assert group.startswith(refusal.group) and len(refusal.group) <= 100
 
 
-def test_what_is_right_is_handed_in_each_to_its_group(process: Process, stream: Stream) -> None:
+def test_valid_messages_reach_their_groups(process: Process, stream: Stream) -> None:
     stream.send(
         message_batch(
             (pb.ITEM_KIND_APPEND_ENTRY_REQ, A.append()),
@@ -230,17 +230,17 @@ def test_what_is_right_is_handed_in_each_to_its_group(process: Process, stream: 
 
 
 @pytest.mark.slow
-def test_many_items_in_a_message_batch_are_each_answered(process: Process, stream: Stream) -> None:
+def test_each_item_of_a_batch_is_answered(process: Process, stream: Stream) -> None:
     count = 20_000
     stream.send(message_batch(*[(pb.ITEM_KIND_HEARTBEAT_REQ, A.heartbeat(round=number)) for number in range(count)]))
     wait_until(lambda: len(stream.got(pb.ITEM_KIND_HEARTBEAT_REP)) == count)
 
 
 @pytest.mark.slow
-def test_who_does_not_read_what_comes_back_is_cut_off(
+def test_a_process_that_does_not_read_replies_is_disconnected(
     process: Process, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """What waits for it would grow without end."""
+    """Its unread replies would accumulate without limit."""
     monkeypatch.setattr(multiplexer, "ITEMS_WAITING_MAX", 5_000)
     keepalives = message_batch(*[KEEPALIVE] * 4_000)
     enough = threading.Event()
@@ -264,11 +264,11 @@ def test_who_does_not_read_what_comes_back_is_cut_off(
         wait_until(lambda: later.got(pb.ITEM_KIND_KEEPALIVE_REP))
 
 
-# What comes back to a process that dials ------------------------------------------------------------------------------
+# Replies to the process that opened the stream
 
 
 class Answerer(grpc.GenericRpcHandler):
-    """Listens as a process would, and answers whatever comes first on a stream with these bytes, once."""
+    """A server that answers the first message of a stream with the given bytes, once."""
 
     def __init__(self) -> None:
         self.answer: Callable[[int], list[bytes]] = lambda kind: []
@@ -285,7 +285,7 @@ class Answerer(grpc.GenericRpcHandler):
 
     def _carry(self, requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
         self.streams += 1
-        say_up(context, "", CONFIG.message_bytes_max)
+        accept_stream(context, "", CONFIG.message_bytes_max)
         for encoded in requests:
             for item in pb.MessageBatch.FromString(encoded).items:
                 self.received.append(item.kind)
@@ -358,13 +358,13 @@ def dialler(answerer: Answerer) -> Iterator[Process]:
 
 
 def once(kind: int, encoded: bytes) -> Callable[[int], list[bytes]]:
-    """Answer the first item of that kind so, and nothing else."""
+    """Answer the first item of this kind with these bytes, and nothing else."""
     left = [encoded]
     return lambda each: [left.pop()] if each == kind and left else []
 
 
 def got(process: Process, group: str, kind: type, send: Callable[[], None]) -> None:
-    """Wait until a good reply arrives, asking again and again."""
+    """Send requests until a valid reply arrives."""
     peer = process.peers[group]
 
     def asked() -> bool:
@@ -376,7 +376,7 @@ def got(process: Process, group: str, kind: type, send: Callable[[], None]) -> N
 
 
 @pytest.mark.parametrize("case", BAD_REPLIES)
-def test_a_reply_of_one_group_that_is_wrong_is_told_and_ends_nothing(
+def test_an_invalid_reply_of_one_group_is_reported_and_ends_no_stream(
     answerer: Answerer, dialler: Process, case: str
 ) -> None:
     a, b = dialler.peers["a"], dialler.peers["b"]
@@ -390,7 +390,7 @@ def test_a_reply_of_one_group_that_is_wrong_is_told_and_ends_nothing(
 
 
 @pytest.mark.parametrize("case", BAD_STREAMS)
-def test_an_answer_that_can_be_of_no_group_ends_the_stream_which_is_opened_again(
+def test_an_invalid_batch_of_replies_ends_the_stream_which_is_reopened(
     answerer: Answerer, dialler: Process, case: str
 ) -> None:
     b = dialler.peers["b"]
@@ -406,7 +406,7 @@ def test_an_answer_that_can_be_of_no_group_ends_the_stream_which_is_opened_again
     assert not dialler.peers["a"].delivered
 
 
-def test_a_node_that_can_not_be_told_of_its_link_keeps_no_other_from_it(
+def test_an_error_in_one_nodes_link_does_not_affect_others(
     answerer: Answerer, dialler: Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fault(*_: Any) -> None:
@@ -422,7 +422,7 @@ def test_a_node_that_can_not_be_told_of_its_link_keeps_no_other_from_it(
 
 
 @pytest.mark.parametrize("case", IGNORED)
-def test_an_answer_that_is_for_nobody_here_is_dropped(answerer: Answerer, dialler: Process, case: str) -> None:
+def test_a_reply_for_an_unknown_node_is_dropped(answerer: Answerer, dialler: Process, case: str) -> None:
     a, b = dialler.peers["a"], dialler.peers["b"]
     answerer.answer = once(pb.ITEM_KIND_APPEND_ENTRY_REQ, IGNORED[case])
     b.transport.send("n2", b.append(batch()))
@@ -437,11 +437,11 @@ def test_an_answer_that_is_for_nobody_here_is_dropped(answerer: Answerer, dialle
     assert not a.has_event("disconnected", "n2") and not b.has_event("disconnected", "n2")
 
 
-def test_nothing_is_kept_of_streams_that_are_gone_before_they_are_up(process: Process) -> None:
-    before = len(process.multiplexer._arrivals)
+def test_streams_that_end_before_they_are_up_leave_nothing_behind(process: Process) -> None:
+    before = len(process.multiplexer._inbound)
     with grpc.insecure_channel(process.address) as channel:
         for number in range(100):
             rpc = channel.stream_stream(METHOD)(iter([]))
             time.sleep(0.0001 * (number % 10))
             rpc.cancel()
-    wait_until(lambda: len(process.multiplexer._arrivals) <= before, "all are let go of", 5)
+    wait_until(lambda: len(process.multiplexer._inbound) <= before, "all are let go of", 5)

@@ -1,4 +1,4 @@
-"""What no member would send: each RPC refuses it with a sentence, nothing reaches the node, and the node lives on."""
+"""Invalid messages: each RPC rejects them with an explanation, and the node never sees them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def channel(node: Peer) -> Iterator[grpc.Channel]:
     node.delivered.clear()
     with grpc.insecure_channel(node.address) as channel:
         yield channel
-        # The node lives, heard nothing of what was wrong, and still hears what is right.
+        # Afterwards the node has received nothing invalid, and still accepts valid messages.
         assert node.delivered == []
         reply = RaftStub(channel).RequestVote(MESSAGES.vote_record(), timeout=10)
         assert reply.granted and reply.header.receiver == "n2"
@@ -40,7 +40,7 @@ BAD_APPENDS, BAD_HEARTBEATS, BAD_VOTES = MESSAGES.bad_appends(), MESSAGES.bad_he
 
 
 def refused(error: Any, status: grpc.StatusCode, kind: str = "Rejected") -> str:
-    """The sentence of the refusal, whose status and failure are as expected."""
+    """Text of the rejection, after a check of its status and failure."""
     assert error.code() is status, error
     [failure] = [pb.Failure.FromString(value) for key, value in error.trailing_metadata() if key == FAILURE_KEY]
     assert failure.error == kind
@@ -55,24 +55,24 @@ def stream_error(channel: grpc.Channel, method: str, requests: list[bytes], **op
 
 
 @pytest.mark.parametrize("case", BAD_APPENDS)
-def test_a_bad_append_ends_its_stream(channel: grpc.Channel, case: str) -> None:
+def test_an_invalid_append_ends_its_stream(channel: grpc.Channel, case: str) -> None:
     refused(stream_error(channel, "SendAppendEntry", [BAD_APPENDS[case]]), grpc.StatusCode.INVALID_ARGUMENT)
 
 
 @pytest.mark.parametrize("case", BAD_HEARTBEATS)
-def test_a_bad_heartbeat_ends_its_stream(channel: grpc.Channel, case: str) -> None:
+def test_an_invalid_heartbeat_ends_its_stream(channel: grpc.Channel, case: str) -> None:
     refused(stream_error(channel, "SendHeartbeat", [BAD_HEARTBEATS[case]]), grpc.StatusCode.INVALID_ARGUMENT)
 
 
 @pytest.mark.parametrize("case", BAD_VOTES)
-def test_a_bad_vote_request_is_refused(channel: grpc.Channel, case: str) -> None:
+def test_an_invalid_vote_request_is_rejected(channel: grpc.Channel, case: str) -> None:
     with pytest.raises(grpc.RpcError) as caught:
         channel.unary_unary(PATH + "RequestVote")(BAD_VOTES[case], timeout=20)
     refused(caught.value, grpc.StatusCode.INVALID_ARGUMENT)
 
 
 @pytest.mark.parametrize("method", ["SendAppendEntry", "SendHeartbeat"])
-def test_an_empty_stream_is_refused(channel: grpc.Channel, method: str) -> None:
+def test_an_empty_stream_is_rejected(channel: grpc.Channel, method: str) -> None:
     sentence = refused(stream_error(channel, method, []), grpc.StatusCode.INVALID_ARGUMENT)
     assert "without a message" in sentence
 
@@ -81,7 +81,7 @@ def test_an_empty_stream_is_refused(channel: grpc.Channel, method: str) -> None:
     ("changes", "sentence"),
     [({"cluster_id": "c2"}, "belongs to cluster c1"), ({"receiver": "n9"}, "this is node n1, not n9")],
 )
-def test_a_message_for_someone_else_is_refused(channel: grpc.Channel, changes: Any, sentence: str) -> None:
+def test_a_message_for_another_node_is_rejected(channel: grpc.Channel, changes: Any, sentence: str) -> None:
     error = stream_error(channel, "SendAppendEntry", [append(header=header(**changes))])
     assert sentence in refused(error, grpc.StatusCode.FAILED_PRECONDITION)
     error = stream_error(channel, "SendHeartbeat", [heartbeat(header=header(**changes))])
@@ -92,23 +92,23 @@ def test_a_message_for_someone_else_is_refused(channel: grpc.Channel, changes: A
 
 
 @pytest.mark.parametrize("method", ["SendAppendEntry", "SendHeartbeat"])
-def test_rule_16_a_stream_carries_the_messages_of_one_sender(method: str) -> None:
+def test_rule_16_a_stream_carries_messages_of_one_sender(method: str) -> None:
     make = append if method == "SendAppendEntry" else heartbeat
     with Peer("n1") as node, grpc.insecure_channel(node.address) as channel:
         error = stream_error(channel, method, [make(), make(header=header(sender="n3"))])
-        assert "the messages of one sender" in refused(error, grpc.StatusCode.INVALID_ARGUMENT)
+        assert "messages of only one sender" in refused(error, grpc.StatusCode.INVALID_ARGUMENT)
         assert [message.sender for message in node.delivered] == ["n2"]
 
 
-def test_a_stream_is_refused_when_it_opens_for_someone_else(channel: grpc.Channel) -> None:
-    opening = header(cluster_id="c2").SerializeToString()
-    error = stream_error(channel, "SendAppendEntry", [], metadata=(("geraft-header-bin", opening),))
+def test_a_stream_for_another_node_is_rejected_when_it_opens(channel: grpc.Channel) -> None:
+    accept_tls = header(cluster_id="c2").SerializeToString()
+    error = stream_error(channel, "SendAppendEntry", [], metadata=(("geraft-header-bin", accept_tls),))
     assert "belongs to cluster" in refused(error, grpc.StatusCode.FAILED_PRECONDITION)
     error = stream_error(channel, "SendAppendEntry", [], metadata=(("geraft-header-bin", b"\xff"),))
     refused(error, grpc.StatusCode.INVALID_ARGUMENT)
 
 
-def test_unary_calls_that_are_no_messages_are_refused(channel: grpc.Channel) -> None:
+def test_unary_calls_with_invalid_messages_are_rejected(channel: grpc.Channel) -> None:
     for method in ("RequestApply", "RequestCommit", "RequestClusterInfo", "Status", "TimeoutNow"):
         with pytest.raises(grpc.RpcError) as caught:
             channel.unary_unary(PATH + method)(b"\xff\xff", timeout=20)
@@ -125,7 +125,7 @@ def test_an_unknown_method_is_unimplemented(channel: grpc.Channel) -> None:
     assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-def test_calls_that_are_no_messages_end_the_stream_and_unknown_kinds_only_themselves(channel: grpc.Channel) -> None:
+def test_an_invalid_message_ends_the_stream_and_an_unknown_kind_only_the_call(channel: grpc.Channel) -> None:
     refused(stream_error(channel, "Call", [b"\xff"]), grpc.StatusCode.INVALID_ARGUMENT)
     calls = pb.CallReq()
     calls.calls.add(number=1, kind=77, message=b"a")  # type: ignore[arg-type]

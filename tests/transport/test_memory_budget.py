@@ -1,9 +1,10 @@
-"""What waits for others is bounded in bytes, shared fairly, and let go of when they are gone."""
+"""The memory budget: waiting data is limited, divided fairly, and released when a caller disconnects."""
 
 from __future__ import annotations
 
+import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -11,33 +12,36 @@ import grpc
 import pytest
 from transport_harness import CONFIG, Peer, wait_until
 
-from geraft import MemoryRepository, MemoryStorage, RaftNode, to_raft_app
+from geraft import LogTime, MemoryRepository, MemoryStorage, RaftNode, to_raft_app
 from geraft.config import MIB
 from geraft.errors import AnswerLost, ProposalDropped
+from geraft.feeds.items import FeedItem, FeedPage, FeedRequest
 from geraft.kv import KeyValueApp
+from geraft.names import split_address
 from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
 from geraft.testing.cluster import free_addresses
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import fail, finish
 from geraft.transport import call_server
-from geraft.transport.budget import CALL_BYTES, Budget
 from geraft.transport.failures import error_from_failure
+from geraft.transport.feed_rpcs import PAGE_BYTES_MAX
+from geraft.transport.limits import CALL_BYTES, MemoryBudget
 
 # The budget
 
 
-def test_who_takes_all_it_can_get_leaves_as_much_for_others() -> None:
-    budget = Budget(1000)
+def test_a_greedy_share_leaves_as_much_memory_for_others() -> None:
+    budget = MemoryBudget(1000)
     first, second, third = budget.share(), budget.share(), budget.share()
     for share, held in ((first, 500), (second, 250), (third, 130)):
-        while share.take(10):
+        while share.reserve(10):
             pass
         assert share.held_bytes == held
-    first.give(500)
-    assert second.take(100)
-    second.give(350)
-    third.give(130)
+    first.release(500)
+    assert second.reserve(100)
+    second.release(350)
+    third.release(130)
     assert budget.held_bytes == 0
 
 
@@ -47,12 +51,12 @@ def test_who_takes_all_it_can_get_leaves_as_much_for_others() -> None:
 @pytest.fixture
 def node() -> Iterator[Peer]:
     with Peer("n1") as peer:
-        peer.transport.rooms.budget.bytes_max = MIB
+        peer.transport.server_limits.budget.bytes_max = MIB
         yield peer
 
 
 class Caller:
-    """A Call stream of somebody who reads an answer only when told to."""
+    """A Call stream that reads an answer only when told to."""
 
     def __init__(self, peer: Peer | RaftNode) -> None:
         self.channel = grpc.insecure_channel(peer.address, [("grpc.use_local_subchannel_pool", 1)])
@@ -97,9 +101,9 @@ def caller_of(peer: Peer | RaftNode) -> Iterator[Caller]:
     caller.channel.close()
 
 
-def test_calls_that_nobody_answers_are_bounded_and_others_are_served(node: Peer) -> None:
+def test_unanswered_calls_are_limited_and_other_callers_are_served(node: Peer) -> None:
     node.answer_calls = False
-    budget = node.transport.rooms.budget
+    budget = node.transport.server_limits.budget
     with caller_of(node) as greedy:
         greedy.send(1000, bytes(9000))
         refused = greedy.answers(1000 - MIB // 2 // (9000 + CALL_BYTES))
@@ -112,14 +116,14 @@ def test_calls_that_nobody_answers_are_bounded_and_others_are_served(node: Peer)
         assert all(call.deadline - monotonic() <= call_server.TIMEOUT_SECONDS_MAX for call in node.calls)
     held = [call for call in node.calls if not call.value]
     wait_until(lambda: all(call.caller is not None and call.caller.gone for call in held))
-    assert budget.held_bytes > 0  # the node has them still
+    assert budget.held_bytes > 0  # the node still has them
     fail(held, ProposalDropped("nobody wants it"))
     wait_until(lambda: budget.held_bytes == 0)
 
 
-def test_answers_that_nobody_takes_are_bounded_and_told_for_what_they_are(node: Peer) -> None:
+def test_unread_answers_are_limited_and_replaced_by_clear_errors(node: Peer) -> None:
     node.answer_calls = False
-    budget = node.transport.rooms.budget
+    budget = node.transport.server_limits.budget
     with caller_of(node) as lazy:
         lazy.send(100, b"w")
         lazy.send(100, b"r", pb.CALL_KIND_READ)
@@ -136,7 +140,7 @@ def test_answers_that_nobody_takes_are_bounded_and_told_for_what_they_are(node: 
         wait_until(lambda: budget.held_bytes == 0)
 
 
-def test_a_small_answer_is_given_however_much_waits(node: Peer) -> None:
+def test_small_answers_are_sent_even_without_free_memory(node: Peer) -> None:
     node.answer_calls = False
     small = bytes(CALL_BYTES)
     with caller_of(node) as caller, grpc.insecure_channel(node.address) as channel:
@@ -145,7 +149,7 @@ def test_a_small_answer_is_given_however_much_waits(node: Peer) -> None:
         wait_until(lambda: len(node.calls) == taken)
         finish(list(node.calls), [small] * taken)
         assert {answer.message for answer in caller.answers(taken)} == {small}
-        budget = node.transport.rooms.budget
+        budget = node.transport.server_limits.budget
         wait_until(lambda: budget.held_bytes == 0)
 
         all_there_is = bytes(MIB // 2 - CALL_BYTES)
@@ -157,7 +161,7 @@ def test_a_small_answer_is_given_however_much_waits(node: Peer) -> None:
 
 
 @pytest.mark.slow
-def test_refusals_that_nobody_takes_do_not_pile_up(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unread_refusals_do_not_accumulate(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(call_server, "UNANSWERED_MAX", 0)
     refused: list[int] = []
 
@@ -171,13 +175,13 @@ def test_refusals_that_nobody_takes_do_not_pile_up(node: Peer, monkeypatch: pyte
             deaf.send(100, b"w")
         deaf.answers(1)
         threading.Event().wait(0.3)
-        assert len(refused) < 7000  # what fits into gRPC's window and the sockets
+        assert len(refused) < 7000  # fits into gRPC's window and the sockets
         assert len(deaf.answers(7000)) >= 7000
 
 
-def test_unary_calls_are_within_the_budget(node: Peer) -> None:
+def test_unary_calls_use_the_memory_budget(node: Peer) -> None:
     node.answer_calls = False
-    budget = node.transport.rooms.budget
+    budget = node.transport.server_limits.budget
     with grpc.insecure_channel(node.address) as channel:
         apply = RaftStub(channel).RequestApply
         waits = apply.future(pb.ApplyReq(message=bytes(400_000), mutation=True, timeout_ms=2**31 - 1), timeout=60)
@@ -192,23 +196,151 @@ def test_unary_calls_are_within_the_budget(node: Peer) -> None:
         fail([call], ProposalDropped("nobody wants it"))
 
 
-def test_a_caller_that_vanishes_after_its_last_call_is_missed(node: Peer) -> None:
+def test_a_caller_that_disappears_after_its_last_call_is_noticed(node: Peer) -> None:
     node.answer_calls = False
     with caller_of(node) as caller:
         caller.send(1, b"w")
-        caller.send(0, b"")  # no more calls will come, but the answer is awaited
+        caller.send(0, b"")  # no more calls will come, but the caller waits for the answer
         wait_until(lambda: node.calls)
         assert node.calls[0].caller is not None and not node.calls[0].caller.gone
     wait_until(lambda: node.calls[0].caller and node.calls[0].caller.gone)
-    wait_until(lambda: len(node.transport.rooms.clients) == 0)
+    wait_until(lambda: len(node.transport.server_limits.clients) == 0)
 
 
-def test_the_size_of_the_budget_is_a_setting() -> None:
+class Visitor:
+    """A client that requests a page and reads the response only when told to."""
+
+    def __init__(self, node: Peer, method: str = "GET", body: bytes = b"") -> None:
+        self._socket = socket.socket()
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        self._socket.settimeout(20)
+        self._socket.connect(split_address(node.address))
+        head = f"{method} /page HTTP/1.1\r\nHost: n1\r\nConnection: close\r\nContent-Length: {len(body)}\r\n\r\n"
+        self._socket.sendall(head.encode() + body)
+        self.status = int(self._read(12)[9:])
+
+    def _read(self, count: int) -> bytes:
+        return self._socket.recv(count, socket.MSG_WAITALL)
+
+    def read_all(self) -> int:
+        """Read the remaining bytes."""
+        count = 0
+        while part := self._socket.recv(65536):
+            count += len(part)
+        return count
+
+    def leave(self) -> None:
+        self._socket.close()
+
+
+@pytest.fixture
+def visitors() -> Iterator[Callable[..., Visitor]]:
+    made: list[Visitor] = []
+
+    def visit(*given: Any) -> Visitor:
+        made.append(Visitor(*given))
+        return made[-1]
+
+    yield visit
+    for visitor in made:
+        visitor.leave()
+
+
+def test_unread_pages_are_limited_and_small_ones_are_served(node: Peer, visitors: Callable[..., Visitor]) -> None:
+    size_bytes = 10 * MIB  # more than the system buffers for a sender
+    budget = node.transport.server_limits.budget
+    budget.bytes_max = 4 * size_bytes
+    node.page = page_of(size_bytes)
+    held = [visitors(node) for _ in range(4)]
+    assert [visitor.status for visitor in held] == [200] * 4
+    assert budget.held_bytes == 4 * size_bytes
+    assert [visitors(node).status for _ in range(3)] == [503] * 3
+    assert visitors(node, "POST").status == 504, "what was asked may have happened"
+    node.page = page_of(1000)
+    assert visitors(node).status == 200
+    assert held[0].read_all() > size_bytes
+    for visitor in held[1:]:
+        visitor.leave()
+    wait_until(lambda: not budget.held_bytes)
+
+
+def page_of(size_bytes: int) -> Any:
+    def page(environ: dict[str, Any], start_response: Any) -> list[bytes]:
+        start_response("200 OK", [("Content-Length", str(size_bytes))])
+        return [bytes(size_bytes)]
+
+    return page
+
+
+def test_a_started_response_waits_for_memory(node: Peer, visitors: Callable[..., Visitor]) -> None:
+    budget = node.transport.server_limits.budget
+    piece_bytes = 100_000
+    budget.bytes_max = 2 * piece_bytes
+    may_go_on = threading.Event()
+
+    def page(environ: dict[str, Any], start_response: Any) -> Iterator[bytes]:
+        start_response("200 OK", [("Content-Length", str(2 * piece_bytes))])
+        yield bytes(piece_bytes)
+        assert may_go_on.wait(60)
+        yield bytes(piece_bytes)
+
+    node.page = page
+    visitor = visitors(node)
+    wait_until(lambda: not budget.held_bytes)
+    other = budget.share()
+    assert other.reserve(piece_bytes)
+    may_go_on.set()
+    threading.Timer(0.2, other.release, (piece_bytes,)).start()
+    assert visitor.read_all() > 2 * piece_bytes
+
+
+def test_requests_to_pages_use_the_budget_while_they_are_processed(
+    node: Peer, visitors: Callable[..., Visitor]
+) -> None:
+    budget = node.transport.server_limits.budget
+    held: list[int] = []
+
+    def page(environ: dict[str, Any], start_response: Any) -> list[bytes]:
+        held.append(budget.held_bytes)
+        start_response("200 OK", [])
+        return [b"done"]
+
+    node.page = page
+    assert visitors(node, "POST", bytes(300_000)).status == 200
+    assert held == [300_000]
+    wait_until(lambda: not budget.held_bytes)
+    assert visitors(node, "POST", bytes(600_000)).status == 503
+    wait_until(lambda: not budget.held_bytes)
+
+
+def test_feed_pages_use_the_budget_until_they_are_received(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    budget = node.transport.server_limits.budget
+    asks: list[FeedRequest] = []
+
+    def read_feed(ask: FeedRequest) -> FeedPage:
+        asks.append(ask)
+        return FeedPage([FeedItem(1, 1, LogTime(), bytes(400_000), None)], 1)
+
+    monkeypatch.setattr(node, "read_feed", read_feed, raising=False)
+    asked = pb.ReadFeedReq(bytes_max=2**31)
+    with grpc.insecure_channel(node.address, [("grpc.use_local_subchannel_pool", 1)]) as channel:
+        read = channel.unary_unary("/geraft.Raft/ReadFeed", pb.ReadFeedReq.SerializeToString, pb.ReadFeedRep.FromString)
+        assert read(asked, timeout=60).upto == 1
+        assert asks[-1].bytes_max == PAGE_BYTES_MAX
+        wait_until(lambda: not budget.held_bytes)
+        other = budget.share()
+        assert other.reserve(700_000)
+        with pytest.raises(grpc.RpcError, match="waiting_bytes_max"):
+            read(asked, timeout=60)
+        other.release(700_000)
+
+
+def test_the_budget_follows_waiting_bytes_max() -> None:
     with Peer("n1") as peer:
-        assert peer.transport.rooms.budget.bytes_max == CONFIG.waiting_bytes_max
+        assert peer.transport.server_limits.budget.bytes_max == CONFIG.waiting_bytes_max
 
 
-def test_calls_that_wait_for_a_leader_end_with_their_callers() -> None:
+def test_calls_waiting_for_a_leader_end_when_their_caller_disconnects() -> None:
     first, second = free_addresses(2)
     app = to_raft_app(KeyValueApp(), MemoryRepository())
     with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": first, "n2": second}) as alone:

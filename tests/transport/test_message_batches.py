@@ -1,4 +1,4 @@
-"""What waits for another process is packed into messages that its server takes."""
+"""Messages to another process are packed into batches that its server accepts."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import pytest
 
 from geraft.pb import geraft_pb2 as pb
 from geraft.transport.grpc_mode import NativeOutbox
-from geraft.transport.processes import MESSAGE_BATCH_BYTES, MESSAGE_BATCH_ITEMS, message_batches
+from geraft.transport.multiplexer import MESSAGE_BATCH_BYTES, MESSAGE_BATCH_ITEMS, message_batches
 
 KIND = pb.ITEM_KIND_HEARTBEAT_REQ
 
 
 @pytest.mark.parametrize("size", [0, 1, 255, 256, 300, MESSAGE_BATCH_BYTES // 2, MESSAGE_BATCH_BYTES])
-def test_many_items_make_no_message_beyond_the_size_of_one(size: int) -> None:
-    """However small they are: message_bytes_max may exceed MESSAGE_BATCH_BYTES by little. Only a large item may,
-    alone."""
+def test_a_batch_of_many_items_stays_within_the_message_limit(size: int) -> None:
+    """Even for small items, as message_bytes_max may exceed MESSAGE_BATCH_BYTES only slightly. A large item alone may
+    exceed the batch size."""
     outbox = NativeOutbox()
     items = [(KIND, bytes([number % 256]) * size) for number in range(10 if size > 1000 else 3 * MESSAGE_BATCH_ITEMS)]
     for item in items:

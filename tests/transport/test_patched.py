@@ -1,4 +1,4 @@
-"""The same stories in a monkey-patched process, where gRPC runs in its gevent mode on a hub of its own."""
+"""The transport tests in a monkey-patched process, where gRPC runs in its gevent mode on a hub of its own."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow  # real processes, started and ended for each story: minutes together
+pytestmark = pytest.mark.slow  # starts and ends real processes for each case, which takes minutes in total
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -22,8 +22,8 @@ FILES = (
 )
 
 
-@pytest.mark.timeout(600)  # for whole files of tests, each of which has its own limit
-def test_the_stories_hold_in_a_patched_process() -> None:
+@pytest.mark.timeout(600)  # for whole test files, each of which has its own limit
+def test_the_transport_tests_pass_in_a_patched_process() -> None:
     patched = [sys.executable, "-m", "gevent.monkey", "--module", "pytest"]
     done = subprocess.run(
         [*patched, "-q", "-p", "no:cacheprovider", "-m", "not slow", *FILES],

@@ -1,4 +1,4 @@
-"""Messages between nodes, over real gRPC: two or more transports in this process, or one in a child."""
+"""Messages between nodes over real connections: several transports in this process, or one in a child process."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from pathlib import Path
 import pytest
 from transport_harness import Peer, batch, wait_until
 
+from geraft import config as settings
 from geraft.config import Config
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
-from geraft.core.membership import Member, Refusal, initial_configuration
+from geraft.core.membership import Member, PeerRefusal, initial_configuration
 from geraft.core.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -32,15 +33,15 @@ from geraft.errors import AddressInUse, ConfigError
 from geraft.testing.cluster import free_addresses
 from geraft.transport import port
 from geraft.transport.grpc_mode import sleep
-from geraft.transport.grpc_streams import GrpcStreams
-from geraft.transport.peer_streams_frames import FramedStreams
+from geraft.transport.peer_streams import GrpcPeerConnection
+from geraft.transport.peer_streams_frames import FramedPeerConnection
 
 HERE = Path(__file__).parent
 
 
 @pytest.fixture(autouse=True, params=[False, True], ids=["grpc", "frames"])
 def frames(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
-    """Whether members speak in frames; each story holds either way."""
+    """Whether members use frames; every test must pass either way."""
     monkeypatch.setattr(port, "OWN", request.param)
     return bool(request.param)
 
@@ -57,10 +58,10 @@ def connect(peer: Peer, other: str) -> None:
     wait_until(lambda: peer.transport.send(other, peer.heartbeat(1)) or peer.has_event("connected", other))
 
 
-# Every kind of message gets there as it was sent
+# Every kind of message arrives unchanged
 
 
-def test_an_append_arrives_with_its_entries_and_its_reply_comes_back(pair: tuple[Peer, Peer]) -> None:
+def test_an_append_arrives_with_its_entries_and_is_answered(pair: tuple[Peer, Peer]) -> None:
     n1, n2 = pair
     member = Member("n3", "127.0.0.1:1")
     configuration = EntryBatch(
@@ -80,7 +81,7 @@ def test_an_append_arrives_with_its_entries_and_its_reply_comes_back(pair: tuple
     assert n1.transport.connected_peers() == {"n2"}
 
 
-def test_a_rejection_carries_what_may_match(pair: tuple[Peer, Peer]) -> None:
+def test_a_rejected_append_carries_a_hint(pair: tuple[Peer, Peer]) -> None:
     n1, n2 = pair
     connect(n1, "n2")
     n1.transport.send("n2", n1.append(batch()))
@@ -93,7 +94,7 @@ def test_a_rejection_carries_what_may_match(pair: tuple[Peer, Peer]) -> None:
 
 
 def test_heartbeats_and_their_replies_do_not_wait_behind_appends(pair: tuple[Peer, Peer]) -> None:
-    """They have a stream of their own."""
+    """They use a stream of their own."""
     n1, n2 = pair
     connect(n1, "n2")
     arrived: list[PeerMessage] = []
@@ -104,7 +105,7 @@ def test_heartbeats_and_their_replies_do_not_wait_behind_appends(pair: tuple[Pee
         if isinstance(message, AppendEntries):
             end = time.monotonic() + 20
             while not heard.is_set() and time.monotonic() < end:
-                sleep(0.01)  # of this stream's reader alone, thread or greenlet
+                sleep(0.01)  # blocks only the reader of this stream, a thread or a greenlet
             outcomes.append(heard.is_set())
 
     n2.on_delivered = hold_appends
@@ -118,7 +119,7 @@ def test_heartbeats_and_their_replies_do_not_wait_behind_appends(pair: tuple[Pee
     wait_until(lambda: outcomes == [True])
 
 
-def test_a_vote_is_asked_and_given(pair: tuple[Peer, Peer]) -> None:
+def test_a_vote_is_requested_and_granted(pair: tuple[Peer, Peer]) -> None:
     n1, n2 = pair
     request = RequestVote(
         sender="n1", sender_store="store-n1", term=7, last_entry=EntryId(6, 40), pre_vote=True, forced=True
@@ -149,7 +150,7 @@ def test_many_appends_stay_in_order(pair: tuple[Peer, Peer]) -> None:
     assert [message.batches[0].first_index for message in n2.got(AppendEntries)] == list(range(2, 502))
 
 
-def test_the_largest_command_gets_through(pair: tuple[Peer, Peer]) -> None:
+def test_the_largest_command_arrives(pair: tuple[Peer, Peer]) -> None:
     n1, n2 = pair
     connect(n1, "n2")
     large = n1.append(batch(size=Config().largest_command_bytes))
@@ -171,16 +172,16 @@ def test_a_batch_is_encoded_once_for_every_peer(pair: tuple[Peer, Peer]) -> None
     assert message.batches[0].encoded is encoded
 
 
-# Who is not heard
+# Rejected peers
 
 
 @pytest.mark.parametrize(
     ("refusal", "sentence"),
     [
-        (Refusal.STORE_REPLACED, "from another store than the one this cluster knows"),
+        (PeerRefusal.STORE_REPLACED, "from another store than the one this cluster knows"),
     ],
 )
-def test_a_peer_that_is_not_admitted_hears_why(pair: tuple[Peer, Peer], refusal: Refusal, sentence: str) -> None:
+def test_a_rejected_peer_learns_the_reason(pair: tuple[Peer, Peer], refusal: PeerRefusal, sentence: str) -> None:
     n1, n2 = pair
     n2.refusals["n1"] = refusal
     vote = RequestVote(sender="n1", sender_store="store-n1", term=7, last_entry=EntryId(6, 40))
@@ -193,24 +194,24 @@ def test_a_peer_that_is_not_admitted_hears_why(pair: tuple[Peer, Peer], refusal:
     assert not n1.has_event("connected")
 
 
-def test_a_peer_refused_later_loses_its_stream(pair: tuple[Peer, Peer]) -> None:
+def test_a_peer_that_is_rejected_later_loses_its_stream(pair: tuple[Peer, Peer]) -> None:
     n1, n2 = pair
     connect(n1, "n2")
-    n2.refusals["n1"] = Refusal.STORE_REPLACED
+    n2.refusals["n1"] = PeerRefusal.STORE_REPLACED
     n1.transport.send("n2", n1.append(batch()))
     wait_until(lambda: n1.has_event("refused", "n2") and n1.has_event("disconnected", "n2"))
     assert n2.got(AppendEntries) == []
 
 
-def test_a_reply_from_a_store_that_we_refuse_is_dropped(pair: tuple[Peer, Peer]) -> None:
+def test_a_reply_from_a_rejected_store_is_dropped(pair: tuple[Peer, Peer]) -> None:
     n1, n2 = pair
-    n1.refusals["n2"] = Refusal.STORE_REPLACED
+    n1.refusals["n2"] = PeerRefusal.STORE_REPLACED
     n1.transport.send("n2", n1.append(batch()))
     wait_until(lambda: n1.has_event("refused", "n2"))
     assert n2.got(AppendEntries) and not n1.delivered
 
 
-def test_another_cluster_at_the_address_is_refused() -> None:
+def test_another_cluster_at_the_address_is_rejected() -> None:
     with Peer("n1") as n1, Peer("n2", cluster_id="other") as n2:
         n1.transport.set_peers({"n2": n2.address})
         wait_until(lambda: n1.transport.send("n2", n1.heartbeat(1)) or n1.has_event("refused", "n2"))
@@ -218,7 +219,7 @@ def test_another_cluster_at_the_address_is_refused() -> None:
         assert n2.delivered == []
 
 
-def test_another_node_at_the_address_is_refused() -> None:
+def test_another_node_at_the_address_is_rejected() -> None:
     with Peer("n1") as n1, Peer("n3") as n3:
         n1.transport.set_peers({"n2": n3.address})
         wait_until(lambda: n1.transport.send("n2", n1.heartbeat(1)) or n1.has_event("refused", "n2"))
@@ -226,11 +227,11 @@ def test_another_node_at_the_address_is_refused() -> None:
         assert n3.delivered == []
 
 
-# Peers that go and come back
+# Peers that disconnect and return
 
 
 @pytest.mark.slow
-def test_a_peer_that_restarts_is_reconnected_within_half_a_second(pair: tuple[Peer, Peer]) -> None:
+def test_a_restarted_peer_is_reconnected_within_half_a_second(pair: tuple[Peer, Peer]) -> None:
     n1, n2 = pair
     connect(n1, "n2")
     address = n2.address
@@ -239,7 +240,7 @@ def test_a_peer_that_restarts_is_reconnected_within_half_a_second(pair: tuple[Pe
     def seconds_until_reconnected(down_seconds: float) -> float:
         wait_until(lambda: n1.has_event("disconnected", "n2"))
         end = time.monotonic() + down_seconds
-        while time.monotonic() < end:  # a leader goes on sending
+        while time.monotonic() < end:  # a leader sends continuously
             n1.transport.send("n2", n1.heartbeat(2))
             n1.transport.send("n2", n1.append(batch()))
             time.sleep(0.05)
@@ -249,11 +250,11 @@ def test_a_peer_that_restarts_is_reconnected_within_half_a_second(pair: tuple[Pe
             wait_until(lambda: n1.transport.send("n2", n1.heartbeat(3)) or n1.has_event("connected", "n2"))
             return time.monotonic() - back
 
-    # 0.1 to 0.4 s on an idle machine. A busy one has further attempts; pauses that grow would be longer in them.
+    # 0.1 to 0.4 s on an idle machine. A busy one needs further attempts, and growing pauses would delay those.
     assert any(seconds_until_reconnected(down_seconds) < 1.5 for down_seconds in (2.0, 4.0, 6.0))
 
 
-def test_a_peer_whose_address_changes_is_found_at_the_new_one(pair: tuple[Peer, Peer]) -> None:
+def test_a_peer_is_reached_at_its_changed_address(pair: tuple[Peer, Peer]) -> None:
     n1, _ = pair
     connect(n1, "n2")
     with Peer("n2") as moved:
@@ -264,10 +265,10 @@ def test_a_peer_whose_address_changes_is_found_at_the_new_one(pair: tuple[Peer, 
         wait_until(lambda: n1.transport.send("n2", n1.append(batch())) or moved.got(AppendEntries))
         n1.transport.set_peers({})
         assert n1.transport.connected_peers() == set()
-        n1.transport.send("n2", n1.append(batch()))  # to nobody: dropped
+        n1.transport.send("n2", n1.append(batch()))  # dropped, as the address is not used any more
 
 
-def test_a_peer_that_is_down_from_the_start_costs_nothing_but_its_messages() -> None:
+def test_an_unreachable_peer_costs_only_its_messages() -> None:
     def seconds_to_stop() -> float:
         with Peer("n1") as n1:
             n1.transport.set_peers({"n2": free_addresses(1)[0]})
@@ -301,7 +302,7 @@ def child_peer(frames: bool) -> Iterator[tuple[subprocess.Popen[str], str]]:
 
 
 @pytest.mark.slow
-def test_a_stopped_process_is_noticed_and_found_again_when_it_goes_on(frames: bool) -> None:
+def test_a_stopped_process_is_noticed_and_reconnected_when_it_continues(frames: bool) -> None:
     with child_peer(frames) as (child, address), Peer("n1") as n1:
         n1.transport.set_peers({"n2": address})
 
@@ -320,11 +321,11 @@ def test_a_stopped_process_is_noticed_and_found_again_when_it_goes_on(frames: bo
             print(f"noticed after {noticed:.2f} s, reconnected after {time.monotonic() - back:.2f} s")
             return noticed
 
-        assert any(seconds_to_notice() < 3.0 for _ in range(3))  # 2 s at most on an idle machine
+        assert any(seconds_to_notice() < 3.0 for _ in range(3))  # at most 2 s on an idle machine
 
 
 @pytest.mark.slow
-def test_a_process_that_is_killed_is_noticed_at_once(frames: bool) -> None:
+def test_a_killed_process_is_noticed_at_once(frames: bool) -> None:
     def seconds_to_notice() -> float:
         with child_peer(frames) as (child, address), Peer("n1") as n1:
             n1.transport.set_peers({"n2": address})
@@ -341,14 +342,14 @@ def test_a_process_that_is_killed_is_noticed_at_once(frames: bool) -> None:
 def test_an_idle_connection_stays_up(pair: tuple[Peer, Peer]) -> None:
     n1, _ = pair
     connect(n1, "n2")
-    time.sleep(6.0)  # a server that counts our pings as misbehaviour would end it by now
+    time.sleep(6.0)  # a server that treats keepalive pings as abuse would have closed it by now
     assert not n1.has_event("disconnected")
 
 
-# The listening end
+# Listening
 
 
-def test_a_taken_port_is_refused_by_name() -> None:
+def test_an_address_in_use_is_named_in_the_error() -> None:
     with Peer("n1") as n1:
         other = Peer("n2", n1.address, start=False)
         with pytest.raises(AddressInUse, match=n1.address):
@@ -356,7 +357,7 @@ def test_a_taken_port_is_refused_by_name() -> None:
         other.stop()
 
 
-def test_a_port_that_something_else_listens_on_is_refused() -> None:
+def test_a_port_in_use_by_another_program_is_rejected() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -379,14 +380,14 @@ def test_a_port_that_something_else_listens_on_is_refused() -> None:
         "192.0.2.1:7001",
     ],
 )
-def test_an_address_that_is_none_is_a_config_error(listen: str) -> None:
+def test_an_invalid_address_is_a_config_error(listen: str) -> None:
     peer = Peer("n1", listen, start=False)
     with pytest.raises(ConfigError):
         peer.transport.start()
     peer.stop()
 
 
-def test_stopping_ends_in_time_with_streams_open_and_the_port_is_free_again() -> None:
+def test_stopping_with_open_streams_ends_in_time_and_frees_the_port() -> None:
     def most_seconds_to_stop() -> float:
         took = []
         with Peer("n1") as n1, Peer("n2") as n2:
@@ -405,7 +406,8 @@ def test_stopping_ends_in_time_with_streams_open_and_the_port_is_free_again() ->
     assert any(most_seconds_to_stop() < 3.0 for _ in range(3))  # a busy machine may be late once
 
 
-def test_a_message_larger_than_the_limit_breaks_only_its_stream() -> None:
+def test_a_message_beyond_the_limit_ends_only_its_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(settings, "EARLIER_MESSAGE_BYTES", 0)
     config = Config(command_bytes_max=1024, message_bytes_max=3 * 1024 * 1024)
     with Peer("n1", config=config) as n1, Peer("n2", config=config) as n2:
         n1.transport.set_peers({"n2": n2.address})
@@ -414,9 +416,9 @@ def test_a_message_larger_than_the_limit_breaks_only_its_stream() -> None:
         streams = n1.transport._links["n2"]._connection
 
         def heartbeats() -> object:
-            if isinstance(streams, FramedStreams):
-                return streams._rest._outbox
-            assert isinstance(streams, GrpcStreams)
+            if isinstance(streams, FramedPeerConnection):
+                return streams._others._outbox
+            assert isinstance(streams, GrpcPeerConnection)
             return streams._heartbeats._rpc
 
         before = heartbeats()

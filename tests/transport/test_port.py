@@ -1,4 +1,4 @@
-"""One port for everything: members with frames, gRPC, and HTTP/1; and what strangers may do there."""
+"""A node's single port: frames, gRPC and HTTP/1, and what unidentified clients may do there."""
 
 from __future__ import annotations
 
@@ -32,19 +32,23 @@ from geraft.pb.geraft_pb2_grpc import RaftStub
 from geraft.testing.cluster import free_addresses
 from geraft.threads.hub import acquire_hub, release_hub
 from geraft.threads.native import monotonic
-from geraft.transport import dialer as channels
-from geraft.transport import grpc_server as listening
-from geraft.transport import peer_inbound as accepted
-from geraft.transport import peer_streams_frames as framed_streams
-from geraft.transport import port, site
-from geraft.transport.call_client_frames import FramedCalls
+from geraft.transport import (
+    dialer,
+    grpc_server,
+    http_server,
+    listening_sockets,
+    peer_inbound,
+    peer_streams_frames,
+    port,
+)
+from geraft.transport.call_client_frames import FramedCallStream
 from geraft.transport.dialer import Dialer
 from geraft.transport.frames import HEAD, PREFACE, frame
 from geraft.transport.grpc_mode import mode_for, sleep
+from geraft.transport.http_server import HttpServer, _HttpConnection
 from geraft.transport.server import RaftServer
-from geraft.transport.site import Site, _Connection
 from geraft.transport.transport import Transport
-from geraft.transport.unix_socket import connect_beside
+from geraft.transport.unix_socket import connect_unix
 
 MESSAGES = Messages(CLUSTER)
 BAD = {
@@ -66,8 +70,8 @@ def node() -> Iterator[Peer]:
             yield peer
 
 
-def test_a_server_that_was_stopped_before_it_had_started_leaves_its_port_free() -> None:
-    """As by Ctrl-C, which ends the wait for the start and not the start itself. The next one needs the port."""
+def test_a_server_stopped_during_its_start_frees_its_port() -> None:
+    """Ctrl-C ends the wait for the start, not the start itself. The next server needs the port."""
     hub, (address,) = acquire_hub(), free_addresses(1)
     try:
         server = RaftServer(list, mode_for(hub), address, CONFIG, 10, hub=hub)
@@ -79,7 +83,7 @@ def test_a_server_that_was_stopped_before_it_had_started_leaves_its_port_free() 
 
 
 class Stranger:
-    """Somebody with a socket."""
+    """A client with a plain socket."""
 
     def __init__(self, peer: Peer) -> None:
         self.socket = socket.create_connection(split_address(peer.address), 20)
@@ -136,7 +140,7 @@ def stranger(node: Peer) -> Iterator[Stranger]:
     node.delivered.clear()
     with Stranger(node) as stranger:
         yield stranger
-    # The node lives, heard nothing of what was wrong, and still hears what is right, by every way.
+    # Afterwards the node has received nothing invalid, and still accepts valid messages over every protocol.
     assert node.delivered == []
     with Stranger(node) as member:
         member.hello()
@@ -151,7 +155,7 @@ def stranger(node: Peer) -> Iterator[Stranger]:
 
 
 @pytest.mark.parametrize("case", BAD, ids=" with ".join)
-def test_a_message_that_no_member_could_send_ends_its_connection(stranger: Stranger, case: tuple[str, str]) -> None:
+def test_an_invalid_message_ends_its_connection(stranger: Stranger, case: tuple[str, str]) -> None:
     stranger.hello()
     stranger.is_taken()
     stranger.send(BAD[case])
@@ -161,11 +165,11 @@ def test_a_message_that_no_member_could_send_ends_its_connection(stranger: Stran
 @pytest.mark.parametrize(
     "kind", [0, 99, pb.ITEM_KIND_APPEND_ENTRY_REP, pb.ITEM_KIND_NOT_HEARD, pb.ITEM_KIND_HELLO_REQ, pb.ITEM_KIND_FAILURE]
 )
-def test_what_is_no_request_ends_its_connection(stranger: Stranger, kind: int) -> None:
+def test_a_frame_that_is_not_a_request_ends_its_connection(stranger: Stranger, kind: int) -> None:
     stranger.hello()
     stranger.is_taken()
     stranger.send(frame(kind, MESSAGES.append()))
-    assert f"kind {int(kind)} is no request" in stranger.refused()
+    assert f"kind {int(kind)} is not a request" in stranger.refused()
 
 
 @pytest.mark.parametrize(
@@ -176,7 +180,7 @@ def test_what_is_no_request_ends_its_connection(stranger: Stranger, kind: int) -
         ({"sender": ""}, ""),
     ],
 )
-def test_a_hello_for_someone_else_is_refused(stranger: Stranger, changes: dict[str, str], sentence: str) -> None:
+def test_a_hello_for_another_node_is_rejected(stranger: Stranger, changes: dict[str, str], sentence: str) -> None:
     stranger.hello(**changes)
     assert stranger.read(len(PREFACE)) == PREFACE
     assert sentence in stranger.refused()
@@ -192,40 +196,40 @@ HELLOS = {
 
 
 @pytest.mark.parametrize("case", HELLOS)
-def test_what_is_no_hello_is_refused(stranger: Stranger, case: str) -> None:
+def test_a_connection_without_a_hello_is_rejected(stranger: Stranger, case: str) -> None:
     stranger.send(PREFACE + HELLOS[case])
     assert stranger.read(len(PREFACE)) == PREFACE
     assert stranger.refused()
 
 
-def test_rule_16_a_connection_carries_the_messages_of_one_sender(node: Peer) -> None:
+def test_rule_16_a_connection_carries_messages_of_one_sender(node: Peer) -> None:
     with Stranger(node) as stranger:
         stranger.hello()
         stranger.is_taken()
         stranger.send(frame(pb.ITEM_KIND_HEARTBEAT_REQ, MESSAGES.heartbeat()))
         assert stranger.answer()[0] == pb.ITEM_KIND_HEARTBEAT_REP
         stranger.send(frame(pb.ITEM_KIND_HEARTBEAT_REQ, MESSAGES.heartbeat(header=MESSAGES.header(sender="n3"))))
-        assert "the messages of one sender" in stranger.refused()
+        assert "messages of only one sender" in stranger.refused()
 
 
 @pytest.mark.parametrize("after", [b"", PREFACE[:3], PREFACE, PREFACE + frame(12, bytes(90))[:40]])
-def test_who_breaks_off_in_the_middle_is_forgotten(stranger: Stranger, after: bytes) -> None:
+def test_a_connection_that_breaks_off_leaves_nothing_behind(stranger: Stranger, after: bytes) -> None:
     stranger.send(after)
     stranger.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
 @pytest.mark.parametrize("said", [b"\xab" + bytes(100), b"\x16\x03\x01" + bytes(100), b"nonsense\r\n\r\n"])
-def test_garbage_is_ended(stranger: Stranger, said: bytes) -> None:
+def test_connections_with_garbage_are_closed(stranger: Stranger, said: bytes) -> None:
     stranger.send(said)
     while not stranger.ended():
-        pass  # gRPC says its part before it hangs up
+        pass  # gRPC sends its own first frames before it closes
 
 
-# Silence
+# Idle connections
 
 
 @pytest.mark.slow
-def test_silence_ends_and_a_crowd_of_silent_ones_keeps_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unidentified_connections_expire_and_block_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(port, "OWN", True)
     monkeypatch.setattr(port, "UNKNOWN_MAX", 5)
     monkeypatch.setattr(port, "FIRST_SECONDS", 2.0)
@@ -237,11 +241,11 @@ def test_silence_ends_and_a_crowd_of_silent_ones_keeps_nobody_out(monkeypatch: p
         with Stranger(node) as member:
             member.hello()
             member.is_taken()
-            assert sum(each.ended() for each in silent[:7]) == 7  # they gave way at once
+            assert sum(each.ended() for each in silent[:7]) == 7  # they were closed at once
             assert time.monotonic() - began < 2.0 or pytest.skip("the machine is too busy to tell")
             assert half.ended() and all(each.ended() for each in silent[7:])
             member.send(frame(pb.ITEM_KIND_KEEPALIVE_REQ, b""))
-            assert member.answer() == (pb.ITEM_KIND_KEEPALIVE_REP, b"")  # who is known may be silent
+            assert member.answer() == (pb.ITEM_KIND_KEEPALIVE_REP, b"")  # an identified connection may be idle
         for each in (*silent, half):
             each.socket.close()
 
@@ -255,7 +259,7 @@ def ask_for_cluster(stranger: Stranger, group: str = "") -> tuple[int, bytes]:
     return stranger.answer()
 
 
-def test_who_leads_is_told_over_a_connection_for_that_alone(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_separate_connection_can_ask_who_leads(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(port, "FIRST_SECONDS", 0.5)
     with Stranger(node) as caller:
         kind, encoded = ask_for_cluster(caller)
@@ -269,7 +273,7 @@ def test_who_leads_is_told_over_a_connection_for_that_alone(node: Peer, monkeypa
 # HTTP
 
 
-def test_health_and_readiness_are_told_over_http(node: Peer) -> None:
+def test_health_and_readiness_over_http(node: Peer) -> None:
     def ask(path: str, method: str = "GET") -> tuple[int, bytes]:
         connection = http.client.HTTPConnection(*split_address(node.address), timeout=20)
         connection.request(method, path)
@@ -290,7 +294,7 @@ def visited(node: Peer, method: str = "GET", path: str = "/page", body: bytes = 
     return connection.getresponse()
 
 
-def test_a_page_may_block_on_a_thread_of_its_own_while_the_hub_goes_on(node: Peer) -> None:
+def test_a_blocking_page_does_not_block_the_hub(node: Peer) -> None:
     asked: dict[str, Any] = {}
     go_on = threading.Event()
 
@@ -313,7 +317,7 @@ def test_a_page_may_block_on_a_thread_of_its_own_while_the_hub_goes_on(node: Pee
         assert (asked["geraft.role"], asked["geraft.caller"]) == ("admin", "somebody on this machine")
 
 
-def test_who_comes_without_tls_from_another_machine_may_only_look() -> None:
+def test_unauthenticated_users_on_other_machines_may_only_read() -> None:
     class Connected:
         def __init__(self, here: str) -> None:
             self.here = here
@@ -322,14 +326,14 @@ def test_who_comes_without_tls_from_another_machine_may_only_look() -> None:
             return self.here, 7001
 
     def role_at(here: str) -> str:
-        made: Any = Site(None)  # type: ignore[arg-type]  # nobody asks for health
-        return _Connection(made, Connected(here), lambda: None, None)._who("")[0]
+        made: Any = HttpServer(None)  # type: ignore[arg-type]  # nobody asks for health
+        return _HttpConnection(made, Connected(here), lambda: None, None)._describe_caller(None)[0]
 
     assert [role_at(here) for here in ("127.0.0.1", "::1", "::ffff:127.0.0.2")] == ["admin"] * 3
     assert [role_at(here) for here in ("10.0.0.5", "fe80::1", "::ffff:10.0.0.5")] == ["read"] * 3
 
 
-def test_a_page_that_fails_harms_nobody(node: Peer, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_failing_page_affects_no_other_request(node: Peer, capfd: pytest.CaptureFixture[str]) -> None:
     def fails_at_once(environ: dict[str, Any], start_response: Any) -> list[bytes]:
         raise RuntimeError("at once")
 
@@ -341,22 +345,22 @@ def test_a_page_that_fails_harms_nobody(node: Peer, capfd: pytest.CaptureFixture
     node.page = fails_at_once
     assert visited(node).status == 500
     node.page = fails_later
-    with pytest.raises((http.client.IncompleteRead, ConnectionError)):  # what was cut off does not look whole
+    with pytest.raises((http.client.IncompleteRead, ConnectionError)):  # an interrupted response must not look complete
         visited(node).read()
     assert visited(node, path="/health").status in (200, 503)
-    assert "Traceback" not in capfd.readouterr().err  # it is logged, and nothing else has failed
+    assert "Traceback" not in capfd.readouterr().err  # the failure is logged, and nothing else has failed
 
 
-def test_a_request_to_a_page_arrives_in_time_or_not_at_all(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(site, "BODY_SECONDS", 0.2)
-    monkeypatch.setattr(site, "BODY_BYTES_MAX", 10)
+def test_a_request_to_a_page_must_arrive_in_time(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_server, "BODY_SECONDS", 0.2)
+    monkeypatch.setattr(http_server, "BODY_BYTES_MAX", 10)
     with Stranger(node) as stranger:
         stranger.send(b"POST /page HTTP/1.1\r\nHost: n1\r\nContent-Length: 5\r\n\r\nhal")
         assert b" 408 " in stranger.read(20)
     assert visited(node, "POST", body=b"x" * 11).status == 413
 
 
-def test_a_page_ends_when_its_visitor_leaves(node: Peer) -> None:
+def test_a_page_ends_when_its_client_disconnects(node: Peer) -> None:
     ended = threading.Event()
 
     def page(environ: dict[str, Any], start_response: Any) -> Iterator[bytes]:
@@ -374,7 +378,7 @@ def test_a_page_ends_when_its_visitor_leaves(node: Peer) -> None:
     assert ended.wait(20)
 
 
-def test_a_request_without_end_is_ended(node: Peer) -> None:
+def test_an_endless_request_is_ended(node: Peer) -> None:
     with Stranger(node) as stranger:
         stranger.send(b"GET /health HTTP/1.1\r\n")
         line = b"X: " + b"x" * 5000 + b"\r\n"
@@ -383,15 +387,15 @@ def test_a_request_without_end_is_ended(node: Peer) -> None:
                 stranger.send(line)
 
 
-# gRPC behind
+# The gRPC server behind the port
 
 
-def test_grpc_starts_once_with_the_first_who_speak_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Members and clients of geraft's speak in frames, so most nodes do without all of its threads."""
+def test_grpc_starts_once_with_the_first_grpc_callers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Members and geraft's clients use frames, so most nodes need no gRPC threads."""
     monkeypatch.setattr(port, "OWN", True)
     started: list[object] = []
-    grpc_server = listening._grpc_server
-    monkeypatch.setattr(listening, "_grpc_server", lambda *args: started.append(1) or grpc_server(*args))
+    make_server = grpc_server._grpc_server
+    monkeypatch.setattr(grpc_server, "_grpc_server", lambda *args: started.append(1) or make_server(*args))
     with Peer("n1") as node:
         with Stranger(node) as member:
             member.hello()
@@ -404,20 +408,20 @@ def test_grpc_starts_once_with_the_first_who_speak_it(monkeypatch: pytest.Monkey
         assert started == [1]
 
 
-def test_a_node_that_stops_while_grpc_starts_leaves_nothing_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stopping_a_node_while_grpc_starts_leaves_no_server(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(port, "OWN", True)
     starting, go_on, ended = threading.Event(), threading.Event(), threading.Event()
-    grpc_server = listening._grpc_server
+    make_server = grpc_server._grpc_server
 
     def slowly(*args: Any) -> grpc.Server:
         starting.set()
         go_on.wait(20)
-        server = grpc_server(*args)
+        server = make_server(*args)
         stop = server.stop
         monkeypatch.setattr(server, "stop", lambda grace: (ended.set(), stop(grace))[1])
         return server
 
-    monkeypatch.setattr(listening, "_grpc_server", slowly)
+    monkeypatch.setattr(grpc_server, "_grpc_server", slowly)
     with Peer("n1") as node, Stranger(node) as caller:
         caller.send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
         assert starting.wait(20)
@@ -427,36 +431,62 @@ def test_a_node_that_stops_while_grpc_starts_leaves_nothing_of_it(monkeypatch: p
         assert caller.ended()
 
 
-def test_a_caller_is_let_go_if_grpc_cannot_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_connection_is_closed_if_grpc_cannot_start(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(port, "OWN", True)
     with Peer("n1") as node:
-        kept = set(forks._kept)
+        kept = set(forks._private_descriptors)
         with monkeypatch.context() as busy, Stranger(node) as caller:
-            busy.setattr(listening, "DESCRIPTORS_LEAST", 1_000_000)  # gRPC would end the process
+            busy.setattr(grpc_server, "DESCRIPTORS_LEAST", 1_000_000)  # otherwise gRPC would abort the process
             caller.send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
             assert caller.ended()
-        wait_until(lambda: forks._kept == kept)  # what is opened under its number may be for children
+        wait_until(
+            lambda: forks._private_descriptors == kept
+        )  # children may inherit a file opened under the same number
         monkeypatch.setattr(tempfile, "mkdtemp", lambda **_: (_ for _ in ()).throw(OSError("no room")))
         with Stranger(node) as caller:
             caller.send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
             assert caller.ended()
         monkeypatch.undo()
         monkeypatch.setattr(port, "OWN", True)
-        with grpc.insecure_channel(node.address) as channel:  # the next one tries again
+        with grpc.insecure_channel(node.address) as channel:  # the next connection tries again
             assert RaftStub(channel).RequestClusterInfo(pb.ClusterInfoReq()).cluster_id == CLUSTER
 
 
-def test_nobody_else_can_reach_the_server_behind_and_nothing_of_it_stays(node: Peer) -> None:
-    server: Any = node.transport._server
-    name = server._behind.way().name
-    assert name in Path("/proc/net/unix").read_text()
-    with socket.socket(socket.AF_UNIX) as neighbour, pytest.raises(OSError):
-        neighbour.connect(name)
-    assert not list(Path(tempfile.gettempdir()).glob("geraft-*/grpc"))
+@pytest.mark.linux
+def test_the_grpc_server_behind_the_port_is_private_and_leaves_no_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with Peer("n1") as node:
+        server: Any = node.transport._server
+        name = server._behind.server_socket().name
+        assert name in Path("/proc/net/unix").read_text()
+        with socket.socket(socket.AF_UNIX) as neighbour, pytest.raises(OSError):
+            neighbour.connect(name)
+        assert not list(tmp_path.iterdir())
 
 
-def test_large_answers_wait_for_a_slow_reader_and_others_go_on(node: Peer) -> None:
-    with grpc.insecure_channel(node.address, channels.channel_options(16 * 1024 * 1024)) as channel:
+@pytest.mark.linux
+def test_a_caller_may_use_one_local_address_for_two_nodes() -> None:
+    """The system may choose it, as such connections differ in the remote address."""
+    preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + b"\x04" + bytes(5)
+    with Peer("n1") as n1:
+        _, number = split_address(n1.address)
+        with Peer("n2", f"127.0.0.2:{number}"), ExitStack() as callers:
+            ours = 0
+            for host in ("127.0.0.1", "127.0.0.2"):
+                caller = callers.enter_context(closing(socket.socket()))
+                caller.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                caller.settimeout(30)
+                caller.bind(("127.0.0.1", ours))
+                ours = caller.getsockname()[1]
+                caller.connect((host, number))
+                caller.sendall(preface)
+                assert caller.recv(9), f"{host} hung up"
+
+
+def test_a_slow_reader_delays_only_its_own_answers(node: Peer) -> None:
+    with grpc.insecure_channel(node.address, dialer.channel_options(16 * 1024 * 1024)) as channel:
         stub = RaftStub(channel)
         threads = [
             threading.Thread(target=lambda: stub.RequestApply(pb.ApplyReq(message=bytes(4_000_000), mutation=True)))
@@ -469,7 +499,7 @@ def test_large_answers_wait_for_a_slow_reader_and_others_go_on(node: Peer) -> No
         assert stub.RequestApply(pb.ApplyReq(message=b"w", mutation=True), timeout=20).message == b"echo w"
 
 
-def test_port_0_is_the_same_at_every_address_of_a_name_and_taken_ports_are_told(
+def test_port_0_picks_one_port_for_every_address_of_a_name(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(port, "OWN", True)
@@ -484,8 +514,8 @@ def test_port_0_is_the_same_at_every_address_of_a_name_and_taken_ports_are_told(
         other.stop()
 
 
-def test_all_addresses_are_those_of_both_families() -> None:
-    sockets, address, exposed = listening.bind("0.0.0.0:0")
+def test_wildcard_addresses_include_both_families() -> None:
+    sockets, address, exposed = listening_sockets.bind("0.0.0.0:0")
     try:
         assert exposed
         _, number = split_address(address)
@@ -497,8 +527,8 @@ def test_all_addresses_are_those_of_both_families() -> None:
 
 
 @pytest.mark.slow
-def test_a_member_that_does_not_read_its_replies_is_cut_off(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(accepted, "REPLIES_WAITING_MAX", 20)
+def test_a_member_that_does_not_read_replies_is_disconnected(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_inbound, "REPLIES_WAITING_MAX", 20)
     with Stranger(node) as deaf:
         deaf.hello()
         deaf.is_taken()
@@ -512,17 +542,17 @@ def test_a_member_that_does_not_read_its_replies_is_cut_off(node: Peer, monkeypa
 # Members of another release
 
 
-def test_a_member_that_takes_no_frames_is_met_over_grpc_until_it_does(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(framed_streams, "GRPC_SECONDS", 0.1)
-    monkeypatch.setattr(framed_streams, "UNSURE_SECONDS", 0.5)
-    monkeypatch.setattr(framed_streams, "VOTE_SECONDS", 20.0)  # to find out may take a busy machine so long
+def test_a_member_without_frames_is_reached_over_grpc_until_it_supports_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_streams_frames, "GRPC_SECONDS", 0.1)
+    monkeypatch.setattr(peer_streams_frames, "UNSURE_SECONDS", 0.5)
+    monkeypatch.setattr(peer_streams_frames, "VOTE_SECONDS", 20.0)  # detection may take this long on a busy machine
     monkeypatch.setattr(port, "OWN", False)
     vote = RequestVote(sender="n1", sender_store="store-n1", term=7, last_entry=EntryId(0, 0))
     with Peer("n2") as earlier, Peer("n1") as n1:
         monkeypatch.setattr(port, "OWN", True)
         address = earlier.address
         n1.transport.set_peers({"n2": address})
-        n1.transport.send("n2", vote)  # once: it must not be lost while we find out
+        n1.transport.send("n2", vote)  # sent only once, so it must not be lost during the detection
         wait_until(lambda: n1.got(RequestVoteReply))
         wait_until(lambda: n1.transport.send("n2", n1.heartbeat(1)) or n1.has_event("connected", "n2", "grpc"))
         earlier.transport.stop()
@@ -532,31 +562,31 @@ def test_a_member_that_takes_no_frames_is_met_over_grpc_until_it_does(monkeypatc
             wait_until(lambda: later.got(RequestVote))
 
 
-def test_who_was_sure_to_take_no_frames_may_take_them_once_it_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also if gRPC has reached it again before anybody wished to send."""
-    monkeypatch.setattr(framed_streams, "GRPC_SECONDS", 0.1)
-    monkeypatch.setattr(framed_streams, "UNSURE_SECONDS", 0.5)
+def test_frames_are_tried_again_after_a_member_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Even if gRPC has reconnected before there was anything to send."""
+    monkeypatch.setattr(peer_streams_frames, "GRPC_SECONDS", 0.1)
+    monkeypatch.setattr(peer_streams_frames, "UNSURE_SECONDS", 0.5)
     monkeypatch.setattr(port, "OWN", False)
     with Peer("n2") as earlier, Peer("n1") as n1:
         monkeypatch.setattr(port, "OWN", True)
         address = earlier.address
         n1.transport.set_peers({"n2": address})
         connection: Any = n1.transport._links["n2"]._connection
-        wait_until(lambda: n1.transport.send("n2", n1.heartbeat(1)) or connection._sure)
+        wait_until(lambda: n1.transport.send("n2", n1.heartbeat(1)) or connection._certainly_grpc)
         n1.events.clear()
-        monkeypatch.setattr(framed_streams, "GRPC_SECONDS", 60.0)  # for so long nothing but gRPC is tried
+        monkeypatch.setattr(peer_streams_frames, "GRPC_SECONDS", 60.0)  # only gRPC is tried for this long
         earlier.transport.stop()
         with Peer("n2", address) as later:
             wait_until(lambda: n1.transport.send("n2", n1.heartbeat(2)) or n1.has_event("connected", "n2", "grpc"))
-            monkeypatch.setattr(framed_streams, "GRPC_SECONDS", 0.1)
+            monkeypatch.setattr(peer_streams_frames, "GRPC_SECONDS", 0.1)
             wait_until(lambda: n1.transport.send("n2", n1.heartbeat(3)) or n1.has_event("connected", "n2", "frames"))
             wait_until(lambda: n1.transport.send("n2", n1.append(batch())) or later.got(AppendEntries))
 
 
-def test_who_hangs_up_on_every_hello_is_met_over_grpc_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Something between us and the member may judge what it does not know, or the member may have been down."""
-    monkeypatch.setattr(framed_streams, "GRPC_SECONDS", 0.1)
-    monkeypatch.setattr(framed_streams, "UNSURE_SECONDS", 0.5)
+def test_a_member_that_closes_on_every_hello_is_reached_over_grpc_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A proxy may close connections with an unknown protocol, or the member was down."""
+    monkeypatch.setattr(peer_streams_frames, "GRPC_SECONDS", 0.1)
+    monkeypatch.setattr(peer_streams_frames, "UNSURE_SECONDS", 0.5)
     monkeypatch.setattr(port, "OWN", True)
     with Peer("n2") as n2, Peer("n1") as n1:
         served = n2.transport._server._port  # type: ignore[union-attr]
@@ -571,21 +601,21 @@ def test_who_hangs_up_on_every_hello_is_met_over_grpc_for_a_while(monkeypatch: p
         assert n1.transport.connected_peers() == {"n2"}
 
 
-def test_other_processes_of_our_user_come_by_a_socket_in_the_directory(tmp_path: Path) -> None:
-    directory = tmp_path / ("long" * 50)  # longer than the name of a socket may be
+def test_processes_of_the_same_user_connect_over_the_unix_socket(tmp_path: Path) -> None:
+    directory = tmp_path / ("long" * 50)  # longer than the limit for the name of a socket
     directory.mkdir()
     path = str(directory / "log.sock")
     with Peer("n1") as node:
-        node.transport.listen_beside(path)
-        node.transport.listen_beside(path)  # as whoever runs the node next, after a kill
+        node.transport.listen_unix(path)
+        node.transport.listen_unix(path)  # as the next node in the directory does after a kill
         assert S_IMODE(os.stat(path).st_mode) == 0o600
         dialer = Dialer(1024 * 1024)
         dialer.beside = lambda address: path
-        with closing(FramedCalls(node.hub, dialer, "127.0.0.1:1", "n1")) as stream:
+        with closing(FramedCallStream(node.hub, dialer, "127.0.0.1:1", "n1")) as stream:
             mine = Call(CallKind.APPLY, b"m", deadline=monotonic() + 20)
             stream.submit([mine])
             assert mine.result(20.0, lambda: AssertionError("no answer")) == b"echo m"
-        with closing(connect_beside(path)) as member:  # which has to prove itself at the port
+        with closing(connect_unix(path)) as member:  # this one has to authenticate itself at the port
             member.setblocking(True)
             hello = pb.HelloReq(header=pb.Header(cluster_id="c1", sender="n2", receiver="n1"))
             member.send(PREFACE + frame(pb.ITEM_KIND_HELLO_REQ, hello.SerializeToString()))
@@ -593,7 +623,7 @@ def test_other_processes_of_our_user_come_by_a_socket_in_the_directory(tmp_path:
     assert not os.path.exists(path)
 
 
-def test_the_port_is_free_for_the_next_node_though_something_else_does_not_end_in_time(
+def test_the_port_becomes_free_even_if_another_step_of_the_stop_hangs(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     peer = Peer("n1")
@@ -608,7 +638,8 @@ def test_the_port_is_free_for_the_next_node_though_something_else_does_not_end_i
 
 
 class Halted:
-    """What is left of a member that was halted when one of its two connections had come up: a port that takes more."""
+    """A member that was stopped after one of its two connections was established: its port still accepts
+    connections."""
 
     def __init__(self) -> None:
         self._server = socket.create_server(("127.0.0.1", 0))
@@ -638,7 +669,7 @@ class Halted:
 
 
 @pytest.mark.slow
-def test_a_process_that_is_stopped_while_it_connects_is_noticed() -> None:
+def test_a_process_stopped_while_connecting_is_noticed() -> None:
     with closing(Halted()) as halted, Peer("n1") as n1:
         n1.transport.set_peers({"n2": halted.address})
         wait_until(lambda: n1.transport.send("n2", n1.heartbeat(1)) or n1.has_event("connected", "n2"))

@@ -1,4 +1,4 @@
-"""A process ends, and forks, however its transports and clients stand."""
+"""A process can exit and fork in any state of its transports and clients."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from geraft.testing.fork_server import run_script
 
-pytestmark = pytest.mark.slow  # real processes, started and ended for each story: minutes together
+pytestmark = pytest.mark.slow  # starts and ends real processes for each case, which takes minutes in total
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
@@ -80,3 +80,30 @@ def test_a_process_ends(ending: str, patch: str) -> None:
 def test_a_fork_harms_neither_side(patch: str) -> None:
     done = run(patch + OPEN + FORK)
     assert (done.returncode, done.stdout) == (0, "open\n"), done.stderr
+
+
+NO_MORE_THREADS = """
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+from geraft.config import Config
+from geraft.errors import NodeStopped
+from geraft.transport.grpc_server import LazyGrpcServer
+
+def refuse(thread):
+    raise RuntimeError("can't create new thread at interpreter shutdown")
+
+mode = SimpleNamespace(call=lambda run, timeout_seconds: run(), executor=ThreadPoolExecutor)
+server = LazyGrpcServer(lambda: [], mode, Config(), 1)
+threading.Thread.start = refuse
+try:
+    server.server_socket()
+except NodeStopped:
+    print("rejected", flush=True)
+"""
+
+
+def test_process_ends_although_its_grpc_server_got_no_thread() -> None:
+    """A connection may need gRPC just when the interpreter begins to shut down."""
+    done = run(NO_MORE_THREADS)
+    assert (done.returncode, done.stdout.strip()) == (0, "rejected"), done.stderr

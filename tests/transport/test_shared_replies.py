@@ -1,4 +1,4 @@
-"""Where a node answers on streams that many groups share: on the newest one that is left."""
+"""Replies over streams that many groups share use the newest remaining stream."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from transport_harness import Peer
 from geraft.core.entries import EntryId
 from geraft.core.messages import Heartbeat, HeartbeatReply
 from geraft.threads.hub import acquire_hub, release_hub
-from geraft.transport.inbound import Inbound
-from geraft.transport.keepalive import KeepAlive, QuiesceOffer
+from geraft.transport.keepalive import ProcessKeepalive, QuiesceOffer
+from geraft.transport.peer_inbound import PeerInbox
 
 HEARTBEAT = Heartbeat(sender="n2", sender_store="store-n2", term=1, commit_index=0, round=1)
 
 
 class Stream:
-    """What was answered on it."""
+    """Records the replies."""
 
     def __init__(self) -> None:
         self.sent: list[bytes] = []
@@ -30,7 +30,7 @@ class Stream:
 
 
 class Taken(tuple[Stream, ...]):
-    """Streams that end; while that is told, a new one takes the place of an old one, in another thread."""
+    """Streams that end. While that is processed, another thread replaces one of them."""
 
     def __new__(cls, streams: Any, meanwhile: Any) -> Taken:
         made = super().__new__(cls, streams)
@@ -48,14 +48,14 @@ class Taken(tuple[Stream, ...]):
         return False
 
 
-def test_a_stream_that_ends_takes_nothing_from_the_one_that_takes_its_place() -> None:
+def test_an_ending_stream_does_not_remove_its_successor() -> None:
     hub = acquire_hub()
     node = Peer("n1", hub=hub, start=False)
-    inbound = Inbound(node)
+    inbound = PeerInbox(node)
     try:
         old, new = Stream(), Stream()
         offer = QuiesceOffer(
-            sender="n2", term=1, last_entry=EntryId(1, 1), number=1, keepalive=KeepAlive(lambda run: None)
+            sender="n2", term=1, last_entry=EntryId(1, 1), number=1, keepalive=ProcessKeepalive(lambda run: None)
         )
         inbound.deliver(HEARTBEAT, old)
         inbound.deliver(offer, old)

@@ -1,4 +1,4 @@
-"""GetSnapshot: the bytes arrive whole, in pieces, from where a broken stream ended, and for members alone."""
+"""GetSnapshot: data arrives complete, resumes after a broken stream, and is sent only to members."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 from transport_harness import CLUSTER, Peer, batch
 
 from geraft.core.entries import EntryId
-from geraft.core.membership import Member, Refusal, initial_configuration
+from geraft.core.membership import Member, PeerRefusal, initial_configuration
 from geraft.core.messages import AppendEntries, OfferSnapshot, PeerMessage
 from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageCorrupt
@@ -43,18 +43,18 @@ def record_of(content: bytes) -> Snapshot:
         configuration_index=4,
         size_bytes=size_bytes,
         checksum=checksum,
-        sessions=b"\xf8\x07\x01",  # a table with a field that we do not know
+        sessions=b"\xf8\x07\x01",  # a table with an unknown field
     )
 
 
 def held_record_of(content: bytes) -> Snapshot:
-    """With a table of sessions that is too large for one message."""
+    """With a session table that is too large for one message."""
     return replace(record_of(content), sessions=SESSIONS)
 
 
 class Holder(Peer):
-    """A peer that holds the snapshot of ENTRY. break_after: of each stream, so many bytes; damaged: what it then
-    raises."""
+    """A peer that has the snapshot ENTRY. break_after: each stream breaks after this many bytes. damaged: exception
+    raised then."""
 
     def __init__(self, node_id: str, content: bytes = CONTENT, **options: Any) -> None:
         self.content = content
@@ -66,7 +66,7 @@ class Holder(Peer):
         self.damaged: Exception | None = None
         super().__init__(node_id, **options)
 
-    def run_beside_app(self, run: Callable[[], None], *, name: str) -> None:
+    def run_blocking(self, run: Callable[[], None], *, name: str) -> None:
         start_native_thread(run, name=name)
 
     @contextlib.contextmanager
@@ -127,19 +127,19 @@ def saved(fetch: SnapshotFetch) -> tuple[Snapshot, bytes]:
     return snapshot, b"".join(kept)
 
 
-def test_a_snapshot_arrives_whole_with_its_record(holder: Holder, fetcher: Peer) -> None:
+def test_a_snapshot_arrives_complete_with_its_record(holder: Holder, fetcher: Peer) -> None:
     assert saved(fetch_from(fetcher)) == (holder.snapshot, CONTENT)
     wait_until("the snapshot to be let go", lambda: holder.open_now == 0)
 
 
-def test_an_empty_snapshot_arrives_too() -> None:
+def test_an_empty_snapshot_arrives() -> None:
     with Holder("n1", b"") as holder, Peer("n2") as fetcher:
         fetcher.transport.set_peers({"n1": holder.address})
         assert saved(fetch_from(fetcher)) == (holder.snapshot, b"")
 
 
-def test_an_offer_goes_down_the_replication_stream(holder: Holder, fetcher: Peer) -> None:
-    """Behind the appends before it, which a heartbeat overtakes."""
+def test_a_snapshot_offer_uses_the_stream_of_appends(holder: Holder, fetcher: Peer) -> None:
+    """It follows earlier appends, while a heartbeat overtakes them."""
     offer = OfferSnapshot(sender="n2", sender_store="store-n2", term=3, last_entry=ENTRY)
     wait_until("a stream", lambda: fetcher.transport.send("n1", fetcher.heartbeat(1)) or fetcher.has_event("connected"))
     arrived: list[PeerMessage] = []
@@ -149,7 +149,7 @@ def test_an_offer_goes_down_the_replication_stream(holder: Holder, fetcher: Peer
         arrived.append(message)
         deadline = time.monotonic() + 20
         while isinstance(message, AppendEntries) and not let_go.is_set() and time.monotonic() < deadline:
-            gevent.sleep(0.01)  # and not let_go.wait: frames are read on the hub, which must go on
+            gevent.sleep(0.01)  # not a blocking wait: frames are read on the hub, which must continue
 
     holder.on_delivered = hold_appends
     append, heartbeat = fetcher.append(batch()), fetcher.heartbeat(2)
@@ -164,8 +164,8 @@ def test_an_offer_goes_down_the_replication_stream(holder: Holder, fetcher: Peer
 
 
 @pytest.mark.slow
-def test_neither_side_runs_ahead_of_an_app_that_is_slow(holder: Holder, fetcher: Peer) -> None:
-    """30 MB, of which the app takes nothing at first: a few MB are read on both sides together, and no more."""
+def test_a_slow_app_limits_how_far_both_sides_read_ahead(holder: Holder, fetcher: Peer) -> None:
+    """30 MB, of which the app takes nothing at first: both sides together may read only a few MB."""
     holder.content = CONTENT * 6
     holder.snapshot = held_record_of(holder.content)
     taken = 0
@@ -180,7 +180,7 @@ def test_neither_side_runs_ahead_of_an_app_that_is_slow(holder: Holder, fetcher:
     fetch = fetch_from(fetcher)
     wait_until("it to be full", lambda: fetch.full)
     before = -1
-    while before != taken:  # until it stands still
+    while before != taken:  # until it stops growing
         before = taken
         wait_until("a moment", Moment(0.3))
     assert taken < 16_000_000
@@ -195,7 +195,7 @@ class Moment:
         return not self.waiter.wait(self.seconds)
 
 
-def test_pieces_have_a_good_size_and_begin_where_they_are_wanted() -> None:
+def test_snapshot_data_is_split_from_the_requested_offset() -> None:
     chunks = [CONTENT[:1], CONTENT[1:3], CONTENT[3:2_000_000], CONTENT[2_000_000:2_000_001], CONTENT[2_000_001:]]
     for offset in (0, 1, 2, 3, 4, 1_999_999, 2_000_000, 2_000_001, len(CONTENT) - 1, len(CONTENT)):
         pieces = list(pieces_of(iter(chunks), offset))
@@ -204,7 +204,7 @@ def test_pieces_have_a_good_size_and_begin_where_they_are_wanted() -> None:
         assert all(len(piece) <= 2 * PIECE_BYTES for piece in pieces)
 
 
-def test_a_stream_begins_at_the_byte_that_is_asked_for(holder: Holder) -> None:
+def test_a_snapshot_stream_begins_at_the_requested_byte(holder: Holder) -> None:
     with grpc.insecure_channel(holder.address) as channel:
         for offset in (0, 1_000_000, 4_000_000):
             head, *rest = RaftStub(channel).GetSnapshot(request(offset=offset), timeout=20)
@@ -214,27 +214,27 @@ def test_a_stream_begins_at_the_byte_that_is_asked_for(holder: Holder) -> None:
             assert all(reply.ByteSize() < 1_100_000 for reply in (head, *rest)), "none is too large for a message"
 
 
-def test_a_snapshot_that_is_not_held_is_not_found(holder: Holder, fetcher: Peer) -> None:
-    """The original panics."""
+def test_a_missing_snapshot_is_not_found(holder: Holder, fetcher: Peer) -> None:
+    """Earlier libraries crash here."""
     with grpc.insecure_channel(holder.address) as channel, pytest.raises(grpc.RpcError) as refused:
         list(RaftStub(channel).GetSnapshot(request(last_entry=pb.EntryId(term=3, index=5)), timeout=20))
     assert refused.value.code() is grpc.StatusCode.NOT_FOUND
     holder.held = False
-    with pytest.raises(FetchFailed, match="holds no snapshot"):
+    with pytest.raises(FetchFailed, match="does not have snapshot"):
         saved(fetch_from(fetcher))
     assert len(holder.opened) == 2, "it is not asked again and again"
 
 
-def test_who_is_not_heard_gets_none(holder: Holder, fetcher: Peer) -> None:
-    holder.refusals["n2"] = Refusal.STORE_REPLACED
+def test_a_rejected_member_gets_no_snapshot(holder: Holder, fetcher: Peer) -> None:
+    holder.refusals["n2"] = PeerRefusal.STORE_REPLACED
     with pytest.raises(FetchFailed, match="n2"):
         saved(fetch_from(fetcher))
     assert holder.opened == []
 
 
-def test_only_a_peer_is_asked_and_must_be_who_it_should_be(holder: Holder, fetcher: Peer) -> None:
-    """The original pulls from whatever address a message names."""
-    with pytest.raises(FetchFailed, match="no peer of ours"):
+def test_a_snapshot_is_fetched_only_from_the_expected_peer(holder: Holder, fetcher: Peer) -> None:
+    """Earlier libraries fetch from any address that a message names."""
+    with pytest.raises(FetchFailed, match="not a peer of this node"):
         saved(fetch_from(fetcher, "n9"))
     fetcher.transport.set_peers({"n3": holder.address})
     with pytest.raises(FetchFailed, match="this is node n1, not n3"):
@@ -245,27 +245,27 @@ def test_only_a_peer_is_asked_and_must_be_who_it_should_be(holder: Holder, fetch
 @pytest.mark.parametrize(
     "changes", [{"header": None}, {"last_entry": None}, {"last_entry": pb.EntryId(term=2**63, index=1)}]
 )
-def test_a_request_that_is_none_is_refused(holder: Holder, changes: dict[str, Any]) -> None:
+def test_an_invalid_snapshot_request_is_rejected(holder: Holder, changes: dict[str, Any]) -> None:
     with grpc.insecure_channel(holder.address) as channel, pytest.raises(grpc.RpcError) as refused:
         list(RaftStub(channel).GetSnapshot(request(**changes), timeout=20))
     assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert holder.opened == []
 
 
-def test_a_snapshot_that_can_not_be_read_is_told(holder: Holder, fetcher: Peer) -> None:
+def test_an_unreadable_snapshot_is_reported(holder: Holder, fetcher: Peer) -> None:
     holder.damaged = StorageCorrupt("its checksum is wrong")
     with pytest.raises(FetchFailed, match="its checksum is wrong"):
         saved(fetch_from(fetcher))
     wait_until("the snapshot to be let go", lambda: holder.open_now == 0)
 
 
-def test_bytes_that_are_not_those_of_the_record_are_never_stored(holder: Holder, fetcher: Peer) -> None:
+def test_data_that_does_not_match_its_record_is_never_stored(holder: Holder, fetcher: Peer) -> None:
     holder.content = CONTENT[:-1] + b"?"
     with pytest.raises(StorageCorrupt, match="checksum"):
         saved(fetch_from(fetcher))
 
 
-def test_a_fetch_that_is_given_up_ends_both_sides(holder: Holder, fetcher: Peer) -> None:
+def test_a_cancelled_fetch_ends_on_both_sides(holder: Holder, fetcher: Peer) -> None:
     holder.content = CONTENT * 10
     holder.snapshot = held_record_of(holder.content)
     fetch = fetch_from(fetcher)
@@ -276,7 +276,7 @@ def test_a_fetch_that_is_given_up_ends_both_sides(holder: Holder, fetcher: Peer)
     wait_until("the snapshot to be let go", lambda: holder.open_now == 0)
 
 
-def test_another_snapshot_than_before_ends_a_fetch_that_was_broken_off() -> None:
+def test_a_resumed_fetch_rejects_another_snapshot() -> None:
     fetch = SnapshotFetch("n1", ENTRY)
     assert fetch.begin(record_of(b"one"))
     fetch.put(b"o")
@@ -285,12 +285,12 @@ def test_another_snapshot_than_before_ends_a_fetch_that_was_broken_off() -> None
     assert not SnapshotFetch("n1", EntryId(3, 999)).begin(record_of(b"one"))
 
 
-def test_a_snapshot_is_asked_for_by_rpc(holder: Holder) -> None:
+def test_a_snapshot_can_be_requested_by_rpc(holder: Holder) -> None:
     with grpc.insecure_channel(holder.address) as channel:
         assert RaftStub(channel).TakeSnapshot(pb.TakeSnapshotReq(timeout_ms=1000), timeout=20).index == 77
 
 
-def test_members_of_a_record_survive_the_wire() -> None:
+def test_the_configuration_in_a_snapshot_record_survives_the_wire() -> None:
     from geraft.replicated.encoding import BadRecord, decode_snapshot, encode_snapshot
 
     snapshot = held_record_of(b"x")

@@ -1,4 +1,4 @@
-"""Who gets in where a port has credentials, and what he may do there."""
+"""Authentication and authorization on a port with TLS."""
 
 from __future__ import annotations
 
@@ -23,20 +23,18 @@ from wire_messages import Messages
 from geraft.calls.requests import READ_KINDS
 from geraft.client import Client
 from geraft.core.messages import AppendEntries, HeartbeatReply
-from geraft.errors import AccessDenied, ConfigError
+from geraft.errors import AccessDenied, ConfigError, Unreachable
 from geraft.names import split_address
 from geraft.pb import geraft_pb2 as pb
 from geraft.security import authority
-from geraft.security.authority import Authority, write_credentials
-from geraft.security.identity import CLIENT_ROLES, Identity, Role
+from geraft.security.authority import CertificateAuthority, write_credentials
+from geraft.security.identity import CLIENT_ROLES, SecurityRole, TlsIdentity
 from geraft.security.tls import Tls
 from geraft.service import run_in_grpc
 from geraft.testing.certificates import Certificates
-from geraft.transport import peer_streams_frames as framed_streams
-from geraft.transport import port, processes
-from geraft.transport import tls_terminator as gate
-from geraft.transport.audit_log import CHARACTERS_MAX
-from geraft.transport.authorization import ROLES
+from geraft.transport import multiplexer, peer_streams_frames, port, tls_terminator
+from geraft.transport.audit_log import ACT_CHARACTERS_MAX
+from geraft.transport.authorization import RPC_ROLES
 from geraft.transport.dialer import Dialer, LazyChannel
 from geraft.transport.frames import PREFACE, frame
 from geraft.transport.health import HEALTH_SERVICE, REFLECTION_SERVICE
@@ -58,7 +56,7 @@ def credentials_of(who: str, certificates: Certificates) -> str:
 
 
 def call(channel: LazyChannel, method: str, request: bytes = b"") -> tuple[str, str]:
-    """Code and details with which any RPC ends that is sent one message."""
+    """Status code and details with which an RPC ends after a single message."""
     return run_in_grpc(_call, channel, method, request)
 
 
@@ -76,7 +74,7 @@ def _call(channel: LazyChannel, method: str, request: bytes) -> tuple[str, str]:
 # Members
 
 
-def test_members_speak_in_frames_over_tls(certificates: Certificates, node: Peer) -> None:
+def test_members_use_frames_over_tls(certificates: Certificates, node: Peer) -> None:
     with Peer("n2", tls=certificates.tls("n2")) as n2:
         n2.transport.set_peers({"n1": node.address})
         wait_until(lambda: n2.transport.send("n1", n2.heartbeat(1)) or n2.got(HeartbeatReply))
@@ -86,10 +84,10 @@ def test_members_speak_in_frames_over_tls(certificates: Certificates, node: Peer
         assert n2.has_event("connected", "n1", "frames over TLS")
 
 
-def test_members_that_take_no_frames_speak_over_grpc(
+def test_members_without_frames_use_grpc_over_tls(
     certificates: Certificates, node: Peer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(framed_streams.FramedStreams, "takes_frames", False)
+    monkeypatch.setattr(peer_streams_frames.FramedPeerConnection, "takes_frames", False)
     with Peer("n2", tls=certificates.tls("n2")) as n2:
         n2.transport.set_peers({"n1": node.address})
         wait_until(lambda: n2.transport.send("n1", n2.heartbeat(1)) or n2.got(HeartbeatReply))
@@ -97,21 +95,21 @@ def test_members_that_take_no_frames_speak_over_grpc(
 
 
 @pytest.mark.parametrize("frames", [True, False])
-def test_rule_16_nobody_speaks_for_another_member(
+def test_rule_16_a_member_cannot_send_as_another_member(
     certificates: Certificates, node: Peer, monkeypatch: pytest.MonkeyPatch, frames: bool
 ) -> None:
     if not frames:
-        monkeypatch.setattr(framed_streams.FramedStreams, "takes_frames", False)
+        monkeypatch.setattr(peer_streams_frames.FramedPeerConnection, "takes_frames", False)
     node.delivered.clear()
-    with Peer("n2", tls=certificates.tls("n3")) as forger:  # all that it sends says that n2 does
+    with Peer("n2", tls=certificates.tls("n3")) as forger:  # all its messages name n2 as sender
         forger.transport.set_peers({"n1": node.address})
         wait_until(lambda: forger.transport.send("n1", forger.heartbeat(1)) or refusals(forger))
-        assert "a message says that n2 sends it, and the certificate is that of member n3" in refusals(forger)[0]
+        assert "a message names n2 as its sender, but the certificate is that of member n3" in refusals(forger)[0]
     assert node.delivered == []
 
 
 @pytest.mark.slow
-def test_two_who_speak_as_one_member_are_told(
+def test_two_processes_with_one_member_id_are_logged(
     certificates: Certificates, node: Peer, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Peer("n2", tls=certificates.tls("n2")) as n2, Peer("n2", tls=certificates.tls("n2")) as twin:
@@ -121,12 +119,12 @@ def test_two_who_speak_as_one_member_are_told(
         def are_told() -> bool:
             for sender in (n2, twin):
                 sender.transport.send("n1", sender.heartbeat(1))
-            return "two connections speak as member n2 at the same time" in caplog.text
+            return "two connections send as member n2 at the same time" in caplog.text
 
         wait_until(are_told)
 
 
-def test_rule_16_each_call_of_its_own_is_held_to_the_certificate_too(certificates: Certificates, node: Peer) -> None:
+def test_rule_16_unary_calls_are_checked_against_the_certificate(certificates: Certificates, node: Peer) -> None:
     node.delivered.clear()
     channel = Dialer(2**20, tls=certificates.tls("n3")).channel(node.address, "n1")
     snapshot = pb.GetSnapshotReq(header=MESSAGES.header(), last_entry=pb.EntryId(term=1, index=1))
@@ -144,17 +142,17 @@ def test_rule_16_each_call_of_its_own_is_held_to_the_certificate_too(certificate
     assert node.delivered == []
 
 
-def test_rule_16_who_answers_must_be_whom_we_dialled(certificates: Certificates) -> None:
+def test_rule_16_the_answering_member_must_be_the_expected_one(certificates: Certificates) -> None:
     with Peer("n2", tls=certificates.tls("n3")) as other, Peer("n1", tls=certificates.tls("n1")) as n1:
         n1.transport.set_peers({"n2": other.address})
         wait_until(lambda: n1.transport.send("n2", n1.heartbeat(1)) or refusals(n1))
-        assert "shows the certificate of member n3, and not of member n2" in refusals(n1)[0]
+        assert "shows the certificate of member n3, not of member n2" in refusals(n1)[0]
         channel = Dialer(2**20, tls=certificates.tls("n1")).channel(other.address, "n2")
         assert call(channel, "/geraft.Raft/Status")[0] == "UNAVAILABLE"
         run_in_grpc(channel.close)
 
 
-def test_rule_16_the_streams_that_groups_share_are_held_to_the_certificate_too(certificates: Certificates) -> None:
+def test_rule_16_shared_streams_are_checked_against_the_certificate(certificates: Certificates) -> None:
     with (
         Process("a", "b", node_id="n1", tls=certificates.tls("n1")) as one,
         Process("a", "b", node_id="n2", tls=certificates.tls("n2")) as two,
@@ -180,17 +178,17 @@ def refusals(peer: Peer) -> list[str]:
 def test_every_rpc_has_a_role() -> None:
     ours = {f"/geraft.Raft/{method.name}" for method in pb.DESCRIPTOR.services_by_name["Raft"].methods}
     standard = {f"/{HEALTH_SERVICE}/Check", f"/{HEALTH_SERVICE}/Watch", f"/{REFLECTION_SERVICE}/ServerReflectionInfo"}
-    assert ours | standard == ROLES.keys()
+    assert ours | standard == RPC_ROLES.keys()
 
 
 @pytest.mark.parametrize("who", [*CLIENT_ROLES, "n2"])
 def test_each_role_may_call_what_the_table_says(certificates: Certificates, node: Peer, who: str) -> None:
-    role = CLIENT_ROLES.get(who, Role.MEMBER)
+    role = CLIENT_ROLES.get(who, SecurityRole.MEMBER)
     channel = Dialer(2**20, tls=Tls(credentials_of(who, certificates))).channel(node.address)
-    for method, needed in ROLES.items():
-        code, details = call(channel, method, b"\xff\xff")  # what is no message has no effect
-        if method == processes.METHOD:
-            assert code == "UNIMPLEMENTED"  # it is for processes that hold groups
+    for method, needed in RPC_ROLES.items():
+        code, details = call(channel, method, b"\xff\xff")  # an invalid message has no effect
+        if method == multiplexer.CARRY_METHOD:
+            assert code == "UNIMPLEMENTED"  # for processes with many groups
         elif role < needed:
             assert code == "PERMISSION_DENIED" and f"the role {needed.word}" in details, method
         else:
@@ -198,10 +196,10 @@ def test_each_role_may_call_what_the_table_says(certificates: Certificates, node
     run_in_grpc(channel.close)
 
 
-def test_what_is_not_in_the_table_is_for_admins(
+def test_rpcs_without_a_role_need_the_role_admin(
     certificates: Certificates, node: Peer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delitem(ROLES, "/geraft.Raft/Status")
+    monkeypatch.delitem(RPC_ROLES, "/geraft.Raft/Status")
     with (
         Client(node.address, tls=certificates.client("write")) as client,
         pytest.raises(AccessDenied, match="takes a certificate with the role admin"),
@@ -211,7 +209,7 @@ def test_what_is_not_in_the_table_is_for_admins(
         assert client.status(node.address).id == "n1"
 
 
-def test_it_is_logged_who_did_what_only_admins_may(
+def test_admin_actions_are_logged_with_their_user(
     certificates: Certificates, node: Peer, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "geraft.audit")
@@ -227,16 +225,16 @@ def test_it_is_logged_who_did_what_only_admins_may(
     assert node.acts[-1] == ("client admin with the role admin", "had another member lead")
 
 
-def test_nobody_is_too_long_named_for_the_log(certificates: Certificates, node: Peer, tmp_path: Path) -> None:
-    """It takes no act of more characters, and so would not tell of him."""
-    directory = certificates.write(tmp_path, Identity(certificates.cluster, Role.ADMIN, "n" * 5000))
+def test_long_names_are_cut_for_the_audit_log(certificates: Certificates, node: Peer, tmp_path: Path) -> None:
+    """The log takes only texts of limited length, so a long name would hide the action."""
+    directory = certificates.write(tmp_path, TlsIdentity(certificates.cluster, SecurityRole.ADMIN, "n" * 5000))
     with Client(node.address, tls=directory) as client:
         client.transfer_leadership()
     who, did = node.acts[-1]
-    assert did == "had another member lead" and who == f"client {'n' * 5000}"[:CHARACTERS_MAX]
+    assert did == "had another member lead" and who == f"client {'n' * 5000}"[:ACT_CHARACTERS_MAX]
 
 
-def test_who_may_only_read_does_not_write(certificates: Certificates, node: Peer) -> None:
+def test_the_role_read_does_not_allow_writes(certificates: Certificates, node: Peer) -> None:
     with Client(node.address, tls=certificates.client("read")) as client:
         assert client.read(b"r") == b"echo r"
         calls = len(node.calls)
@@ -256,7 +254,7 @@ def test_who_may_only_read_does_not_write(certificates: Certificates, node: Peer
 
 
 @pytest.mark.slow
-def test_whatever_a_client_sends_who_may_only_read_changes_nothing(certificates: Certificates, node: Peer) -> None:
+def test_no_message_of_a_client_with_the_role_read_changes_anything(certificates: Certificates, node: Peer) -> None:
     rng = random.Random(1)
     good = [
         MESSAGES.append(),
@@ -273,7 +271,7 @@ def test_whatever_a_client_sends_who_may_only_read_changes_nothing(certificates:
         message = bytearray(rng.choice(good))
         for _ in range(rng.choice((0, 0, 1, 3))):
             message[rng.randrange(len(message))] = rng.randrange(256)
-        call(channel, rng.choice(list(ROLES)), bytes(message))
+        call(channel, rng.choice(list(RPC_ROLES)), bytes(message))
     run_in_grpc(channel.close)
     assert node.delivered == delivered and node.admin_requests == asked
     assert all(each.kind in READ_KINDS for each in node.calls[before:])
@@ -281,11 +279,11 @@ def test_whatever_a_client_sends_who_may_only_read_changes_nothing(certificates:
         assert client.apply(b"w") == b"echo w"
 
 
-# Strangers
+# Invalid credentials
 
 
 def greeting(address: str, context: ssl.SSLContext, said: bytes = b"GET /health HTTP/1.1\r\n\r\n") -> bytes:
-    """What comes back over TLS. Raises ssl.SSLError if we are not let in."""
+    """The answer over TLS. Raises ssl.SSLError if the connection is rejected."""
     with socket.create_connection(split_address(address), 20) as plain, context.wrap_socket(plain) as sock:
         sock.sendall(said)
         return sock.recv(65536)
@@ -299,20 +297,20 @@ def context_of(directory: str | Path = "", authorities: str = "") -> ssl.SSLCont
     return context
 
 
-def test_a_certificate_that_is_not_valid_does_not_get_in(
+def test_an_invalid_certificate_is_rejected(
     certificates: Certificates, node: Peer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ann = Identity(certificates.cluster, Role.ADMIN, "ann")
+    ann = TlsIdentity(certificates.cluster, SecurityRole.ADMIN, "ann")
     assert b"503" in greeting(node.address, context_of(certificates.write(tmp_path, ann)))
     certificates.write(tmp_path, ann, days=-0.02)
     with pytest.raises(ssl.SSLError, match="EXPIRED"):
         greeting(node.address, context_of(tmp_path))
-    certificates.write(tmp_path, ann, by=Authority.new(certificates.cluster))
+    certificates.write(tmp_path, ann, by=CertificateAuthority.new(certificates.cluster))
     with pytest.raises(ssl.SSLError, match="UNKNOWN_CA"):
         greeting(node.address, context_of(tmp_path))
     monkeypatch.setattr(authority, "SLOW_CLOCKS", timedelta(hours=-1))
     certificates.write(tmp_path, ann)
-    with pytest.raises(ssl.SSLError, match="alert"):  # it is valid from the next hour on
+    with pytest.raises(ssl.SSLError, match="alert"):  # it is valid only from the next hour on
         greeting(node.address, context_of(tmp_path))
     monkeypatch.undo()
     monkeypatch.setattr(authority, "ExtendedKeyUsageOID", ForServersAlone)
@@ -322,12 +320,26 @@ def test_a_certificate_that_is_not_valid_does_not_get_in(
 
 
 class ForServersAlone:
-    """Makes certificates of clients that say they are for servers."""
+    """Issues client certificates that claim to be for servers."""
 
     CLIENT_AUTH = SERVER_AUTH = ExtendedKeyUsageOID.SERVER_AUTH
 
 
-def test_an_older_tls_is_refused(certificates: Certificates, node: Peer) -> None:
+def test_a_certificate_of_an_unknown_authority_is_rejected_with_the_reason(
+    certificates: Certificates, node: Peer, tmp_path: Path
+) -> None:
+    ann = TlsIdentity("bank", SecurityRole.WRITE, "ann")
+    with Client(
+        node.address, 20.0, tls=certificates.write(tmp_path, ann, by=CertificateAuthority.new("bank"))
+    ) as client:
+        for call in (client.cluster_info, lambda: client.apply(b"w")):
+            with pytest.raises(AccessDenied, match=r"does not accept the certificate of this process .*unknown ca"):
+                call()
+        with pytest.raises(Unreachable, match="its authority is not known there"):
+            client.status(node.address)
+
+
+def test_older_tls_versions_are_rejected(certificates: Certificates, node: Peer) -> None:
     context = context_of(certificates.client("admin"))
     context.maximum_version = ssl.TLSVersion.TLSv1_2
     with pytest.raises(ssl.SSLError, match="PROTOCOL_VERSION"):
@@ -335,12 +347,12 @@ def test_an_older_tls_is_refused(certificates: Certificates, node: Peer) -> None
 
 
 @pytest.mark.slow
-def test_without_a_certificate_no_rpc_is_answered(certificates: Certificates, node: Peer, tmp_path: Path) -> None:
+def test_rpcs_without_a_certificate_are_rejected(certificates: Certificates, node: Peer, tmp_path: Path) -> None:
     (tmp_path / "token").write_text("made-up")
     (tmp_path / "ca.crt").write_bytes(certificates.authority.pem)
     channel = Dialer(2**20, tls=Tls(tmp_path)).channel(node.address)
     before = len(node.calls), list(node.delivered), list(node.admin_requests)
-    for method in ROLES:
+    for method in RPC_ROLES:
         code, details = call(channel, method, b"")
         assert code in ("UNAVAILABLE", "PERMISSION_DENIED"), (method, code, details)
     run_in_grpc(channel.close)
@@ -348,13 +360,13 @@ def test_without_a_certificate_no_rpc_is_answered(certificates: Certificates, no
 
 
 STRANGERS = {
-    "another cluster": (Identity("shop", Role.ADMIN, "ann"), "is for cluster shop, and this is bank"),
-    "another cluster's member": (Identity("shop", Role.MEMBER, "n2"), "is for cluster shop"),
+    "another cluster": (TlsIdentity("shop", SecurityRole.ADMIN, "ann"), "is for cluster shop, and this is bank"),
+    "another cluster's member": (TlsIdentity("shop", SecurityRole.MEMBER, "n2"), "is for cluster shop"),
 }
 
 
 @pytest.mark.parametrize("case", STRANGERS)
-def test_a_valid_certificate_of_somebody_else_is_told_why(
+def test_a_certificate_of_another_cluster_is_rejected_with_the_reason(
     certificates: Certificates, node: Peer, tmp_path: Path, case: str
 ) -> None:
     identity, sentence = STRANGERS[case]
@@ -363,16 +375,18 @@ def test_a_valid_certificate_of_somebody_else_is_told_why(
         client.status(node.address)
 
 
-def test_the_authority_of_clients_makes_no_member(certificates: Certificates, tmp_path: Path) -> None:
-    clients = Authority.new(certificates.cluster)
+def test_the_client_authority_cannot_issue_member_certificates(certificates: Certificates, tmp_path: Path) -> None:
+    clients = CertificateAuthority.new(certificates.cluster)
     (tmp_path / "clients.crt").write_bytes(clients.pem)
     tls = Tls(certificates.member("n1"), client_authorities=tmp_path / "clients.crt")
     with Peer("n1", tls=tls) as node:
         node.leader = "n1", node.address
-        ann = Identity(certificates.cluster, Role.ADMIN, "ann")
+        ann = TlsIdentity(certificates.cluster, SecurityRole.ADMIN, "ann")
         with Client(node.address, tls=certificates.write(tmp_path / "ann", ann, by=clients)) as client:
             assert client.status(node.address).id == "n1"
-        forged = certificates.write(tmp_path / "n2", Identity(certificates.cluster, Role.MEMBER, "n2"), by=clients)
+        forged = certificates.write(
+            tmp_path / "n2", TlsIdentity(certificates.cluster, SecurityRole.MEMBER, "n2"), by=clients
+        )
         with (
             Client(node.address, 20.0, tls=forged) as client,
             pytest.raises(AccessDenied, match="authority for clients"),
@@ -381,22 +395,22 @@ def test_the_authority_of_clients_makes_no_member(certificates: Certificates, tm
 
 
 @pytest.mark.slow
-def test_the_authority_of_clients_makes_no_member_below_a_common_one(tmp_path: Path) -> None:
+def test_the_client_authority_cannot_issue_member_certificates_below_a_common_root(tmp_path: Path) -> None:
     company = authority_below(None)
     members, clients = authority_below(company), authority_below(company)
 
-    def credentials(role: Role, name: str, by: Authority) -> str:
-        certificate, key = by.issue(Identity("bank", role, name))
+    def credentials(role: SecurityRole, name: str, by: CertificateAuthority) -> str:
+        certificate, key = by.issue(TlsIdentity("bank", role, name))
         write_credentials(str(tmp_path / name), certificate + by.pem, key, company.pem, clients.pem)
         return str(tmp_path / name)
 
-    with Peer("n1", tls=Tls(credentials(Role.MEMBER, "n1", members))) as node:
+    with Peer("n1", tls=Tls(credentials(SecurityRole.MEMBER, "n1", members))) as node:
         node.leader = "n1", node.address
-        for name, role in (("ann", Role.ADMIN), ("n3", Role.MEMBER)):
-            by = clients if role is Role.ADMIN else members
+        for name, role in (("ann", SecurityRole.ADMIN), ("n3", SecurityRole.MEMBER)):
+            by = clients if role is SecurityRole.ADMIN else members
             with Client(node.address, 20.0, tls=credentials(role, name, by)) as client:
                 assert client.status(node.address).id == "n1"
-        forged = credentials(Role.MEMBER, "n2", clients)
+        forged = credentials(SecurityRole.MEMBER, "n2", clients)
         with (
             Client(node.address, 20.0, tls=forged) as client,
             pytest.raises(AccessDenied, match="authority for clients"),
@@ -404,34 +418,36 @@ def test_the_authority_of_clients_makes_no_member_below_a_common_one(tmp_path: P
             client.status(node.address)
 
 
-def authority_below(above: Authority | None) -> Authority:
-    """One that another one answers for, or nobody."""
+def authority_below(above: CertificateAuthority | None) -> CertificateAuthority:
+    """An authority issued by another one, or by itself."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = authority._subject("bank", str(random.random()))
     issuer, signer = (subject, key) if above is None else (above._certificate.subject, above._key)
-    made = authority._begun(subject, issuer, key.public_key(), 10)
+    made = authority._builder(subject, issuer, key.public_key(), 10)
     made = made.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-    return Authority(made.sign(signer, hashes.SHA256()), key)
+    return CertificateAuthority(made.sign(signer, hashes.SHA256()), key)
 
 
-def test_a_certificate_of_a_client_is_no_good_for_a_server(certificates: Certificates, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="other members would refuse it: unsuitable certificate purpose"):
+def test_a_server_cannot_use_a_client_certificate(certificates: Certificates, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="other members would reject it: unsuitable certificate purpose"):
         Tls(certificates.client("admin")).check_member("admin")
-    with pytest.raises(ConfigError, match="is that of member n2, and this node is n1"):
+    with pytest.raises(ConfigError, match="belongs to member n2, but this node is n1"):
         certificates.tls("n2").check_member("n1")
 
 
-def test_without_a_certificate_there_is_health_and_nothing_else(certificates: Certificates, node: Peer) -> None:
+def test_only_health_is_available_without_a_certificate(certificates: Certificates, node: Peer) -> None:
     nobody = context_of(authorities=f"{certificates.member('n1')}/ca.crt")
     connection = http.client.HTTPSConnection(*split_address(node.address), timeout=20, context=nobody)
     connection.request("GET", "/health")
     assert connection.getresponse().status == 503
     hello = PREFACE + frame(pb.ITEM_KIND_HELLO_REQ, pb.HelloReq(header=MESSAGES.header()).SerializeToString())
     assert b"AccessDenied" in greeting(node.address, nobody, hello)
-    assert gate.NO_CERTIFICATE.encode() in greeting(node.address, nobody, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+    assert tls_terminator.CERTIFICATE_REQUIRED.encode() in greeting(
+        node.address, nobody, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+    )
 
 
-def test_a_page_is_told_the_role_that_a_certificate_or_a_token_proves(certificates: Certificates, node: Peer) -> None:
+def test_a_page_gets_the_role_of_the_certificate_or_token(certificates: Certificates, node: Peer) -> None:
     def page(environ: dict[str, Any], start_response: Any) -> list[bytes]:
         start_response("200 OK", [])
         return [f"{environ['wsgi.url_scheme']} {environ['geraft.role']} {environ['geraft.caller']}".encode()]
@@ -444,16 +460,14 @@ def test_a_page_is_told_the_role_that_a_certificate_or_a_token_proves(certificat
 
     node.page = page
     nobody = context_of(authorities=f"{certificates.member('n1')}/ca.crt")
-    assert visit(nobody) == (200, b"https  a stranger")
+    assert visit(nobody) == (200, b"https  an unauthenticated client")
     assert visit(nobody, Authorization="Bearer made-up")[0] == 401
     for role in ("read", "admin"):
         shown = context_of(certificates.client(role))
         assert visit(shown) == (200, f"https {role} client {role} with the role {role}".encode())
 
 
-def test_who_speaks_two_kinds_of_http_gets_the_one_in_which_pages_are_served(
-    certificates: Certificates, node: Peer
-) -> None:
+def test_browsers_with_http_2_are_served_over_http_1(certificates: Certificates, node: Peer) -> None:
     for offered, chosen in ((["h2", "http/1.1"], "http/1.1"), (["h2"], "h2"), (["grpc-exp", "h2"], "h2")):
         context = context_of(authorities=f"{certificates.member('n1')}/ca.crt")
         context.set_alpn_protocols(offered)
@@ -461,9 +475,7 @@ def test_who_speaks_two_kinds_of_http_gets_the_one_in_which_pages_are_served(
             assert tls.selected_alpn_protocol() == chosen
 
 
-def test_without_tls_a_neighbour_is_told_whether_the_node_is_well_and_nobody_anything_else(
-    node: Peer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_only_local_health_checks_are_served_without_tls(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
     def ask(path: str) -> tuple[int, bytes]:
         connection = http.client.HTTPConnection(*split_address(node.address), timeout=20)
         connection.request("GET", path)
@@ -471,17 +483,21 @@ def test_without_tls_a_neighbour_is_told_whether_the_node_is_well_and_nobody_any
         return answer.status, answer.read()
 
     monkeypatch.setattr(node, "page", lambda environ, start_response: [b"nobody may see it"])
-    assert ask("/health") == (503, b"no\n")  # as nobody has told it that it serves
+    assert ask("/health") == (503, b"no\n")  # the node has not reported itself healthy yet
     assert ask("/ready")[0] == 503
     for path in ("/", "/v1/kv", "/healthy"):
         status, told = ask(path)
         assert status == 403 and b"takes TLS only" in told
-    monkeypatch.setattr(gate, "is_neighbour", lambda sock: False)
+    monkeypatch.setattr(tls_terminator, "is_neighbour", lambda sock: False)
     assert ask("/health")[0] == 403
+    with socket.create_connection(split_address(node.address), 20) as sock:
+        sock.sendall(b"HEAD /health HTTP/1.1\r\nHost: n1\r\n\r\n")
+        answer = sock.makefile("rb").read()
+    assert answer.startswith(b"HTTP/1.1 403") and answer.endswith(b"\r\n\r\n")
 
 
 @pytest.mark.slow
-def test_without_tls_everybody_is_told_what_is_missing(node: Peer) -> None:
+def test_connections_without_tls_are_rejected_with_the_reason(node: Peer) -> None:
     with Client(node.address, 20.0) as client, pytest.raises(AccessDenied, match="takes TLS only: pass tls="):
         client.status(node.address)
     with Client(node.address, 20.0) as client, pytest.raises(AccessDenied, match="takes TLS only: pass tls="):

@@ -1,4 +1,4 @@
-"""A vote's reply finds the call that waits for it, by what both of them say."""
+"""Replies to requests for votes that arrived as unary calls."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from geraft.core.entries import EntryId
 from geraft.core.messages import RequestVote, RequestVoteReply
-from geraft.transport.votes import AwaitedVotes
+from geraft.transport.peer_inbound import PendingVotes
 
 
 def request(term: int = 3, sender: str = "n2", pre_vote: bool = False) -> RequestVote:
@@ -21,18 +21,18 @@ def reply(term: int = 3, *, granted: bool = True, pre_vote: bool = False) -> Req
     ("to", "other"),
     [("n3", reply()), ("n2", reply(4)), ("n2", reply(pre_vote=True)), ("n2", reply(4, granted=False, pre_vote=True))],
 )
-def test_a_reply_to_another_request_is_not_taken(to: str, other: RequestVoteReply) -> None:
-    votes = AwaitedVotes()
+def test_a_reply_to_another_request_is_ignored(to: str, other: RequestVoteReply) -> None:
+    votes = PendingVotes()
     with votes.awaited(request()) as waiter:
         assert not votes.answer(to, other)
         assert votes.answer("n2", reply())
         assert waiter.result(0.0, TimeoutError) == reply()
-        assert not votes.answer("n2", reply())  # one call, one reply
+        assert not votes.answer("n2", reply())  # one reply for each call
     assert not votes.answer("n2", reply())
 
 
-def test_a_vote_that_waited_for_the_disk_goes_back_on_its_own_call() -> None:
-    votes = AwaitedVotes()
+def test_a_delayed_vote_answers_its_own_request() -> None:
+    votes = PendingVotes()
     with votes.awaited(request(3)) as older, votes.awaited(request(4)) as newer:
         assert votes.answer("n2", reply(4))
         assert votes.answer("n2", reply(3))
@@ -40,7 +40,7 @@ def test_a_vote_that_waited_for_the_disk_goes_back_on_its_own_call() -> None:
 
 
 def test_refusals_answer_in_the_order_of_their_requests() -> None:
-    votes = AwaitedVotes()
+    votes = PendingVotes()
     with votes.awaited(request(3)) as older, votes.awaited(request(4)) as newer:
         assert votes.answer("n2", reply(7, granted=False))
         assert votes.answer("n2", reply(8, granted=False))

@@ -1,4 +1,4 @@
-"""What is encoded is decoded again, and whatever else arrives is refused as BadMessage, never as anything else."""
+"""Encoded messages decode to the same value, and invalid bytes always raise BadMessage."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from geraft.core.entries import INDEX_MAX, ZERO, EntryBatch, EntryId, EntryKind
+from geraft.common.versions import FEATURE_LEVEL
+from geraft.core.entries import INDEX_MAX, NO_ENTRY, EntryBatch, EntryId, EntryKind
 from geraft.core.membership import Configuration, Member
 from geraft.core.messages import (
+    AcknowledgedState,
     AppendEntries,
     AppendEntriesReply,
     Heartbeat,
@@ -21,9 +23,9 @@ from geraft.core.messages import (
     RequestVote,
     RequestVoteReply,
     TimeoutNow,
-    Told,
 )
 from geraft.pb import geraft_pb2 as pb
+from geraft.replicated.encoding import Verdict, encode_level, encode_verdict
 from geraft.transport import snapshots, wire
 from geraft.transport.wire import BadMessage
 
@@ -41,27 +43,31 @@ configurations = st.lists(members, min_size=1, max_size=3, unique_by=lambda memb
 
 @st.composite
 def entry_ids(draw: st.DrawFn, term_max: int = INDEX_MAX, index_max: int = INDEX_MAX) -> EntryId:
-    return draw(st.just(ZERO) | st.builds(EntryId, st.integers(1, term_max), st.integers(1, index_max)))
+    return draw(st.just(NO_ENTRY) | st.builds(EntryId, st.integers(1, term_max), st.integers(1, index_max)))
 
 
-told = st.none() | st.builds(Told, names, st.builds(EntryId, indexes, indexes), st.booleans())
+told = st.none() | st.builds(AcknowledgedState, names, st.builds(EntryId, indexes, indexes), st.booleans())
 
 
 @st.composite
 def appends(draw: st.DrawFn) -> AppendEntries:
-    """Batches directly after prev and after each other, in terms that never go back nor beyond the sender's."""
+    """Consecutive batches after prev, in terms that neither decrease nor exceed the sender's."""
     term = draw(terms)
     prev = last = draw(entry_ids(term_max=term, index_max=INDEX_MAX // 2))
     batches = []
     for kind in draw(st.lists(st.sampled_from(EntryKind), max_size=4)):
         if last.index == 0:
             kind = EntryKind.CONFIGURATION
-        commands = tuple(draw(st.lists(st.binary(max_size=20), min_size=1, max_size=4)))
+        commands = {
+            EntryKind.COMMAND: tuple(draw(st.lists(st.binary(max_size=20), min_size=1, max_size=4))),
+            EntryKind.LEVEL: (encode_level(draw(st.integers(1, FEATURE_LEVEL))),),
+            EntryKind.VERDICT: (encode_verdict(Verdict(draw(terms), draw(st.booleans()))),),
+        }.get(kind, (b"",))
         batch = EntryBatch(
             term=draw(st.integers(max(last.term, 1), term)),
             first_index=last.index + 1,
             kind=kind,
-            commands=commands if kind is EntryKind.COMMAND else (b"",),
+            commands=commands,
             configuration=draw(configurations) if kind is EntryKind.CONFIGURATION else None,
         )
         last = batch.last_entry
@@ -74,7 +80,7 @@ def appends(draw: st.DrawFn) -> AppendEntries:
         batches=tuple(batches),
         commit_index=draw(indexes),
         attempt=draw(indexes),
-        told=draw(told),
+        acknowledged=draw(told),
     )
 
 
@@ -83,7 +89,7 @@ def offers(draw: st.DrawFn) -> OfferSnapshot:
     term = draw(terms)
     last_entry = EntryId(draw(st.integers(1, term)), draw(st.integers(1, INDEX_MAX)))
     return OfferSnapshot(
-        sender=draw(names), sender_store=draw(names), term=term, last_entry=last_entry, told=draw(told)
+        sender=draw(names), sender_store=draw(names), term=term, last_entry=last_entry, acknowledged=draw(told)
     )
 
 
@@ -101,9 +107,9 @@ def votes(draw: st.DrawFn) -> RequestVote:
 
 
 who: dict[str, Any] = {"sender": names, "sender_store": names}
-answering: dict[str, Any] = {**who, "forgot": st.booleans()}
+answering: dict[str, Any] = {**who, "lost_data": st.booleans()}
 append_replies = st.builds(
-    AppendEntriesReply, term=indexes, match_index=indexes, rejected=st.none(), hint=st.just(ZERO), **answering
+    AppendEntriesReply, term=indexes, match_index=indexes, rejected=st.none(), hint=st.just(NO_ENTRY), **answering
 ) | st.builds(
     AppendEntriesReply,
     term=indexes,
@@ -115,13 +121,13 @@ append_replies = st.builds(
 )
 vote_replies = st.builds(RequestVoteReply, term=indexes, granted=st.booleans(), pre_vote=st.booleans(), **answering)
 
-# Per message: what makes one, the protobuf on the wire, and how it is decoded.
+# For each message: how to generate it, its protobuf type, and its decoder.
 KINDS: dict[str, tuple[Any, Any, Any]] = {
     "AppendEntries": (appends(), pb.AppendEntryReq, wire.append_entries),
     "AppendEntriesReply": (append_replies, pb.AppendEntryRep, wire.append_entries_reply),
     "OfferSnapshot": (offers(), pb.AppendEntryReq, wire.append_entries),
     "Heartbeat": (
-        st.builds(Heartbeat, term=terms, commit_index=indexes, round=indexes, told=told, **who),
+        st.builds(Heartbeat, term=terms, commit_index=indexes, round=indexes, acknowledged=told, **who),
         pb.HeartbeatReq,
         wire.heartbeat,
     ),
@@ -132,7 +138,7 @@ KINDS: dict[str, tuple[Any, Any, Any]] = {
             round=indexes,
             last_applied=indexes,
             silent_seconds=st.floats(0, allow_infinity=False, allow_nan=False),
-            lacks=st.booleans(),
+            lacks_acknowledged=st.booleans(),
             **answering,
         ),
         pb.HeartbeatRep,
@@ -148,7 +154,7 @@ KINDS: dict[str, tuple[Any, Any, Any]] = {
 @patient
 @given(data=st.data())
 @pytest.mark.slow
-def test_a_message_is_the_same_after_the_wire(kind: str, data: st.DataObject) -> None:
+def test_messages_survive_the_wire(kind: str, data: st.DataObject) -> None:
     strategy, record_type, decode = KINDS[kind]
     message: PeerMessage = data.draw(strategy)
     record = wire.parse(record_type.FromString, wire.encode(message, "c", "r"))
@@ -160,7 +166,7 @@ def test_a_message_is_the_same_after_the_wire(kind: str, data: st.DataObject) ->
 @patient
 @given(data=st.data())
 @pytest.mark.slow
-def test_damaged_bytes_are_a_bad_message_or_a_well_formed_one(kind: str, data: st.DataObject) -> None:
+def test_damaged_bytes_are_rejected_or_decode_to_a_valid_message(kind: str, data: st.DataObject) -> None:
     strategy, record_type, decode = KINDS[kind]
     encoded = bytearray(wire.encode(data.draw(strategy), "c", "r"))
     for _ in range(data.draw(st.integers(1, 4))):
@@ -181,7 +187,7 @@ def test_damaged_bytes_are_a_bad_message_or_a_well_formed_one(kind: str, data: s
 
 @patient
 @given(st.binary(max_size=60))
-def test_arbitrary_bytes_are_refused_or_well_formed(encoded: bytes) -> None:
+def test_arbitrary_bytes_are_rejected_or_decode_to_a_valid_message(encoded: bytes) -> None:
     for _, record_type, decode in KINDS.values():
         try:
             decode(wire.parse(record_type.FromString, encoded))
@@ -190,22 +196,22 @@ def test_arbitrary_bytes_are_refused_or_well_formed(encoded: bytes) -> None:
 
 
 @pytest.mark.parametrize("seconds", [-1.0, float("inf"), float("nan")])
-def test_a_silence_that_nobody_can_keep_is_refused(seconds: float) -> None:
-    """A lease would rest on it."""
+def test_an_impossible_lease_duration_is_rejected(seconds: float) -> None:
+    """A lease would rely on it."""
     header = pb.Header(cluster_id="c", sender="n2", receiver="n1", sender_store="s2", term=1)
-    with pytest.raises(BadMessage, match="keep silent"):
+    with pytest.raises(BadMessage, match="is impossible"):
         wire.heartbeat_reply(pb.HeartbeatRep(header=header, round=1, silent_seconds=seconds))
 
 
-def test_a_log_that_does_not_begin_with_its_members_is_refused() -> None:
-    """A follower would replace the first entry of its own, which it may not know to be committed, and count nobody."""
+def test_a_log_that_does_not_begin_with_a_configuration_is_rejected() -> None:
+    """A follower would replace its own first entry, which may be committed, and would have no voters."""
     batch = EntryBatch(term=1, first_index=1, kind=EntryKind.COMMAND, commands=(b"x",))
-    message = AppendEntries(sender="n2", sender_store="s2", term=1, prev=ZERO, batches=(batch,), commit_index=0)
-    with pytest.raises(BadMessage, match="begins with the members"):
+    message = AppendEntries(sender="n2", sender_store="s2", term=1, prev=NO_ENTRY, batches=(batch,), commit_index=0)
+    with pytest.raises(BadMessage, match="must be the cluster's configuration"):
         wire.append_entries(wire.parse(pb.AppendEntryReq.FromString, wire.encode(message, "c", "n1")))
 
 
-def test_a_snapshot_whose_sessions_are_none_is_refused() -> None:
+def test_a_snapshot_with_an_invalid_session_table_is_rejected() -> None:
     """Once it was recorded, the node could neither install it nor start."""
     header = pb.Header(cluster_id="c", sender="n2", receiver="n1", sender_store="s2", term=1)
     members = pb.Configuration(voters=[pb.Member(id="n1", address="127.0.0.1:1")])
@@ -218,5 +224,5 @@ def test_a_snapshot_whose_sessions_are_none_is_refused() -> None:
     with pytest.raises(BadMessage):
         snapshots.snapshot_head(pb.GetSnapshotRep(header=header, snapshot=snapshot)).with_sessions(b"no table")
     snapshot.sessions_size_bytes = 2**40
-    with pytest.raises(BadMessage, match="a table of sessions of"):
+    with pytest.raises(BadMessage, match="a session table of"):
         snapshots.snapshot_head(pb.GetSnapshotRep(header=header, snapshot=snapshot))

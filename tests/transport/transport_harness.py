@@ -1,4 +1,4 @@
-"""A transport with a small node behind it: it notes what it is told, and answers every append and heartbeat."""
+"""A transport with a minimal node that records everything and answers every append and heartbeat."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import Any
 
 import gevent
 
-from geraft.calls.requests import INDEX_KINDS, AdminRequest, Call, CallKind, Transfer
+from geraft.calls.requests import INDEX_KINDS, AdminRequest, Call, CallKind, TransferRequest
 from geraft.config import Config
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
-from geraft.core.membership import Configuration, Member, Refusal
+from geraft.core.membership import Configuration, Member, PeerRefusal
 from geraft.core.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -28,17 +28,17 @@ from geraft.security.tls import Tls
 from geraft.testing import cluster
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.waiters import fail, finish
-from geraft.transport.call_client import CallStream
-from geraft.transport.call_client_frames import FramedCalls
+from geraft.transport.call_client import CallStream, GrpcCallStream
+from geraft.transport.call_client_frames import FramedCallStream
 from geraft.transport.dialer import Dialer, LazyChannel, channel_options
-from geraft.transport.grpc_calls import GrpcCalls
 from geraft.transport.grpc_mode import mode_for
 from geraft.transport.keepalive import QuiesceNote
+from geraft.transport.member_support import MemberSupport
 from geraft.transport.multiplexer import Multiplexer
 from geraft.transport.server import RaftServer
 from geraft.transport.transport import Transport
 
-CONFIG = Config(election_timeout_seconds=20.0)  # for so long a vote waits for its answer, on a busy machine too
+CONFIG = Config(election_timeout_seconds=20.0)  # limit for the answer to a vote request, also on a busy machine
 CLUSTER = "c1"
 MEMBERS = Configuration(voters=(Member("n1", "127.0.0.1:1", "s1"),), learners=(Member("n2", "127.0.0.1:2"),))
 
@@ -46,20 +46,20 @@ MEMBERS = Configuration(voters=(Member("n1", "127.0.0.1:1", "s1"),), learners=(M
 MESSAGE_BYTES_MAX = 256 * 1024 * 1024
 
 OpenStream = Callable[["Peer"], CallStream]
-"""Opens a stream for callers' calls. conftest.py has the fixture, which gives one for each carrier in turn."""
+"""Opens a stream for callers' calls. The fixture in conftest.py provides one for each carrier."""
 
 
 def open_framed(peer: Peer) -> CallStream:
-    return FramedCalls(peer.hub, Dialer(MESSAGE_BYTES_MAX), peer.address, peer.node_id)
+    return FramedCallStream(peer.hub, Dialer(MESSAGE_BYTES_MAX), peer.address, peer.node_id)
 
 
 def open_over_grpc(peer: Peer) -> CallStream:
     channel = LazyChannel(peer.address, channel_options(MESSAGE_BYTES_MAX))
-    return GrpcCalls(channel, mode_for(peer.hub), peer.node_id)
+    return GrpcCallStream(channel, mode_for(peer.hub), peer.node_id)
 
 
 class Peer:
-    """The `Services` of a node that is no Raft: appends are acknowledged at once, votes granted, writes echoed."""
+    """The `Services` of a node without Raft: it acknowledges appends, grants votes and echoes writes at once."""
 
     def __init__(
         self,
@@ -74,15 +74,18 @@ class Peer:
         tls: Tls | None = None,
         start: bool = True,
     ) -> None:
-        """group, multiplexer: of one among many in a process."""
+        """group, multiplexer: for one of many nodes in a process."""
         self.cluster_id = cluster_id
+        self.config = config
         self.node_id = node_id
         self.store_id = f"store-{node_id}"
         self.group = group
         self.notes: list[QuiesceNote] = []
-        self.refusals: dict[str, Refusal] = {}
+        self.supports: list[MemberSupport] = []
+        self.refusals: dict[str, PeerRefusal] = {}
         self.member_ids = {"n1", "n2", "n3"}
         self.answer_calls = True
+        self.answer: Callable[[Call], bytes] = lambda call: b"echo " + call.message
         self.answer_votes = True
         self.page: Any = None
         self.call_error: GeraftError | None = None
@@ -121,7 +124,7 @@ class Peer:
 
     # Services
 
-    def admit(self, sender: str, sender_store: str) -> Refusal | None:
+    def admit(self, sender: str, sender_store: str) -> PeerRefusal | None:
         return self.refusals.get(sender)
 
     def is_member(self, id: str) -> bool:
@@ -131,7 +134,7 @@ class Peer:
         send = self.transport.send
         me = {"sender": self.node_id, "sender_store": self.store_id, "term": message.term}
         if self.on_delivered is None:
-            self.delivered.append(message)  # first, so that it is there once the answer is
+            self.delivered.append(message)  # recorded first, so that it exists when the answer arrives
         match message:
             case AppendEntries():
                 last = message.batches[-1].last_index if message.batches else message.prev.index
@@ -144,8 +147,11 @@ class Peer:
         if self.on_delivered is not None:
             self.on_delivered(message)
 
-    def deliver_note(self, note: QuiesceNote) -> None:
-        self.notes.append(note)
+    def deliver_note(self, note: QuiesceNote | MemberSupport) -> None:
+        if isinstance(note, MemberSupport):
+            self.supports.append(note)
+        else:
+            self.notes.append(note)
 
     def submit(self, *calls: Call) -> None:
         for call in calls:
@@ -157,7 +163,7 @@ class Peer:
             fail([call], self.call_error)
         elif self.answer_calls:
             index = len(self.calls)
-            answer: bytes | int = index if call.kind in INDEX_KINDS else b"echo " + call.message
+            answer: bytes | int = index if call.kind in INDEX_KINDS else self.answer(call)
             if call.kind is CallKind.OPEN_SESSION:
                 answer = pb.OpenSessionRep(session=index, index=index).SerializeToString()
             finish([call], [answer])
@@ -170,9 +176,9 @@ class Peer:
         if self.call_error is not None:
             fail([admin_request], self.call_error)
         elif self.answer_calls:
-            finish([admin_request], [None if isinstance(admin_request, Transfer) else MEMBERS])
+            finish([admin_request], [None if isinstance(admin_request, TransferRequest) else MEMBERS])
 
-    def record_act(self, who: str, did: str) -> None:
+    def record_admin_act(self, who: str, did: str) -> None:
         self.acts.append((who, did))
 
     def resubmit_admin_request(self, admin_request: AdminRequest) -> None:
@@ -188,7 +194,7 @@ class Peer:
         pieces: Iterable[bytes] = self.page(environ, start_response)
         return pieces
 
-    def run_beside_app(self, run: Callable[[], None], *, name: str) -> None:
+    def run_blocking(self, run: Callable[[], None], *, name: str) -> None:
         threading.Thread(target=run, name=name).start()
 
     def measurements(self) -> pb.MeasureRep:
@@ -214,7 +220,7 @@ class Peer:
     def peer_refused(self, peer: str, sentence: str, *, passing: bool = False) -> None:
         self._note("refused", peer, sentence)
 
-    # What tests send
+    # Messages that tests send
 
     def append(self, *batches: EntryBatch, prev: EntryId = EntryId(1, 1), term: int = 1) -> AppendEntries:
         return AppendEntries(
@@ -232,7 +238,7 @@ class Peer:
 
 
 class Process:
-    """One that holds a node of each of these groups, behind one port; the cluster of group a is c-a."""
+    """A process with a node of each group behind one port. The cluster of group a is c-a."""
 
     def __init__(self, *groups: str, node_id: str = "n1", tls: Tls | None = None) -> None:
         self.hub = acquire_hub()
@@ -243,10 +249,10 @@ class Process:
             mode,
             "127.0.0.1:0",
             CONFIG,
-            self.multiplexer.rooms.places_max,
+            self.multiplexer.server_limits.slots_max,
             hub=self.hub if tls is not None else None,
             tls=tls,
-            access=self.multiplexer.access,
+            authorizer=self.multiplexer.authorizer,
         )
         self._server.start()
         self.address = self.multiplexer.address = self._server.address

@@ -1,6 +1,6 @@
 """Round trips between two transports in two processes: python tests/transport/transport_measure.py [--patched|--frames]
 
-Prints the latency of one small append at a time, and the rate of appends of 200 x 100 bytes, 1 and 8 in flight.
+Prints the latency of single small appends, and the rate of appends of 200 x 100 bytes with 1 and 8 in flight.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def cpu_seconds(child: subprocess.Popen[str]) -> tuple[float, float]:
 
 
 def ping(peer: Peer, address: str) -> int:
-    """Each reply sends the next append, as a node loop would."""
+    """Each reply triggers the next append, as in a node."""
     peer.transport.set_peers({"n2": address})
     times: list[float] = []
     one = peer.append(batch())

@@ -1,4 +1,4 @@
-"""Messages of a member as they go over the wire, right ones and such as no member would send."""
+"""Valid and invalid messages of a member, as protobuf."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def entries(first_index: int = 2, term: int = 1) -> bytes:
 
 
 class Messages:
-    """From n2 to n1, in term 3 of this cluster and group."""
+    """Messages from n2 to n1 in term 3 of this cluster and group."""
 
     def __init__(self, cluster_id: str, group: str = "") -> None:
         self.cluster_id = cluster_id
@@ -56,7 +56,7 @@ class Messages:
         return pb.QuiesceReq(**{**fields, **changes}).SerializeToString()
 
     def bad_headers(self) -> dict[str, pb.Header | None]:
-        """Of any message of a candidate or leader."""
+        """Invalid headers for any message of a candidate or leader."""
         return {
             "no header": None if not self.group else pb.Header(group=self.group),
             "no cluster": self.header(cluster_id=""),

@@ -1,13 +1,13 @@
-"""A cluster as people watch it: `geraft monitor` in a terminal, and the page of geraft-web in a browser.
+"""State of a cluster over time, for `geraft monitor` and the page of geraft-web.
 
-watcher     Watcher: how the members are, once a second while somebody looks
-picture     what is made of it: lag, rates, latencies, who is slow, what has happened
+watcher     Watcher: asks the members once a second while there are viewers
+picture     combines their answers: lag, rates, latencies, slow members, events
 
-Only the terminal needs these:
+Only the terminal needs these modules:
 
-columns     what a row tells of a member, and what rows are sorted by
-screen      Screen: what is shown, and what each key does to it
-view        the screen as lines of text
-terminal    Terminal: keys as they are pressed; it is given back as it was
-interactive brings them together, until somebody leaves
+interactive connects the others, and runs until the user quits
+screen      Screen: what the terminal shows, and the effect of each key
+view        renders the screen as lines of text
+columns     columns of the table, and their order
+terminal    Terminal: full-screen mode and keys
 """

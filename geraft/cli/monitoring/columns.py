@@ -1,4 +1,4 @@
-"""What a row tells of a member, and what rows are sorted by."""
+"""Columns of the table of members, and the order of its rows."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from geraft.cli.monitoring.picture import Figures
 class Column(NamedTuple):
     """One column of the table.
 
-    value: None if it is not known. text: how another value is written. is_name: sorted from a to z, and not from the
-    largest on.
+    value: reads the value of a member, None if unknown. text: formats it. is_name: sorted in ascending order, while
+    figures begin with the largest.
     """
 
     value: Callable[[Figures], Any]
@@ -23,7 +23,7 @@ class Column(NamedTuple):
 
 
 def role_of(member: Figures) -> str:
-    """In one word."""
+    """Return the role in one word."""
     if member["role"] == "follower" and not member["voter"]:
         return "learner"
     return str(member["role"]).replace("_", "-")
@@ -58,13 +58,13 @@ LEAST_FIRST = (
     *("snapshot", "log size", "answer ms", "applied", "log", "term", "address"),
     *("waiting", "heard", "write ms", "commits/s", "lag", "role"),
 )
-"""Columns that a narrow terminal does without, in this order."""
+"""Columns that a narrow terminal leaves out, in this order."""
 SORTS = ("member", "role", "commits/s", "lag", "write ms", "waiting", "heard")
-"""What rows can be sorted by, in the order in which the key goes through them."""
+"""Columns by which rows can be sorted, in the order of the key "s"."""
 
 
 def sorted_by(members: Sequence[Figures], name: str, *, backwards: bool) -> list[Figures]:
-    """Names from a to z, figures from the largest on, or the other way round; what is not known comes last."""
+    """Sort names in ascending and figures in descending order, or the reverse. Unknown values come last."""
     column = COLUMNS[name]
     known = [member for member in members if column.value(member) is not None]
     unknown = [member for member in members if column.value(member) is None]
@@ -72,7 +72,7 @@ def sorted_by(members: Sequence[Figures], name: str, *, backwards: bool) -> list
 
 
 def fitting(widths: Mapping[str, int], least_first: Sequence[str], width: int) -> list[str]:
-    """The columns for which there is room. widths: of each, with the gap behind it."""
+    """Return the columns that fit into the width. widths: by column, including the gap after it."""
     kept = dict(widths)
     for least in least_first:
         if sum(kept.values()) <= width:

@@ -1,4 +1,4 @@
-"""A session at a terminal: news are drawn, keys are obeyed, until somebody leaves."""
+"""The interactive display of `geraft monitor`: draws new figures and handles keys until the user quits."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from rich.console import Console
 
 from geraft.cli.command import Failed
 from geraft.cli.membership import wait_for_leader
-from geraft.cli.monitoring.screen import HandOver, Leave, Screen
-from geraft.cli.monitoring.terminal import Ended, Terminal
+from geraft.cli.monitoring.screen import Quit, Screen, TransferConfirmed
+from geraft.cli.monitoring.terminal import Terminal, TerminalClosed
 from geraft.cli.monitoring.view import ASCII_BLOCKS, BLOCKS, draw
 from geraft.cli.monitoring.watcher import Watcher
 from geraft.errors import GeraftError, OutcomeUnknown, ReadTimeout
@@ -22,16 +22,17 @@ if TYPE_CHECKING:
     from geraft.client import Client
 
 TICK_SECONDS = 0.2
-"""So soon after them news are drawn, and signals obeyed; keys are at once."""
-HAND_OVER_SECONDS = 10.0
+"""Maximum delay before new figures are drawn and signals handled. Keys are handled at once."""
+TRANSFER_SECONDS = 10.0
+"""Time limit of a leadership transfer."""
 
 
-def watch(
+def run_interactive(
     console: Console, client: Client, seeds: Sequence[str], *, interval_seconds: float, answer_seconds: float
 ) -> int:
-    """Show the cluster until the user leaves, and give the exit code.
+    """Show the cluster until the user quits, and return the exit code.
 
-    Nothing here waits for a member: others ask, on threads of their own.
+    This thread never waits for a member: a Watcher asks them on threads of its own.
     """
     watcher = Watcher(lambda: client, interval_seconds=interval_seconds, answer_seconds=answer_seconds)
     outcomes: SimpleQueue[str] = SimpleQueue()
@@ -46,18 +47,18 @@ def watch(
                 try:
                     seen = watcher.next(number, timeout_seconds=0.0)
                 except ReadTimeout:
-                    pass  # nobody had the time to answer yet
+                    pass  # no member has answered yet
                 else:
                     if seen.number != number:
                         number, news_at, drawn = seen.number, now, None
                         screen.events = list(watcher.events)
                         screen.points = {id: list(points) for id, points in list(watcher.points.items())}
-                        screen.take(seen.picture)
+                        screen.update(seen.picture)
                 age_seconds = now - news_at
                 is_old = number and age_seconds > 3 * max(interval_seconds, 1.0)
                 screen.age_seconds = int(age_seconds) if is_old else 0
                 try:
-                    screen.tell(outcomes.get_nowait())
+                    screen.show_transfer_result(outcomes.get_nowait())
                 except Empty:
                     pass
                 size = console.size
@@ -67,26 +68,26 @@ def watch(
                     drawn = size, text
                 for key in terminal.keys(TICK_SECONDS):
                     match screen.press(key):
-                        case Leave():
+                        case Quit():
                             return 0
-                        case HandOver(target=target):
+                        case TransferConfirmed(target=target):
                             arguments = (client, target, outcomes.put)
-                            threading.Thread(target=hand_over, args=arguments, daemon=True).start()
-    except Ended as ended:
+                            threading.Thread(target=transfer_leadership, args=arguments, daemon=True).start()
+    except TerminalClosed as ended:
         return ended.exit_code
     finally:
         watcher.close()
         client.close()
 
 
-def hand_over(client: Client, target: str, tell: Callable[[str], None]) -> None:
-    """Have the leader hand over, and tell what came of it. Blocks until that is known."""
+def transfer_leadership(client: Client, target: str, report: Callable[[str], None]) -> None:
+    """Ask the leader for a transfer, block until its outcome is known, and report it."""
     try:
-        client.transfer_leadership(target, timeout_seconds=HAND_OVER_SECONDS)
-        tell(f"leadership was handed over: {wait_for_leader(client, HAND_OVER_SECONDS)} leads")
+        client.transfer_leadership(target, timeout_seconds=TRANSFER_SECONDS)
+        report(f"leadership was transferred: {wait_for_leader(client, TRANSFER_SECONDS)} leads")
     except OutcomeUnknown as error:
-        tell(f"it is not known whether leadership was handed over: {error}")
+        report(f"the outcome of the transfer is unknown: {error}")
     except GeraftError as error:
-        tell(f"leadership was not handed over: {error}")
+        report(f"leadership was not transferred: {error}")
     except Failed as error:
-        tell(str(error))
+        report(str(error))

@@ -1,4 +1,4 @@
-"""What is made of two looks at the members: figures for people, who is slow, and what has happened in between."""
+"""Combines the status of all members at two moments into a picture of the cluster: rates, lag, slow members, events."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from geraft.runtime.measurements import BOUNDS_SECONDS, Durations, Measurements
 LATENCIES = ("commit", "apply", "log_write", "read_confirm")
 SLOW_FACTOR = 4.0
 SLOW_MS = 20.0
-"""A member is slow whose median is so many times that of the others, and no less than this."""
+"""A member is slow if its median latency is at least SLOW_MS and SLOW_FACTOR times that of the others."""
 LAG_ENTRIES = 1000
 HEARD_SECONDS = 3.0
 
@@ -20,16 +20,26 @@ Figures = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class Look:
-    """What each node said. at: of time.monotonic(). nodes: the fields of NodeStatus, or address and error; with
-    answer_seconds, and measured, which is None if that is not known."""
+class ClusterSample:
+    """Status of all nodes at one moment.
+
+    at: time.monotonic(). nodes: NodeStatus fields, or address and error; in addition answer_seconds, and measured (the
+    Measurements, None if unknown).
+    """
 
     at: float
     nodes: Sequence[dict[str, Any]]
 
 
-def picture_of(now: Look, before: Look | None) -> Figures:
-    """The cluster as the page and the monitor show it, and GET /v1/status of the page gives it."""
+LEVELS = ("release", "log_version", "feature_level", "feature_level_supported", "feature_level_allowed")
+"""Fields that versions.levels_in reads. Nodes of release 0.1.0 have none of them."""
+
+
+def picture_of(now: ClusterSample, before: ClusterSample | None) -> Figures:
+    """Describe the cluster as one dict, for the monitor and for GET /v1/status of geraft-web.
+
+    before: an earlier sample for rates and latencies, None for a picture without them.
+    """
     leader = leader_of(now.nodes)
     earlier = {node["id"]: node for node in before.nodes if "error" not in node} if before is not None else {}
     seconds = now.at - before.at if before is not None else 0.0
@@ -45,7 +55,7 @@ def picture_of(now: Look, before: Look | None) -> Figures:
         state, sentence = "silent", "no member answers: " + "; ".join(node["error"] for node in now.nodes[:3])
     return {
         "cluster_id": next((node["cluster_id"] for node in answering), ""),
-        "app": next((node["app"] for node in answering if node["app"]), ""),  # an older one does not tell
+        "app": next((node["app"] for node in answering if node["app"]), ""),  # missing in earlier releases
         "state": state,
         "explanation": sentence,
         "leader_id": leader["id"] if leader is not None else "",
@@ -57,25 +67,36 @@ def picture_of(now: Look, before: Look | None) -> Figures:
 
 
 def headline(cluster_id: str, leader_id: str, term: int, answering: int, asked: int) -> str:
-    """Who leads, and how many answer. leader_id: "" if nobody leads."""
+    """Describe the leader and the number of answering members. leader_id: "" without a leader."""
     leads = f"{leader_id} leads term {term}" if leader_id else "no leader"
     return f"cluster {cluster_id}: {leads}, {answering} of {asked} answer"
 
 
 def leader_of(nodes: Sequence[dict[str, Any]]) -> dict[str, Any] | None:
-    """The one of the latest term; a deposed one that does not know it yet may say that it leads too."""
+    """Return the leader of the latest term. An earlier leader may not know yet that it was replaced."""
     leaders = [node for node in nodes if node.get("role") == "leader"]
     return max(leaders, key=lambda node: int(node["term"]), default=None)
+
+
+def lag_of(node: dict[str, Any], leader: dict[str, Any] | None) -> int | None:
+    """Return the number of entries in the leader's log that the node lacks; None if unknown.
+
+    A new leader does not know the logs of the members yet. Members that answer report their own.
+    """
+    if leader is None or node is leader:
+        return None if leader is None else 0
+    peer = next((peer for peer in leader["peers"] if peer["id"] == node["id"]), None)
+    if peer is None or not (peer["match_index"] or "last_log_index" in node):
+        return None
+    held: int = peer["match_index"] or node["last_log_index"]
+    return max(int(leader["last_log_index"]) - held, 0)
 
 
 def _member(
     node: dict[str, Any], leader: dict[str, Any] | None, earlier: dict[str, Any] | None, seconds: float
 ) -> Figures:
     peer = next((peer for peer in leader["peers"] if peer["id"] == node["id"]), None) if leader is not None else None
-    lag = None
-    if leader is not None:
-        lag = 0 if node is leader else max(leader["last_log_index"] - peer["match_index"], 0) if peer else None
-    shown: Figures = {"id": node["id"], "address": node["address"], "lag_entries": lag}
+    shown: Figures = {"id": node["id"], "address": node["address"], "lag_entries": lag_of(node, leader)}
     shown["heard_seconds_ago"] = peer["heard_seconds_ago"] if peer else None
     shown["carrier"] = peer.get("carrier", "") if peer else ""
     shown["voter"] = peer["voter"] if peer else node.get("membership", "voter") != "learner"
@@ -84,6 +105,7 @@ def _member(
     shown |= {name: node[name] for name in ("role", "term", "leader_id", "explanation", "membership")}
     shown |= {name: node[name] for name in ("last_log_index", "commit_index", "last_applied")}
     shown |= {name: node[name] for name in ("snapshot_index", "snapshot_size_bytes", "log_size_bytes", "process_id")}
+    shown |= {name: node[name] for name in LEVELS if name in node}
     shown["log_entries"] = node["last_log_index"] - node["log_base_index"]
     shown["waiting"] = node["writes_waiting"] + node["reads_waiting"] + node["calls_parked"]
     shown["troubles"] = [text for text in (node["apply_error"], node["snapshot_error"]) if text]
@@ -99,13 +121,13 @@ def _member(
 
 
 def _why(node: dict[str, Any]) -> str:
-    """Why it does not answer, without the address that stands beside it."""
+    """Why the node does not answer, without the address at the beginning."""
     error: str = node["error"]
     return error.removeprefix(f"{node['address']}: ")
 
 
 def _between(now: Measurements | None, before: Measurements | None, name: str) -> list[int]:
-    """How many took how long since the look before."""
+    """Histogram of the durations since the earlier measurements."""
     if now is None or before is None:
         return []
     after: Durations = getattr(now, name)
@@ -114,7 +136,7 @@ def _between(now: Measurements | None, before: Measurements | None, name: str) -
 
 
 def quantiles(counts: Sequence[int]) -> Figures | None:
-    """Median and 99th percentile in milliseconds, as exact as the bounds allow; None if there was nothing."""
+    """Median and 99th percentile in milliseconds, interpolated within the histogram; None without a measurement."""
     total = sum(counts)
     if not total:
         return None
@@ -133,7 +155,7 @@ def _quantile(counts: Sequence[int], wanted: float) -> float:
 
 
 def _slow(members: Sequence[Figures], leader: dict[str, Any] | None) -> Iterator[Figures]:
-    """Who is slow, and at what."""
+    """Yield slow members with what they are slow at."""
     answering = [member for member in members if member["role"] != "unreachable"]
     for member in answering:
         others = [other for other in answering if other is not member]
@@ -149,7 +171,10 @@ def _slow(members: Sequence[Figures], leader: dict[str, Any] | None) -> Iterator
     if leader is not None:
         for id, seconds in heard.items():
             if seconds is not None and seconds < HEARD_SECONDS:
-                yield {"id": id, "sentence": "the leader hears it, and we get no answer in time"}
+                yield {
+                    "id": id,
+                    "sentence": "the leader gets its messages, but it does not answer us in time",
+                }
 
 
 def _disk_ms(member: Figures) -> float | None:
@@ -157,23 +182,23 @@ def _disk_ms(member: Figures) -> float | None:
     return latency["p50"] if latency else None
 
 
-def happened(now: Look, before: Look) -> Iterator[tuple[str, str]]:
-    """What is new since the look before, each with its kind: good, bad, or plain."""
+def events_between(now: ClusterSample, before: ClusterSample) -> Iterator[tuple[str, str]]:
+    """Yield the events since the earlier sample, each with its kind: good, bad or plain."""
     leader, former = leader_of(now.nodes), leader_of(before.nodes)
     if leader is not None and (former is None or (leader["id"], leader["term"]) != (former["id"], former["term"])):
         reasons = ", ".join(_elections(now, before))
         yield "good", f"{leader['id']} leads term {leader['term']}" + (f" ({reasons})" if reasons else "")
     elif leader is None and former is not None:
-        yield "bad", f"no leader any more: {former['id']} led term {former['term']}"
+        yield "bad", f"no leader: {former['id']} led term {former['term']}"
     earlier = {node["id"]: node for node in before.nodes if node["id"]}
     present = {node["id"]: node for node in now.nodes if node["id"]}
     snapshots: dict[int, list[str]] = {}
     for id in earlier.keys() - present.keys():
-        yield "plain", f"{id} is no member any more"
+        yield "plain", f"{id} was removed"
     for id, node in present.items():
         was = earlier.get(id)
         if was is None:
-            yield "plain", f"{id} is a member at {node['address']}"
+            yield "plain", f"{id} was added at {node['address']}"
             continue
         if "error" in node or "error" in was:
             if "error" not in was:
@@ -182,28 +207,28 @@ def happened(now: Look, before: Look) -> Iterator[tuple[str, str]]:
                 yield "good", f"{id} answers again"
             continue
         if node["membership"] != was["membership"]:
-            yield "plain", f"{id} is {_article(node['membership'])} now, and was {_article(was['membership'])}"
+            yield "plain", f"{id} is {_article(node['membership'])} now, and was {_article(was['membership'])} before"
         if node["snapshot_index"] > was["snapshot_index"]:
             snapshots.setdefault(node["snapshot_index"], []).append(id)
         for name in ("apply_error", "snapshot_error"):
             if node[name] and not was[name]:
                 yield "bad", f"{id}: {node[name]}"
 
-    for index, ids in snapshots.items():  # often several make one at the same entry
+    for index, ids in snapshots.items():  # several members often create one at the same entry
         yield "plain", f"{', '.join(ids)}: a snapshot of entry {index:,}"
 
 
 REASONS = {
-    "leader_silent": "the leader was silent",
+    "leader_silent": "no message from the leader",
     "leader_gone": "the leader's process has ended",
     "no_leader": "there was no leader",
     "undecided": "the election before had no winner",
-    "handed_over": "leadership was handed over",
+    "handed_over": "leadership was transferred",
 }
 
 
-def _elections(now: Look, before: Look) -> Iterator[str]:
-    """Why there were elections since."""
+def _elections(now: ClusterSample, before: ClusterSample) -> Iterator[str]:
+    """Yield the reasons of the elections since the earlier sample."""
     counts: dict[str, int] = {}
     earlier = {node["id"]: node.get("measured") for node in before.nodes}
     for node in now.nodes:

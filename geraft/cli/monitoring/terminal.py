@@ -1,4 +1,4 @@
-"""Terminal: a full screen, and keys as they are pressed. The terminal is given back as it was, whatever happens."""
+"""Terminal: full-screen mode and keys. The terminal is always restored, also after signals and errors."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from rich.live import Live
 from rich.text import Text
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGTSTP)
-LOST = 128 + signal.SIGHUP
-"""The exit code of a command whose terminal has gone."""
-REST_SECONDS = 0.05
-"""For so long the rest of a key is waited for: Esc is how the codes of others begin, too."""
+CLOSED_EXIT_CODE = 128 + signal.SIGHUP
+"""Exit code of a command whose terminal was closed."""
+REST_OF_KEY_SECONDS = 0.05
+"""Wait for the rest of a key code, as the codes of other keys begin like that of Esc."""
 
 NAMES = {
     b"\x1b[A": "up",
@@ -38,11 +38,11 @@ NAMES = {
     b"\x1b": "escape",
 }
 _KEY = re.compile(rb"\x1b(?:\[[0-?]*[ -/]*[@-~]|O[@-~])|[\s\S]")
-_BEGUN = re.compile(rb"\x1b(?:\[[0-?]*[ -/]*|O)?\Z")
+_INCOMPLETE = re.compile(rb"\x1b(?:\[[0-?]*[ -/]*|O)?\Z")
 
 
-class Ended(Exception):
-    """The terminal has gone, or a signal asks this process to end. exit_code: that of the command."""
+class TerminalClosed(Exception):
+    """The terminal was closed, or a signal ends this process. exit_code: for the command."""
 
     def __init__(self, exit_code: int) -> None:
         super().__init__(exit_code)
@@ -50,10 +50,10 @@ class Ended(Exception):
 
 
 class Terminal:
-    """That of this process; a context manager, in the main thread.
+    """Full-screen mode on the terminal of this process. A context manager, for the main thread.
 
-    Signals are only noted, and `keys` obeys them: one that came while something is being drawn must not break what
-    puts the terminal back. Whoever sends a second one ends this at once, in case that nobody takes what we draw.
+    Signal handlers only record the signal, and keys() acts on it, so that a signal never interrupts drawing or the
+    restoration of the terminal. A second signal raises KeyboardInterrupt at once, in case the terminal blocks output.
     """
 
     def __init__(self, console: Console) -> None:
@@ -81,24 +81,27 @@ class Terminal:
             self._restore_handlers()
 
     def show(self, text: Text) -> None:
-        """Draw this in place of what is there. Raises Ended if the terminal has gone."""
+        """Draw the text in place of the present one. Raises TerminalClosed."""
         self._shown = text
         try:
             self._live.update(text, refresh=True)
         except OSError:
-            raise Ended(LOST) from None
+            raise TerminalClosed(CLOSED_EXIT_CODE) from None
 
     def keys(self, timeout_seconds: float) -> list[str]:
-        """Block until keys are pressed, or for so long; raises Ended. A key is a character, or a name as "up"."""
+        """Block until keys are pressed or the timeout is over, and return them. Raises TerminalClosed.
+
+        A key is a character, or a name such as "up".
+        """
         ready = select.select([self._keyboard], [], [], timeout_seconds)[0]
         if self._signal == signal.SIGTSTP:
             self._pause()
         elif self._signal:
-            raise Ended(0 if self._signal == signal.SIGINT else 128 + self._signal)
+            raise TerminalClosed(0 if self._signal == signal.SIGINT else 128 + self._signal)
         if not ready:
             return []
         pressed = self._read()
-        if _BEGUN.search(pressed) and select.select([self._keyboard], [], [], REST_SECONDS)[0]:
+        if _INCOMPLETE.search(pressed) and select.select([self._keyboard], [], [], REST_OF_KEY_SECONDS)[0]:
             pressed += self._read()
         return keys_in(pressed)
 
@@ -108,7 +111,7 @@ class Terminal:
         except OSError:
             pressed = b""
         if not pressed:
-            raise Ended(LOST)
+            raise TerminalClosed(CLOSED_EXIT_CODE)
         return pressed
 
     def _open(self) -> None:
@@ -116,7 +119,7 @@ class Terminal:
         self._live = Live(self._shown, console=self._console, screen=True, auto_refresh=False)
         try:
             mode = termios.tcgetattr(self._keyboard)
-            mode[0] &= ~termios.IXON  # Ctrl-S would stop us in the midst of drawing
+            mode[0] &= ~termios.IXON  # Ctrl-S would block the output
             mode[3] &= ~(termios.ICANON | termios.ECHO)
             mode[6][termios.VMIN], mode[6][termios.VTIME] = 1, 0
             termios.tcsetattr(self._keyboard, termios.TCSANOW, mode)
@@ -126,17 +129,17 @@ class Terminal:
             raise
 
     def _close(self) -> None:
-        """Give the terminal back. It may have gone."""
+        """Restore the terminal, if it still exists."""
         try:
             with suppress(termios.error):
-                termios.tcflush(self._keyboard, termios.TCIFLUSH)  # keys for us are no commands for the shell
+                termios.tcflush(self._keyboard, termios.TCIFLUSH)  # the shell must not get unread keys
                 termios.tcsetattr(self._keyboard, termios.TCSANOW, self._mode)
         finally:
             with suppress(OSError):
                 self._live.stop()
 
     def _pause(self) -> None:
-        """Ctrl-Z: stop as any program does, and draw everything anew when it goes on."""
+        """Suspend the process for Ctrl-Z, and draw everything again when it continues."""
         self._signal = 0
         self._close()
         signal.signal(signal.SIGTSTP, signal.SIG_DFL)
@@ -155,6 +158,6 @@ class Terminal:
 
 
 def keys_in(pressed: bytes) -> list[str]:
-    """The keys that a terminal tells by these bytes; those that have neither a name nor a character are left out."""
+    """Decode the bytes of a terminal into keys. Keys without a name or character are left out."""
     names = [NAMES.get(code) or code.decode("latin-1") for code in _KEY.findall(pressed)]
     return [name for name in names if name.isprintable()]

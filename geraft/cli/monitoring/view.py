@@ -1,4 +1,4 @@
-"""The screen as lines of text, for a terminal of any size. No state is told by colour alone."""
+"""Renders the screen as lines of text, for terminals of any size. No information is shown by colour alone."""
 
 from __future__ import annotations
 
@@ -13,53 +13,54 @@ from rich.text import Text
 from geraft.cli.command import one_line
 from geraft.cli.monitoring.columns import COLUMNS, LEAST_FIRST, fitting, role_of
 from geraft.cli.monitoring.picture import Figures, headline
-from geraft.cli.monitoring.screen import Page, Question, Screen
-from geraft.cli.monitoring.watcher import Event
-from geraft.runtime.explain import counted
+from geraft.cli.monitoring.screen import Screen, ScreenPage, TransferPrompt
+from geraft.cli.monitoring.watcher import ClusterEvent
+from geraft.common.versions import describe_cluster_level
+from geraft.runtime.status import counted
 
 BLOCKS = " ▁▂▃▄▅▆▇█"
 ASCII_BLOCKS = " _.-=+*#"
-"""What plots are made of, the lowest first."""
+"""Characters of the plots, the lowest first."""
 POINTS = {"committed": 0, "log write": 1, "commit": 2, "lag": 3}
-"""The place in the watcher's points of what is plotted beside a figure."""
-LATELY = "commits/s lately"
+"""Figures with a plot beside them, and the index of their values in the watcher's points."""
+RECENT_COMMITS = "recent commits/s"
 PLOT_WIDTH_MAX = 60
 LABEL_WIDTH = 11
 FIGURE_WIDTH = 34
 
 KEYS = {
-    Page.MEMBERS: ("up/down choose", "s sort", "Enter details", "t transfer", "? help", "q quit"),
-    Page.MEMBER: ("up/down another one", "t transfer", "Esc back", "? help", "q quit"),
-    Page.HELP: ("Esc back", "q quit"),
+    ScreenPage.MEMBERS: ("up/down choose", "s sort", "Enter details", "t transfer", "? help", "q quit"),
+    ScreenPage.MEMBER: ("up/down another one", "t transfer", "Esc back", "? help", "q quit"),
+    ScreenPage.HELP: ("Esc back", "q quit"),
 }
-"""What the foot says; a narrow terminal does without the first ones."""
-ANSWERS = ("up/down somebody else", "n no", "y yes")
+"""Keys in the last line. A narrow terminal leaves out the first ones."""
+ANSWERS = ("up/down another voter", "n no", "y yes")
 HELP = (
     ("up, down", "choose a member"),
-    ("Enter", "look into it: log, snapshot, latencies; Esc goes back"),
-    ("s, S", "sort by the next column, or by the one before"),
-    ("r", "sort the other way round"),
-    ("t", "hand leadership over; it asks to whom, and whether it shall"),
+    ("Enter", "show its log, snapshots and latencies; Esc goes back"),
+    ("s, S", "sort by the next or previous column"),
+    ("r", "reverse the order"),
+    ("t", "transfer leadership, after a prompt"),
     ("q, Ctrl-C", "quit"),
     ("", ""),
-    ("!", "something is wrong with the member, and a line below says what"),
-    ("commits/s", "entries a second that the member learned to be committed"),
-    ("lag", "entries that the leader does not know the member to hold"),
-    ("write ms", "what a write to its log takes, with the sync: the median"),
-    ("waiting", "callers at the member that have no answer yet"),
-    ("heard", "how long ago the leader heard the member"),
+    ("!", "the member has a problem, described in a line below"),
+    ("commits/s", "committed entries per second, as known to the member"),
+    ("lag", "entries that the member lacks, as known to the leader"),
+    ("write ms", "median duration of a write to its log, with the sync"),
+    ("waiting", "callers of the member without an answer yet"),
+    ("heard", "time since the leader got a message from the member"),
 )
 
 
 def draw(screen: Screen, width: int, height: int, *, blocks: str = BLOCKS) -> Text:
-    """So many lines, none of them wider. blocks: of which plots are made, the lowest first."""
-    foot = [*_said(screen, width), _keys(screen, width)]
+    """Render exactly `height` lines, none wider than `width`. blocks: characters of the plots, the lowest first."""
+    foot = [*_message(screen, width), _keys(screen, width)]
     room = max(height - len(foot), 0)
-    if screen.page is Page.HELP:
+    if screen.page is ScreenPage.HELP:
         lines = [line for key, what in HELP for line in _labelled(key, what, width)]
     elif not screen.picture:
         lines = _wrapped(Text(f"asking {', '.join(screen.seeds)} ..."), width)
-    elif screen.page is Page.MEMBER:
+    elif screen.page is ScreenPage.MEMBER:
         lines = _member(screen, width, blocks)
     else:
         lines = _members(screen, width, room, blocks)
@@ -75,7 +76,7 @@ def _wrapped(text: Text, width: int) -> list[Text]:
 
 
 def _labelled(label: str, text: str, width: int) -> list[Text]:
-    """The label, and beside it the text, in as many lines as it takes."""
+    """Format a label and the text beside it, in as many lines as needed."""
     lines = _wrapped(Text(text), width - LABEL_WIDTH) or [Text()]
     return [Text.assemble((f"{label if not at else '':<{LABEL_WIDTH}}", "bold"), line) for at, line in enumerate(lines)]
 
@@ -83,30 +84,32 @@ def _labelled(label: str, text: str, width: int) -> list[Text]:
 # The foot
 
 
-def _said(screen: Screen, width: int) -> list[Text]:
-    """One line at least, or what is above would jump."""
-    if screen.question is not None:
-        return _wrapped(Text(_question(screen, screen.question), "bold"), width)
-    if screen.said:
-        return _wrapped(Text(one_line(screen.said), "bold"), width)
+def _message(screen: Screen, width: int) -> list[Text]:
+    """Render the prompt or message. At least one line, so that the lines above don't move."""
+    if screen.prompt is not None:
+        return _wrapped(Text(_prompt(screen, screen.prompt), "bold"), width)
+    if screen.message:
+        return _wrapped(Text(one_line(screen.message), "bold"), width)
     if screen.age_seconds:
-        return _wrapped(Text(f"these figures are {screen.age_seconds:.0f} s old: not all have answered since"), width)
+        return _wrapped(
+            Text(f"these figures are {screen.age_seconds:.0f} s old: some members have not answered since"), width
+        )
     return [Text()]
 
 
-def _question(screen: Screen, question: Question) -> str:
-    asked = f"Shall {question.leader_id} hand over to"
-    target = next((one for one in screen.picture["members"] if one["id"] == question.target), None)
+def _prompt(screen: Screen, prompt: TransferPrompt) -> str:
+    question = f"Transfer leadership from {prompt.leader_id} to"
+    target = next((one for one in screen.picture["members"] if one["id"] == prompt.target), None)
     if target is None:
-        return f"{asked} the voter that holds most of the log?"
+        return f"{question} the voter with the longest log?"
     if target["role"] == "unreachable":
-        return f"{asked} {question.target}, which does not answer?"
+        return f"{question} {prompt.target}, which does not answer?"
     lag = target["lag_entries"]
-    return f"{asked} {question.target}" + (f", which lacks {counted(lag, 'entry', 'entries')}?" if lag else "?")
+    return f"{question} {prompt.target}" + (f", which lacks {counted(lag, 'entry', 'entries')}?" if lag else "?")
 
 
 def _keys(screen: Screen, width: int) -> Text:
-    keys = list(KEYS[screen.page] if screen.question is None else ANSWERS)
+    keys = list(KEYS[screen.page] if screen.prompt is None else ANSWERS)
     while len(keys) > 1 and len("  ".join(keys)) > width:
         del keys[0]
     return Text("  ").join(Text.assemble((key.split(" ")[0], "bold"), key[key.index(" ") :]) for key in keys)
@@ -116,15 +119,15 @@ def _keys(screen: Screen, width: int) -> Text:
 
 
 def _members(screen: Screen, width: int, room: int, blocks: str) -> list[Text]:
-    """Who leads, a row for each member, what is wrong, and, as far as there is room, what has happened."""
+    """Render the leader, a row for each member, the problems, and the latest events if there is room."""
     picture = screen.picture
-    wrong = dict(_wrong(picture))
-    notes = _notes(picture, wrong, width)
-    gap = [Text()] if room >= 12 else []  # a low terminal has rows instead
+    problems = dict(_problems(picture))
+    notes = _notes(picture, problems, width)
+    gap = [Text()] if room >= 12 else []  # a low terminal needs the lines for members
     lines = [*_headline(picture, width), *gap]
     left = room - len(lines) - 1 - len(gap)  # for rows and notes, below the heading
     rows = max(left - min(len(notes), left // 2) if gap else left, 1)
-    lines += _table(screen, wrong.keys(), width, rows, blocks)
+    lines += _table(screen, problems.keys(), width, rows, blocks)
     members = len(screen.rows)
     lines += [*(gap if members <= rows else [Text(f"  {rows} of {members} are shown")]), *notes]
     left = room - len(lines) - 1
@@ -137,43 +140,47 @@ def _members(screen: Screen, width: int, room: int, blocks: str) -> list[Text]:
 def _headline(picture: Figures, width: int) -> list[Text]:
     members, leader_id = picture["members"], picture["leader_id"]
     term = next((member["term"] for member in members if member["id"] == leader_id), 0)
-    told = headline(picture["cluster_id"] or "not known", leader_id, term, picture["answering"], len(members))
-    return _wrapped(Text(told, "bold" if leader_id else "bold red"), width)
+    text = headline(picture["cluster_id"] or "not known", leader_id, term, picture["answering"], len(members))
+    return _wrapped(Text(text, "bold" if leader_id else "bold red"), width)
 
 
-def _wrong(picture: Figures) -> Iterable[tuple[str, str]]:
-    """What is wrong with whom."""
+def _problems(picture: Figures) -> Iterable[tuple[str, str]]:
+    """Yield the id and the problems of each member that has some."""
     slow = {one["id"]: one["sentence"] for one in picture["slow"]}
     for member in picture["members"]:
-        told = list(member["troubles"])
+        found = list(member["troubles"])
         if picture["leader_id"] and member["role"] != "unreachable":
             follows_nobody = not member["leader_id"] or "in vain" in member["explanation"]
-            told = [member["explanation"]] if follows_nobody else told
-        told += [slow[member["id"]]] if member["id"] in slow else []
-        if told:
-            yield member["id"], "; ".join(told)
+            found = [member["explanation"]] if follows_nobody else found
+        found += [slow[member["id"]]] if member["id"] in slow else []
+        if found:
+            yield member["id"], "; ".join(found)
 
 
-def _notes(picture: Figures, wrong: dict[str, str], width: int) -> list[Text]:
-    """How the cluster is, and then each member with which something is wrong."""
+def _notes(picture: Figures, problems: dict[str, str], width: int) -> list[Text]:
+    """Render the state of the cluster, and then each member with problems."""
     who = f"{picture['leader_id']}: " if picture["leader_id"] else ""
     notes = [Text.assemble((who, "bold"), one_line(picture["explanation"]))]
-    if picture["state"] != "silent":  # else that was all of it
+    if picture["state"] != "silent":  # else the explanation covers all members
         notes += [
-            Text.assemble((f"{id}: ", "bold"), one_line(told))
-            for id, told in wrong.items()
-            if not (id in picture["explanation"] and told in picture["explanation"])
+            Text.assemble((f"{id}: ", "bold"), one_line(problem))
+            for id, problem in problems.items()
+            if not (id in picture["explanation"] and problem in picture["explanation"])
         ]
+        statuses = (
+            member | ({"error": ""} if member["role"] == "unreachable" else {}) for member in picture["members"]
+        )
+        notes.append(Text(one_line(describe_cluster_level(statuses)), "dim"))
     return [line for note in notes for line in _wrapped(note, width)]
 
 
-def _event(event: Event) -> Text:
+def _event(event: ClusterEvent) -> Text:
     clock = time.strftime("%H:%M:%S", time.localtime(event.at))
     return Text.assemble((f"{clock}  ", "dim"), (one_line(event.sentence), "red" if event.kind == "bad" else ""))
 
 
-def _table(screen: Screen, wrong: Iterable[str], width: int, rows_max: int, blocks: str) -> list[Text]:
-    """The heading, and the rows around the cursor. ">" is the cursor, "!" that something is wrong."""
+def _table(screen: Screen, problems: Iterable[str], width: int, rows_max: int, blocks: str) -> list[Text]:
+    """Render the heading and the rows around the cursor. ">" marks the cursor, "!" a member with problems."""
     members = screen.rows
     first = max(min(screen.position - rows_max // 2, len(members) - rows_max), 0)
     cells = {
@@ -193,20 +200,20 @@ def _table(screen: Screen, wrong: Iterable[str], width: int, rows_max: int, bloc
 
     plot_width = min(width - sum(widths[name] + 2 for name in kept) - 2, PLOT_WIDTH_MAX)
 
-    def lately(member: Figures) -> str:
-        if plot_width < len(LATELY):
+    def recent_commits(member: Figures) -> str:
+        if plot_width < len(RECENT_COMMITS):
             return ""
         return "  " + plot([point[0] for point in screen.points.get(member["id"], ())][-plot_width:], blocks)
 
-    heading = Text("  " + row(kept) + (f"  {LATELY}" if plot_width >= len(LATELY) else ""), "dim")
+    heading = Text("  " + row(kept) + (f"  {RECENT_COMMITS}" if plot_width >= len(RECENT_COMMITS) else ""), "dim")
     heading.highlight_words([screen.sort], "not dim bold underline")
     lines = [heading]
     for at, member in list(enumerate(members))[first : first + rows_max]:
         is_chosen = member["id"] == screen.chosen
-        marks = (">" if is_chosen else " ") + ("!" if member["id"] in wrong else " ")
+        marks = (">" if is_chosen else " ") + ("!" if member["id"] in problems else " ")
         style = {"leader": "bold", "unreachable": "red"}.get(member["role"], "")
-        told = marks + row(cells[name][at] for name in kept) + lately(member)
-        lines.append(Text(told, f"{style} reverse" if is_chosen else style))
+        line = marks + row(cells[name][at] for name in kept) + recent_commits(member)
+        lines.append(Text(line, f"{style} reverse" if is_chosen else style))
     return lines
 
 
@@ -214,15 +221,15 @@ def _table(screen: Screen, wrong: Iterable[str], width: int, rows_max: int, bloc
 
 
 def _member(screen: Screen, width: int, blocks: str) -> list[Text]:
-    """How it is, in a sentence and in figures, with plots beside them where there is room."""
+    """Render the state of one member in sentences and figures, with plots beside them where there is room."""
     picture = screen.picture
     member = next(member for member in picture["members"] if member["id"] == screen.chosen)
-    told = [one_line(member["explanation"])]
-    told += [f"It is slow: {one['sentence']}." for one in picture["slow"] if one["id"] == member["id"]]
+    sentences = [one_line(member["explanation"])]
+    sentences += [f"It is slow: {one['sentence']}." for one in picture["slow"] if one["id"] == member["id"]]
     term = f", term {member['term']}" if "term" in member else ""
     lines = [
         *_wrapped(Text(f"{member['id']} at {member['address']}: {role_of(member)}{term}", "bold"), width),
-        *(line for sentence in told for line in _wrapped(Text(sentence), width)),
+        *(line for sentence in sentences for line in _wrapped(Text(sentence), width)),
         Text(),
     ]
     points = screen.points.get(member["id"], ())
@@ -257,7 +264,7 @@ def _figures(member: Figures) -> Iterable[tuple[str, str]]:
 
 
 def plot(values: Sequence[float | None], blocks: str = BLOCKS) -> str:
-    """A character for each value, the highest for the largest of them."""
+    """Render one character for each value, the highest for the largest one."""
     top = max((value for value in values if value), default=0.0)
     if not top:
         return ""

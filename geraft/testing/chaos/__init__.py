@@ -1,10 +1,10 @@
-"""Chaos: real node processes under load and faults, and the verdict on what callers saw. `geraft chaos` runs it.
+"""Chaos: real node processes under load and faults, and a check of all recorded calls. `geraft chaos` runs it.
 
-plan.py      which faults, when and to whom: one seed decides
-faults.py    doing them: signals to processes, links cut, slowed and broken
-callers.py   who writes and reads meanwhile, outside of the nodes and within
-history.py   what they saw, on disk, so that no SIGKILL takes it away
-run.py       Chaos: all of it together, and what came of it
+plan.py      the faults, their times and their targets, all determined by one seed
+faults.py    applies the faults: signals to processes; links cut, slowed and broken
+callers.py   the load: callers that write and read, outside of the nodes and within
+history.py   the recorded calls, on disk, so that they survive a SIGKILL
+run.py       Chaos: runs all of it together, and reports the result
 """
 
 from geraft.testing.chaos.callers import Load

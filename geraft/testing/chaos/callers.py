@@ -1,4 +1,4 @@
-"""Who writes and reads while the faults are played: threads outside, with a Client each, and threads in every node."""
+"""Callers that write and read during the faults: threads outside, each with a Client, and threads in every node."""
 
 from __future__ import annotations
 
@@ -21,17 +21,18 @@ if TYPE_CHECKING:
     from geraft.node.raft_node import RaftNode
 
 END_FILE = "callers-end"
-"""As soon as it is there, the callers within the nodes make no further call."""
+"""File that ends the load within the nodes: once it exists, their callers make no further call."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Load:
-    """What each caller does.
+    """Settings of the callers.
 
-    directory: of the journals. began: of time.monotonic(), which the machine's processes share. pause_seconds: between
-    two calls of a caller, on average. keys: how many there are at a time; every epoch_seconds others take their place,
-    so that the calls whose outcome is unknown don't add up on one key, which is what makes a history hard to check.
-    reads: "linearizable", "lease", or "both" by turns. "stale": a lie, for the history holds them for linearizable.
+    directory: where the journals are written. began: start of the load by time.monotonic(), which all processes of the
+    machine share. pause_seconds: average pause between two calls of a caller. keys: number of keys in use at a time.
+    Other keys replace them every epoch_seconds, as many calls of unknown outcome on one key would make the history hard
+    to check. reads: "linearizable", "lease", or "both" at random. "stale" makes the check fail on purpose, as the
+    history treats all reads as linearizable.
     """
 
     directory: str
@@ -43,6 +44,8 @@ class Load:
     keys: int = 6
     epoch_seconds: float = 10.0
     reads: str = "both"
+    start: str = "geraft.testing.chaos.callers:call_from_within"
+    """Function that `geraft serve --callers` calls with its node and the path of the saved file."""
 
     def save(self, path: Path) -> None:
         path.write_text(json.dumps(asdict(self)))
@@ -87,7 +90,10 @@ def _call_on(
     journal: Journal,
     ended: Callable[[], bool],
 ) -> None:
-    """Call until the end. Each value is written once; a compare-and-set expects what this caller saw last."""
+    """Make calls until ended() is true.
+
+    Each value is written once. A compare-and-set expects the value that this caller saw last.
+    """
     count = 0
     seen: dict[str, bytes | None] = {}
     while not ended():
@@ -124,7 +130,7 @@ def _call_on(
 
 
 def call_from_within(node: RaftNode, path: Path) -> None:
-    """Start the callers within a node's process, as the Load saved at the path says; they end with the process."""
+    """Start callers within a node's process, with the Load saved at the path. They end with the process."""
     load = Load(**json.loads(path.read_text()))
     directory = Path(load.directory)
     life = f"{node.id}.{os.getpid()}"
@@ -142,10 +148,10 @@ def call_from_within(node: RaftNode, path: Path) -> None:
 
 
 class OutsideCallers:
-    """Threads with a Client each. errors: what ended one of them, which nothing should."""
+    """Threads outside of the nodes, each with a Client. errors: exceptions that ended a thread; none are expected."""
 
     def __init__(self, addresses: list[str], load: Load, credentials: str | None = None) -> None:
-        """credentials: the directory of what all of them show."""
+        """credentials: the directory of the credentials that all clients use."""
         self._credentials = credentials
         self.journal = Journal(Path(load.directory) / "outside.jsonl")
         self.errors: list[BaseException] = []
@@ -160,7 +166,7 @@ class OutsideCallers:
         name = f"outside.{number}"
         rng = random.Random(f"{self._load.seed} {name}")
         try:
-            exactly_once = number % 2 == 1  # a write of theirs that was applied twice would be seen in the history
+            exactly_once = number % 2 == 1  # the history would show a write of these clients that was applied twice
             with Client(
                 self._addresses, self._load.timeout_seconds, exactly_once=exactly_once, tls=self._credentials
             ) as client:
@@ -170,7 +176,7 @@ class OutsideCallers:
             self.errors.append(error)
 
     def end(self) -> None:
-        """Make no further call; blocks until those under way have ended."""
+        """Stop making calls; block until those under way have ended."""
         self._ending.set()
         for thread in self._threads:
             thread.join(self._load.timeout_seconds + 10)

@@ -1,4 +1,4 @@
-"""Doing to a cluster what a plan says."""
+"""Apply the faults of a plan to a cluster."""
 
 from __future__ import annotations
 
@@ -23,34 +23,34 @@ SNAPSHOT_SECONDS = 0.5
 LEADER_TIMEOUT_SECONDS = 1.0
 ADMIN_SECONDS = 5.0
 MEND_SECONDS = 60.0
-"""Within which all nodes must be voters again, whatever else befalls them meanwhile."""
+"""Time within which all nodes must be voters again, whatever other faults occur meanwhile."""
 
 
 @dataclass(kw_only=True)
 class Played:
-    """A fault that was played, or could not be. Moments of time.monotonic()."""
+    """A fault that was played, or could not be. Times are those of time.monotonic()."""
 
     fault: Fault
     met: tuple[str, ...]
     leader: str
-    """Who led when it began, "" if nobody was known to."""
+    """The leader when the fault began, "" if none was known."""
     began: float
     ended: float = 0.0
     error: str = ""
-    """What went wrong that must not."""
+    """An error that fails the run, "" if there was none."""
     refused: list[str] = field(default_factory=list)
-    """What was asked of the cluster by the fault, and did not happen."""
+    """Errors of requests that the fault made and the cluster did not carry out. They don't fail the run."""
 
     def __str__(self) -> str:
         names = ", ".join(f"{node} (leads)" if node == self.leader else node for node in self.met)
-        return f"{self.fault.kind} {names or 'nobody: all are taken'}"
+        return f"{self.fault.kind} {names or 'no node, as all are in use'}"
 
 
 @dataclass
 class Player:
     """Plays a plan, each fault in a thread of its own.
 
-    say: called with a sentence as each begins and ends. stopped: ends all faults early.
+    say: called with a sentence as each fault begins and ends. ending: set this event to end all faults early.
     """
 
     cluster: LinkedCluster | NamespacedCluster
@@ -64,7 +64,7 @@ class Player:
     _threads: list[threading.Thread] = field(default_factory=list)
 
     def play(self, plan: list[Fault]) -> None:
-        """Block until all of them have ended."""
+        """Play the plan; block until all faults have ended."""
         for fault in plan:
             if self.ending.wait(max(0.0, self.began + fault.at_seconds - time.monotonic())):
                 break
@@ -75,7 +75,7 @@ class Player:
             thread.join()
 
     def in_hand(self, node: str) -> bool:
-        """Whether a fault has the node's process in its hand, so that it may well not run."""
+        """Whether a fault controls the node's process, so that the process may be down."""
         with self._lock:
             return node in self._in_hand
 
@@ -106,7 +106,7 @@ class Player:
 
     @contextmanager
     def _chosen(self, fault: Fault, leader: str) -> Iterator[list[str]]:
-        """Whom the fault meets. A process is in the hand of one fault at a time."""
+        """Yield the nodes that the fault affects. Each process is controlled by at most one fault at a time."""
         takes_process = fault.kind in ("kill", "stop", "pause", "replace")
         takes_membership = fault.kind in ("remove", "demote", "shrink", "replace")
         if takes_membership and not self._membership.acquire(blocking=False):
@@ -204,16 +204,16 @@ class Player:
                 self._make_all_voters()
             case "replace":
                 cluster.kill(met[0])
-                # Before it returns with nothing, nobody may count on it any more.
+                # Remove the node before it returns with an empty store, so that no quorum relies on the data it lost.
                 self._until_done(lambda client: client.remove_server(met[0], timeout_seconds=ADMIN_SECONDS))
                 self._last(fault)
                 cluster.replace(met[0])
                 self._make_all_voters()
             case kind:
-                raise ValueError(f"nobody knows how to do {kind}")
+                raise ValueError(f"unknown kind of fault: {kind}")
 
     def _ask(self, played: Played, what: Callable[[Client], object]) -> None:
-        """Ask the cluster to do it. It may well be in no state to."""
+        """Make a request to the cluster. Only records an error, as the cluster may be unable to serve the request."""
         try:
             with self.cluster.client(ADMIN_SECONDS) as client:
                 what(client)
@@ -228,7 +228,7 @@ class Player:
         self._ask(played, take_all)
 
     def _until_done(self, what: Callable[[Client], object]) -> None:
-        """Ask until it is done. Raises what was said last."""
+        """Repeat the request until it succeeds. Raises the last error after MEND_SECONDS."""
         deadline = time.monotonic() + MEND_SECONDS
         with self.cluster.client(ADMIN_SECONDS) as client:
             while True:

@@ -1,4 +1,4 @@
-"""What callers saw, on disk: a journal per process while it runs, and one history of all of them at the end."""
+"""Recorded calls on disk: one journal for each process during the run, merged into one history at the end."""
 
 from __future__ import annotations
 
@@ -24,8 +24,9 @@ _FORMAT = "geraft chaos history 1"
 
 
 class Journal:
-    """Writes down calls as they begin and end, before and after they are made: a SIGKILL leaves those unknown that were
-    under way. For any thread; the clock is the machine's monotonic one, so journals of several processes go together.
+    """Writes a record before each call and another after it, so that calls under way at a SIGKILL count as unknown.
+
+    Thread-safe. Times are those of the machine's monotonic clock, so journals of several processes can be merged.
     """
 
     def __init__(self, path: Path) -> None:
@@ -36,11 +37,11 @@ class Journal:
         self.unknown = 0
         self.refused = 0
         self.written_at = time.monotonic_ns()
-        """When a write was acknowledged last; at first, when the journal began."""
+        """Time of the last acknowledged write; before the first one, the start of the journal."""
 
     @contextmanager
     def operation(self, client: str, input: KeyValueInput) -> Iterator[Call]:
-        """Record what is done within as one call, as linearizability.Recorder does."""
+        """Record the `with` block as one call, as linearizability.Recorder does."""
         with self._lock:
             self._count += 1
             number = self._count
@@ -75,7 +76,10 @@ class Journal:
 
 @dataclass(kw_only=True)
 class Seen:
-    """What callers saw. refused, unknown: how many calls ended so, by the error; `lost`: under way at a SIGKILL."""
+    """Calls read from journals. refused, unknown: number of calls with that outcome, by error.
+
+    The error `lost` stands for calls that were under way at a SIGKILL.
+    """
 
     operations: list[Operation] = field(default_factory=list)
     refused: Counter[str] = field(default_factory=Counter)
@@ -88,7 +92,7 @@ class Seen:
 
 
 def read_journal(path: Path) -> Seen:
-    """The calls of a journal, also of a process that was killed."""
+    """Read the calls of a journal, which may be that of a killed process."""
     seen = Seen()
     calls: dict[int, dict[str, Any]] = {}
 
@@ -106,7 +110,7 @@ def read_journal(path: Path) -> Seen:
     with path.open("rb") as lines:
         for line in lines:
             if not line.endswith(b"\n"):
-                break  # the process was killed in the middle of it
+                break  # the process was killed while it wrote this line
             record = json.loads(line)
             if "call" in record:
                 calls[record["call"]] = record
@@ -125,7 +129,7 @@ def read_journal(path: Path) -> Seen:
 
 
 def write_history(path: Path, operations: Iterable[Operation]) -> None:
-    """All calls in the order of their starts, one a line, for read_history."""
+    """Write all calls in the order of their starts, one on each line, for read_history."""
     with path.open("w") as file:
         print(json.dumps({"format": _FORMAT}), file=file)
         for operation in sorted(operations, key=lambda operation: operation.called):
@@ -140,7 +144,7 @@ def write_history(path: Path, operations: Iterable[Operation]) -> None:
 
 
 def read_history(path: Path) -> list[Operation]:
-    """What write_history wrote. Raises ValueError if it is something else."""
+    """Read a file that write_history wrote. Raises ValueError for any other content."""
     with path.open() as file:
         try:
             if json.loads(next(file, "")).get("format") != _FORMAT:

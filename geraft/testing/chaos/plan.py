@@ -1,5 +1,7 @@
-"""Which faults, when and to whom: one seed decides. Who it is that leads when a fault is meant for the leader, does not
-stand in the plan."""
+"""Plan of a run: the faults, their times and their targets, all determined by one seed.
+
+A fault may be meant for the leader; which node that is depends on the run, not on the plan.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +10,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 REST_SECONDS = 3.0
-"""Without faults, at the beginning and before the end."""
+"""Time without faults at the beginning and before the end."""
 FAULT_SECONDS = (0.5, 6.0)
 PAUSE_SECONDS = (0.5, 4.0)
 TOGETHER = 0.25
-"""How often a fault begins while another one lasts."""
+"""Probability that a fault begins while another one lasts."""
 
 LEADER, ONE, SOME, MOST, ALL = "the leader", "one", "some", "most", "all"
 
@@ -22,32 +24,35 @@ KINDS: dict[str, tuple[str, tuple[str, ...]]] = {
     "pause": ("SIGSTOP, and SIGCONT afterwards", (LEADER, LEADER, ONE, SOME)),
     "isolate": ("no link to another node", (LEADER, LEADER, ONE)),
     "split": ("no link between them and the others", (SOME,)),
-    "mute": ("nothing that it says reaches another node", (LEADER, LEADER, ONE)),
-    "deafen": ("nothing that another node says reaches it", (LEADER, LEADER, ONE)),
+    "mute": ("its messages to other nodes are lost", (LEADER, LEADER, ONE)),
+    "deafen": ("messages of other nodes to it are lost", (LEADER, LEADER, ONE)),
     "part": ("no link between it and one other node", (LEADER, ONE)),
-    "one-way": ("nothing that it says reaches one other node", (LEADER, ONE)),
+    "one-way": ("its messages to one other node are lost", (LEADER, ONE)),
     "flap": ("no link to another node, off and on", (LEADER, ONE)),
-    "slow": ("all that it says and hears is late", (LEADER, ONE)),
-    "half-open": ("its connections to other nodes are gone, and only one end knows", (LEADER, ONE)),
+    "slow": ("its messages in both directions are delayed", (LEADER, ONE)),
+    "half-open": ("its connections to other nodes are closed at one end only", (LEADER, ONE)),
     "reset": ("its connections to other nodes break again and again", (LEADER, ONE)),
     "no-callers": ("no link to callers outside", (LEADER, ONE)),
-    "mute-to-callers": ("nothing that it says reaches callers outside", (LEADER,)),
-    "transfer": ("leadership is handed over again and again", (LEADER,)),
-    "remove": ("taken out of the cluster, and let in again afterwards", (LEADER, ONE, ONE)),
+    "mute-to-callers": ("its answers to outside callers are lost", (LEADER,)),
+    "transfer": ("leadership is transferred repeatedly", (LEADER,)),
+    "remove": ("removed from the cluster, and added again afterwards", (LEADER, ONE, ONE)),
     "demote": ("a learner, and a voter again afterwards", (LEADER, ONE)),
-    "shrink": ("all taken out in one step, and let in again in one", (SOME,)),
-    "replace": ("killed, taken out, and started again with an empty store that joins", (ONE,)),
-    "snapshot": ("makes a snapshot again and again", (ALL, ONE)),
+    "shrink": ("all removed in one step, and added again in one", (SOME,)),
+    "replace": ("killed, removed, and started with an empty store that joins", (ONE,)),
+    "snapshot": ("creates snapshots repeatedly", (ALL, ONE)),
 }
-"""What each kind of fault does to those it meets, and whom it may be meant for."""
+"""Each kind of fault: its effect on the affected nodes, and its possible targets."""
 
 BY_LINKS_ONLY = frozenset({"slow", "half-open", "reset"})
-"""Kinds that need Links: network namespaces can't do them."""
+"""Kinds that need Links; network namespaces don't support them."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Fault:
-    """One fault of a plan. at_seconds: since the load began; draw: decides what is left to chance when it is played."""
+    """One fault of a plan.
+
+    at_seconds: its start, counted from the start of the load. draw: seed of the random choices made when it is played.
+    """
 
     at_seconds: float
     seconds: float
@@ -57,7 +62,7 @@ class Fault:
 
 
 def make_plan(seed: int, seconds: float, kinds: Iterable[str] = tuple(KINDS)) -> list[Fault]:
-    """The faults of so many seconds, in order; each kind comes before any comes again."""
+    """Return the faults for so many seconds, in order. Each kind occurs once before any is repeated."""
     rng = random.Random(seed)
     kinds = list(kinds)
     for kind in kinds:
@@ -80,7 +85,7 @@ def make_plan(seed: int, seconds: float, kinds: Iterable[str] = tuple(KINDS)) ->
 
 
 def victims(fault: Fault, nodes: Sequence[str], leader: str) -> list[str]:
-    """Whom the fault meets. nodes: those that may be met; leader: "" if there is none."""
+    """Return the nodes that the fault affects. nodes: those available; leader: "" if there is none."""
     rng = random.Random(fault.draw)
     shuffled = rng.sample(sorted(nodes), len(nodes))
     if fault.who == LEADER and leader in nodes:

@@ -1,4 +1,4 @@
-"""Chaos: a cluster of real processes under load and faults, and what came of it."""
+"""Chaos: run a cluster of real processes under load and faults, and check the result."""
 
 from __future__ import annotations
 
@@ -24,30 +24,34 @@ from geraft.testing.linearizability import Operation, Report, Verdict, check
 from geraft.testing.models import Get, KeyValue, call_key_value
 
 CALLS_MAX = 400_000
-"""So many calls has a run, so that its history fits into memory: a long one calls less often."""
+"""Maximum number of calls in a run, so that the history fits into memory. In a long run, calls are less frequent."""
 SNAPSHOT_OPTIONS = ["--snapshot-every", "300", "--trailing-entries", "100"]
-"""What each node is started with, so that one that was away finds the log cut off."""
+"""Options of each node. They compact the log so often that a node that was down finds the entries it needs removed."""
 PROGRESS_SECONDS = 5.0
 HEAL_SECONDS = 30.0
-"""Within which a write must be acknowledged after the last fault."""
+"""Time after the last fault within which a write must be acknowledged."""
 EVEN_SECONDS = 60.0
-"""Within which all nodes must hold the same after the last call."""
+"""Time after the last call within which all nodes must hold the same state."""
 SHADOW_SECONDS = 3.0
-"""For so long after a fault a silence that begins counts as its work, unless another one has begun."""
+"""A gap without acknowledged writes is attributed to a fault if it begins up to this time after the fault's end.
+
+It is not if another fault has begun by then.
+"""
 CHECK_SECONDS = 120.0
 CERTIFICATE_SECONDS = 60.0
 RENEWED_SECONDS = 10.0
-"""So often there are new certificates; a node looks for them every few seconds."""
+"""Interval at which new certificates are issued; a node looks for them every few seconds."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Setting:
-    """What is played.
+    """Settings of a run.
 
-    callers: outside; callers_inside: in each node. patched: how many of the nodes run in processes that gevent has
-    patched. storages: of the nodes, by turns. kinds: of the faults, see plan.KINDS.
-    namespaces: each node is in a network namespace instead of behind links, which leaves out plan.BY_LINKS_ONLY.
-    tls: all is encrypted, by certificates that end after CERTIFICATE_SECONDS and are made anew before.
+    callers: number outside of the nodes; callers_inside: number in each node. patched: number of nodes that run in
+    processes patched by gevent. storages: kinds of store, assigned to the nodes in turn. kinds: those of the faults,
+    see plan.KINDS. namespaces: run each node in a network namespace instead of behind links, which excludes
+    plan.BY_LINKS_ONLY. tls: encrypt all connections, with certificates that expire after CERTIFICATE_SECONDS and are
+    replaced before.
     """
 
     seed: int = 1
@@ -66,8 +70,11 @@ class Setting:
 
 @dataclass(frozen=True, kw_only=True)
 class Row:
-    """A fault that was played. Seconds since the load began; silence: the longest time without an acknowledged write of
-    those that touch it, or that began shortly afterwards and before another fault."""
+    """A fault that was played. Times are in seconds since the load began.
+
+    silence_seconds: the longest time without an acknowledged write that overlaps the fault, or that began shortly after
+    it and before another fault.
+    """
 
     what: str
     at_seconds: float
@@ -75,14 +82,15 @@ class Row:
     silence_seconds: float
     error: str = ""
     refused: int = 0
-    """How often the cluster did not do what the fault asked of it."""
+    """Number of requests of the fault that the cluster did not carry out."""
 
 
 @dataclass(kw_only=True)
 class Outcome:
-    """What came of a run. complaints: what is wrong beside the history; none, and a report that is ok, if all is well.
+    """Result of a run, which is good if the report is ok and there are no complaints.
 
-    silence: the longest time without an acknowledged write, in seconds, and when it began.
+    complaints: problems found outside of the history. silence: the longest time without an acknowledged write, in
+    seconds, and when it began.
     """
 
     setting: Setting
@@ -102,7 +110,7 @@ class Outcome:
         return not self.complaints and self.report is not None and self.report.verdict is Verdict.OK
 
     def table(self) -> str:
-        """The faults played, a line each."""
+        """Return a table of the faults played, one on each line."""
         width = max([len(row.what) for row in self.rows] + [5])
         lines = [f"{'fault':<{width}}  {'at':>7}  {'for':>6}  longest silence"]
         for row in self.rows:
@@ -114,7 +122,7 @@ class Outcome:
         return "\n".join(lines)
 
     def summary(self) -> str:
-        """One line."""
+        """Return a summary in one line."""
         verdict = "ok" if self.good else "FAILED"
         return (
             f"chaos seed {self.setting.seed}: {verdict}, {self.setting.seconds:.0f} s, {len(self.rows)} faults,"
@@ -144,7 +152,7 @@ def _counted(counter: Counter[str]) -> str:
 
 
 def _in_order(operations: Sequence[Operation], began: float) -> str:
-    """The calls with their times, in milliseconds since the load began."""
+    """Format the calls in the order of their starts, with times in milliseconds since the load began."""
 
     def line(operation: Operation) -> str:
         returned = "?" if operation.returned is None else f"{(operation.returned - began) / 1e6:.1f}"
@@ -171,7 +179,7 @@ class Chaos:
         self._renewed = self._began
 
     def run(self) -> Outcome:
-        """Play it, and say what came of it. Raises DidNotStart if the cluster can't be started to begin with."""
+        """Run the cluster and return the result. Raises DidNotStart if the cluster can't be started."""
         outcome = self.outcome
         self._journals.mkdir(parents=True)
         (self.directory / "plan.json").write_text(
@@ -225,7 +233,10 @@ class Chaos:
         )
 
     def _play(self, cluster: LinkedCluster | NamespacedCluster) -> float:
-        """Faults under load, until the load has ended and a write went through after the last fault; when that was."""
+        """Play the faults under load, then wait for an acknowledged write after the last fault.
+
+        Returns when that was, by time.monotonic().
+        """
         self._began = time.monotonic()
         outside = OutsideCallers(list(cluster.members.values()), self._load(self.setting.callers), cluster.credentials)
         player = Player(cluster, self._began, self._tell)
@@ -277,7 +288,7 @@ class Chaos:
         self._say(f"{self._now():6.1f} s  {what}")
 
     def _complain(self, cluster: LinkedCluster | NamespacedCluster, player: Player, outside: OutsideCallers) -> bool:
-        """Whether something is wrong that nothing can mend."""
+        """Record failures that can't be repaired; return whether there are any."""
         complaints = self.outcome.complaints
         complaints += [f"a caller outside ended: {error!r}" for error in outside.errors]
         for node in cluster.nodes.values():
@@ -287,9 +298,9 @@ class Chaos:
         return bool(complaints)
 
     def _settle(self, cluster: LinkedCluster | NamespacedCluster) -> None:
-        """Without load: all nodes come to hold the same, and every key that was called has a value to be explained."""
+        """After the load, check that all nodes reach the same state, and read every key that was called."""
         outcome = self.outcome
-        time.sleep(self._load(0).timeout_seconds)  # until the callers within have ended
+        time.sleep(self._load(0).timeout_seconds)  # until the callers within the nodes have ended
         try:
             cluster.wait_until_even(timeout_seconds=EVEN_SECONDS)
             with cluster.client() as client:
@@ -312,7 +323,7 @@ class Chaos:
             outcome.same_state = f"{len(states)} nodes hold the same {len(pairs)} keys"
 
     def _read_all(self, client: Client) -> None:
-        """What is there at the end must be explained too: a read of each key, in a journal of its own."""
+        """Read each key once, in a journal of its own, so that the check covers the final state, too."""
         keys = sorted({operation.input.key for operation in self._seen().operations})
         journal = Journal(self._journals / "at the end.jsonl")
         for key in keys:

@@ -2,27 +2,29 @@
 
     Simulation(seed=1, nodes=3, seconds=20.0).run()
 
-cluster.py    Simulation: time, network, and what is asked of the cluster in the end
-world.py      what servers, callers and faults may ask of the cluster and of each other
-faults.py     which kinds of faults there are, and how often they come
-injector.py   brings them about, single ones and the storms that lead to rare orders
-server.py     one server: its life, its clock, and who calls it
-parts.py      its parts: a node's own, wired as in a node, and moved on by the agenda in place of threads
-mail.py       what it has of the network
-disk.py       its log store and its snapshots, which fail and are damaged as disks are
-own_disk.py   the replicated state on a disk of the app's own, which a crash takes back by some commits
-keepalives.py streams of keep-alives between the processes of servers that are quiescent
-forgetting.py the last act of some runs: a server comes back over an older copy of its store
-turned_bit.py the last act of others: the memory of one server loses a bit
-clients.py    callers who write, read, give up, and remember what they were told
-numbered_clients.py  callers who repeat each write until they know its outcome, and want it applied once
-feed_readers.py  consumers of feeds, who read what servers have applied
-referee.py    judges every step, message and answer; counts the rare situations that were met
+cluster.py    Simulation: time, network, and the checks at the end
+world.py      interfaces through which servers, clients and faults use the simulation
+faults.py     kinds of faults and their frequency
+injector.py   injects the faults: single ones, and storms that cause rare orders of events
+server.py     one server: starts and crashes, clock, and calls
+parts.py      components of a real node, scheduled by the agenda instead of threads
+mail.py       network of a server
+disk.py       log store and snapshots of a server, with write errors and damage
+own_disk.py   replicated state on a disk of the app's own, which loses the last commits in a crash
+keepalives.py streams of keep-alives between the processes of quiescent servers
+forgetting.py last phase of some runs: a server returns with an older copy of its store
+later_faults.py  servers in quarantine, and leaders deposed within their leases
+clock_jumps.py  wall clocks that jump by hours or years, and a job scheduled by log time
+turned_bit.py last phase of other runs: a bit flips in the memory of one server
+clients.py    clients that write, read, time out, and remember the replies
+numbered_clients.py  clients that repeat each write until its outcome is known; it must be applied once
+feed_readers.py  consumers of feeds, which read applied entries
+referee.py    checks every step, message and reply; counts rare situations
 register.py   the replicated state
-app_under_test.py  a state machine of the user's beside it
+app_under_test.py  a user's state machine beside the replicated state
 agenda.py     virtual time
 
-docs/proof.md says what is checked and what is not.
+docs/proof.md lists what is checked and what is not.
 """
 
 from geraft.testing.simulation.cluster import Simulation as Simulation

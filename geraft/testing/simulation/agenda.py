@@ -1,4 +1,4 @@
-"""Virtual time: what happens next, and nothing in between."""
+"""Virtual time, which jumps from one scheduled action to the next."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from typing import Any
 
 
 class Agenda:
-    """now: seconds since the beginning. What is due at the same time happens in the order in which it was put in."""
+    """Queue of scheduled actions. Those due at the same time run in the order of their scheduling. now: seconds since
+    the start."""
 
     __slots__ = ("_heap", "_number", "now")
 
@@ -18,7 +19,7 @@ class Agenda:
         self._number = 0
 
     def at(self, seconds: float, action: Callable[..., object], *args: Any) -> None:
-        """Do it so many seconds from now."""
+        """Run the action after the given number of seconds."""
         self._number += 1
         heapq.heappush(self._heap, (self.now + seconds, self._number, action, args))
 

@@ -1,4 +1,5 @@
-"""A user's state machine in a simulated cluster: it gets commands with the cluster's own writes, and is compared."""
+"""A user's state machine in a simulated cluster. It gets commands with the cluster's own writes. Its replies and states
+are compared between the servers."""
 
 from __future__ import annotations
 
@@ -11,26 +12,26 @@ from typing import Any, Protocol
 from geraft.app import DiskRaftApp, LogTime
 from geraft.core.invariants import InvariantBroken
 from geraft.errors import Refused
-from geraft.objects.factory import app_of, open_anew
+from geraft.objects.factory import app_from_factory, open_empty
 from geraft.simple import SimpleRaftApp
 from geraft.testing.determinism import ItemsOf, compare_states, reader_of_states
 
 AppFactory = Callable[[], Any]
-"""Makes a SimpleRaftApp; a Simulation takes one that makes a ReplicatedObject or a DiskRaftApp, too."""
+"""Creates a SimpleRaftApp. Simulation also accepts factories of a ReplicatedObject or a DiskRaftApp."""
 Commands = Sequence[bytes] | Callable[[random.Random], bytes]
 
 COMPARED_EVERY = 8
-"""Entries; and the end."""
+"""Number of entries after which states are compared. They are also compared at the end."""
 
 
 class FromDisk(SimpleRaftApp):
-    """A DiskRaftApp, made in an empty place, as an app whose snapshot is bytes. It is closed when nobody has it any
-    more."""
+    """Adapts a DiskRaftApp, created in an empty directory, to a SimpleRaftApp, whose snapshots are bytes. The app is
+    closed when its adapter is garbage-collected."""
 
     def __init__(self, app: DiskRaftApp) -> None:
         self._app = app
         self._index = 0
-        weakref.finalize(self, open_anew(app))
+        weakref.finalize(self, open_empty(app))
 
     def process_read(self, request: bytes) -> bytes:
         return self._app.process_read(request)
@@ -64,8 +65,8 @@ class FromDisk(SimpleRaftApp):
 
 
 def simple_app_of(factory: AppFactory) -> Any:
-    """What the factory makes, as a SimpleRaftApp if it can be one."""
-    made = app_of(factory)
+    """Return the factory's app, as a SimpleRaftApp if possible."""
+    made = app_from_factory(factory)
     return FromDisk(made) if isinstance(made, DiskRaftApp) else made
 
 
@@ -80,10 +81,10 @@ class Judge(Protocol):
 
 
 class AppUnderTest:
-    """The app on one server, from its start to its end.
+    """The app on one server, from the server's start to its end.
 
-    At random it is replaced by a new app that its snapshot was restored in, as after a restart or on a server that
-    lagged: a state that is in no snapshot is lost by that.
+    At random times, a new app with the restored snapshot replaces the app, as after a restart or on a server that
+    lagged. State that the snapshot lacks is lost then, so the comparison finds the error.
     """
 
     def __init__(self, server: str, factory: AppFactory, judge: Judge, rng: random.Random) -> None:
@@ -125,35 +126,36 @@ class AppUnderTest:
         return self._app.snapshot()
 
     def fold(self, old_snapshot: bytes | None, commands: Sequence[bytes]) -> bytes:
-        """Fold by an app of its own, which knows nothing of this one's state."""
+        """Fold with a new app, which can't use the state of this one."""
         app: SimpleRaftApp = self._factory()
         return app.fold(old_snapshot, commands)
 
     def restore(self, snapshot: bytes | None) -> None:
-        """A new app becomes the state of the snapshot, of this server or of another."""
+        """Replace the app by a new one, restored from a snapshot of this server or another."""
         self._app: SimpleRaftApp = self._factory()
         self._app.restore(snapshot)
 
     def compare(self, index: int) -> None:
-        """When the server has applied all up to index, and no more."""
+        """Compare the state. Call this when the server has applied exactly the entries up to index."""
         self._judge.has_state(self._server, index, self._app.snapshot())
 
     def compare_snapshot(self, index: int, snapshot: bytes) -> None:
-        """When a snapshot of index is stored, made here in one way or the other, or fetched."""
+        """Compare a stored snapshot of index, whether copied or folded here or fetched from another server."""
         self._judge.has_state(f"{self._server} (in a snapshot)", index, snapshot)
 
 
 def can_fold(factory: AppFactory) -> bool:
-    """Whether such an app folds at all: one that can't be made without arguments must have a fold of its own."""
+    """Whether the factory's apps can fold. An app that can't be created without arguments must have a fold of its
+    own."""
     try:
-        factory().fold(None, [])  # an app that hears the time is never asked to; a ReplicatedObject says so by itself
+        factory().fold(None, [])  # nodes never fold an app that uses log time; a ReplicatedObject raises here
     except Exception:
         return False
     return True
 
 
 class Comparison:
-    """The Judge. Raises InvariantBroken for the first reply or state that differs. factory: of the app, as it came."""
+    """Judge that raises InvariantBroken for the first reply or state that differs. factory: as passed to Simulation."""
 
     def __init__(self, factory: AppFactory | None = None) -> None:
         self._factory = factory
@@ -192,5 +194,5 @@ class Comparison:
 
     @cached_property
     def _items_of(self) -> ItemsOf | None:
-        """Reads a snapshot where equal states may have different ones."""
-        return reader_of_states(app_of(self._factory)) if self._factory is not None else None
+        """Reader of snapshots for apps whose equal states may have different snapshots."""
+        return reader_of_states(app_from_factory(self._factory)) if self._factory is not None else None

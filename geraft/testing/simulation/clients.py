@@ -1,4 +1,4 @@
-"""Callers of a simulated cluster: each asks one thing at a time of some server, and remembers what it was told."""
+"""Clients of a simulated cluster. Each sends one call at a time to some server, and remembers the replies."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ KEYS = (b"a", b"b", b"c")
 
 
 class _Operation:
-    """lost_sight: the caller has gone on without an answer."""
+    """A call of a client. lost_sight: whether the client has gone on to its next call."""
 
     def __init__(self, number: int, key: bytes, kind: CallKind, consistency: Consistency, server: str) -> None:
         self.number = number
@@ -26,7 +26,8 @@ class _Operation:
 
 
 class Client:
-    """done: how many of its calls were answered with a value. stopped: it asks for nothing more."""
+    """Sends one call at a time. done: number of calls answered with a value. stopped: whether the client sends no more
+    calls."""
 
     def __init__(self, world: World, referee: Referee) -> None:
         self.world = world
@@ -37,16 +38,16 @@ class Client:
         self.server = world.rng.choice(list(world.servers))
 
     def act(self) -> None:
-        """Ask for something, and go on once there is an answer or the time is up."""
+        """Send a random call. The next one follows after the reply or the timeout."""
         if self.stopped:
             return
         world, rng = self.world, self.world.rng
         if rng.random() < 0.2:
             self.server = rng.choice(list(world.servers))
-        elif rng.random() < 0.2:  # whoever believes to lead, however wrongly
+        elif rng.random() < 0.2:  # a server in the role of leader, even if deposed
             self.server = rng.choice(world.leaders() or [self.server])
         if world.faults.members and rng.random() < 0.5 and self.server not in world.members():
-            self.server = rng.choice(world.members())  # it has heard that it asks nobody of the cluster
+            self.server = rng.choice(world.members())  # the client has learned that its server is no member
         server = world.servers[self.server]
         if server.raft is None:
             self.server = rng.choice(list(world.servers))
@@ -87,7 +88,7 @@ class Client:
             )
         world.at(timeout, self._give_up, operation)
         if kind is CallKind.READ and consistency is not Consistency.LINEARIZABLE and rng.random() < 0.5:
-            # A thread of the server's own process, which the node loop may have interrupted by chance.
+            # The read runs in a thread of the server's process, possibly in the middle of a turn of the node loop.
             begin = server.amid_effects if rng.random() < 0.5 else server.at_once
             begin(self._read_here, operation, call)
         else:
@@ -134,7 +135,7 @@ class Client:
             self.seen[operation.key] = cell
             self.done += 1
             if write:
-                world.count("write answered before it was lost sight of", not operation.lost_sight)
+                world.count("write answered before its timeout", not operation.lost_sight)
                 referee.write_done(operation.key, operation.number, cell)
             elif operation.consistency is not Consistency.STALE:
                 lease = operation.consistency is Consistency.LEASE

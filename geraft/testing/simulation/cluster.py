@@ -1,4 +1,4 @@
-"""Simulation: a cluster, its network, its clients and what befalls them, all drawn from one seed."""
+"""Simulation: a cluster with its network, clients and faults, all determined by one seed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from geraft.calls.requests import READ_KINDS, Call, Change, RemoteCall
+from geraft.calls.requests import READ_KINDS, Call, MembershipRequest, RemoteCall
 from geraft.core.effects import Effect, Persist, Role, Send
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
 from geraft.core.events import Event
@@ -19,64 +19,69 @@ from geraft.core.messages import (
     AppendEntries,
     AppendEntriesReply,
     Heartbeat,
-    Message,
     OfferSnapshot,
     PeerMessage,
+    RaftMessage,
     RequestVoteReply,
 )
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.errors import ConfigError, NodeStopped, NoLeader, NotLeader, OutcomeUnknown, StorageFailed, Unreachable
-from geraft.replicated.sessions import Limits
+from geraft.replicated.sessions import SessionLimits
 from geraft.testing.scenarios import show_effect, show_message, show_persist
 from geraft.testing.simulation.agenda import Agenda
 from geraft.testing.simulation.app_under_test import AppFactory, Commands, Comparison, can_fold, simple_app_of
 from geraft.testing.simulation.clients import Client
+from geraft.testing.simulation.clock_jumps import RETURN_SECONDS, ClockJumps
 from geraft.testing.simulation.faults import Faults
 from geraft.testing.simulation.feed_readers import FeedReader
 from geraft.testing.simulation.forgetting import keep_copies, let_one_forget
 from geraft.testing.simulation.injector import LONGEST_ELECTION_TIMEOUT_SECONDS, FaultInjector
 from geraft.testing.simulation.keepalives import KeepAlives
+from geraft.testing.simulation.later_faults import LaterFaults
 from geraft.testing.simulation.numbered_clients import NumberedClient
 from geraft.testing.simulation.referee import Referee, require
 from geraft.testing.simulation.server import SimulatedServer
-from geraft.testing.simulation.turned_bit import compare_states, let_a_bit_turn
+from geraft.testing.simulation.turned_bit import RENEWAL_SECONDS, compare_states, let_a_bit_turn
 from geraft.testing.simulation.world import Server, World
 from geraft.testing.virtual import bootstrap_batch, configuration_of
 from geraft.threads.waiters import fail, finish
 
 LATE_SECONDS = 3.0
-"""How long after the faults messages still arrive that were delayed, or waited for a server that stood still."""
+"""How long after the faults delayed messages may still arrive, including those for a paused server."""
 HEAL_SECONDS = 6.0
-"""After that: how long until one leads, and all others follow it."""
+"""After LATE_SECONDS: time limit for one leader that all other servers follow."""
 SERVED_SECONDS = 12.0
-"""After that: how long until every caller was served."""
+"""After HEAL_SECONDS: time limit for a successful reply to every client."""
 CALM_SECONDS = 2.5
-"""After that: how long nobody may campaign."""
+"""After SERVED_SECONDS: how long no server may campaign."""
 CUT_OFF_SECONDS = 3.0
-"""For how long a minority is cut off then, which must disturb nobody."""
+"""After CALM_SECONDS: how long a minority is cut off, which must not disturb the other servers."""
 QUIET_SECONDS = 4.5
-"""At the end: how long until the last caller has its answer."""
+"""At the end: time allowed for the replies to the last calls."""
 CATCH_UP_SECONDS = 10.0
-"""And how long after it until a server has caught up to which messages may carry one entry each."""
+"""After QUIET_SECONDS: time limit for all servers to apply all committed entries."""
+ENTRY_SECONDS = 0.02
+"""Additional time for each missing entry, because a message may carry only one."""
 LONG_PAUSE_SECONDS = 1.3
-"""In some clusters: acceptable_pause_seconds, more than an election timeout."""
+"""acceptable_pause_seconds in some clusters, longer than an election timeout."""
 STATE_CHECK_ENTRIES = 5
-"""So few, as a simulation has but some hundreds."""
+"""Entries between two state checks. Few, because a simulation has only some hundreds of entries."""
 SPARE_SERVERS = 2
-"""Beyond the first members, if members come and go."""
+"""Number of servers beyond the first members, if membership changes."""
 REUNITE_SECONDS = 60.0
-"""After the faults: how long until all of them are voters."""
+"""After the faults: time limit until all servers are voters."""
 QUIESCENCE_SECONDS = 3.0
-"""After all else, where nodes quiesce: how long until all have, or the last trial is left out."""
+"""How long the last test of a quiescing cluster waits until all nodes are quiescent. Otherwise the test is skipped."""
 OVERDUE_SECONDS = 2.0
-"""In the end: for so long something may be due that has not expired."""
+"""At the end: how long after its deadline an item of the app may still exist."""
 TRACE_LINES = 60
-"""How much of the end of a failed run its error tells."""
+"""Number of lines from the end of a failed run's trace in the error message."""
 
 
 class SimulationFailed(AssertionError):
-    """Something that must hold did not. trace: the last lines of what happened before; the message has it all."""
+    """A requirement of the simulation did not hold. trace: the last lines before the failure, which the message
+    contains too."""
 
     def __init__(
         self,
@@ -91,31 +96,38 @@ class SimulationFailed(AssertionError):
         quiescent: bool,
         own_disks: bool,
         state_checks: bool,
+        clock_jumps: bool = False,
     ) -> None:
         self.reason, self.seed, self.now, self.trace = reason, seed, now, trace
         command = f"geraft simulate --trace {seed} --nodes {nodes} --seconds {seconds:g}"
         command += " --quiescent" * quiescent + " --own-disks" * own_disks
-        command += " --state-checks" * state_checks
+        command += " --state-checks" * state_checks + " --clock-jumps" * clock_jumps
         if with_app:
             command += ", with the same app and commands (--app, --commands)"
         super().__init__("\n".join([f"seed {seed}, at {now:.6f} s: {reason}", *trace, f"replay it: {command}"]))
 
 
 class Simulation(World):
-    """A cluster in virtual time. nodes: how many servers. seconds: how long faults befall them; then they must recover.
+    """A cluster in virtual time. nodes: number of servers. seconds: how long faults occur. Then the cluster must
+    recover.
 
-    quiescent: whether its nodes are of one group among many, and quiesce when idle. followers_read: whether followers
-    answer linearizable reads themselves, as nodes do; off, as it came later than many a seed that is known.
-    own_disks: whether the apps keep their state on disks of their own, as a DiskRaftApp does. state_checks: whether the
-    servers compare their states, as nodes do; off, as it puts entries into the logs of seeds that are known.
-    faults: which kinds come, and how often; by default the seed draws that.
+    quiescent: whether the nodes belong to one group among many, and quiesce when idle. resting: older name of
+    quiescent.
+    followers_read: whether followers answer linearizable reads themselves, as real nodes do. Off by default, so that
+    older seeds replay unchanged.
+    own_disks: whether the apps keep their state on disks of their own, as a DiskRaftApp does.
+    state_checks: whether the servers compare their states, as real nodes do. Off by default, because state checks add
+    entries to the logs of older seeds.
+    clock_jumps: whether wall clocks leap by hours or years for some seconds.
+    faults: which kinds of faults occur, and how often. By default the seed decides.
 
-    app_factory: makes a state machine of yours on each server at each start, a SimpleRaftApp, a ReplicatedObject, or a
-    DiskRaftApp in an empty place; with every write it gets one of commands, or what commands(rng) gives;
-    geraft.testing.objects.record makes them of calls. It must come to the same replies and states everywhere, over
-    restarts and snapshots.
-    trace: gets each line of what happens. Equal arguments give equal lines, in every process.
-    counters: how often each rare situation was met. now: how much time was simulated.
+    app_factory: creates your state machine on each server at each start: a SimpleRaftApp, a ReplicatedObject, or a
+    DiskRaftApp in an empty directory. It must produce the same replies and states on all servers, across restarts and
+    snapshots.
+    commands: each write carries one of these commands for the app, or the result of commands(rng).
+    geraft.testing.objects.record creates commands from method calls.
+    trace: called with each line of the trace. Equal arguments give equal lines, in every process.
+    counters: how often each rare situation occurred. now: simulated seconds so far.
     """
 
     servers: dict[str, SimulatedServer]
@@ -135,7 +147,10 @@ class Simulation(World):
         followers_read: bool = False,
         own_disks: bool = False,
         state_checks: bool = False,
+        clock_jumps: bool = False,
+        resting: bool = False,
     ) -> None:
+        quiescent = quiescent or resting
         if (app_factory is None) != (commands is None or (not callable(commands) and not commands)):
             raise ConfigError("app_factory and commands go together: an app, and what it is given")
         self.app_factory: AppFactory | None = partial(simple_app_of, app_factory) if app_factory is not None else None
@@ -149,6 +164,7 @@ class Simulation(World):
         self.followers_read = followers_read
         self.own_disks = own_disks
         self.state_checks = state_checks
+        self.clock_jumps = clock_jumps
         self._trace = trace
         self.tracing = trace is not None
         self.rng = rng = random.Random(seed)
@@ -158,12 +174,12 @@ class Simulation(World):
         self.agenda = Agenda()
         self.at = self.agenda.at
         hasty = rng.random() < 0.5
-        # Of its own: what is drawn from it leaves the rest of the history as it is.
+        # A separate generator: drawing from it leaves the rest of the history unchanged.
         self.chance = random.Random(f"chance {seed}")
-        patient = not hasty and self.chance.random() < 0.3  # bears with more than an election timeout
+        patient = not hasty and self.chance.random() < 0.3  # tolerates pauses longer than an election timeout
         self.settings = Settings(
             heartbeat_interval_seconds=0.1 if hasty else rng.choice((0.1, 0.2)),
-            # Hasty elections are close to what a lease may count on.
+            # With 0.2 s, elections start almost as early as leases permit.
             acceptable_pause_seconds=0.2 if hasty else LONG_PAUSE_SECONDS if patient else 0.5,
             phi_deviation_min_seconds=0.02 if hasty else 0.1,
             cache_bytes_max=rng.choice((1500, 8 << 20)),
@@ -175,7 +191,7 @@ class Simulation(World):
             compact_bytes_max=rng.choice((1, 200, 1 << 20)),
             state_check_entries=STATE_CHECK_ENTRIES if state_checks else 0,
         )
-        self.snapshot_chance = rng.choice((0.0, 0.02, 0.2, 1.0))  # that an app makes one after a command
+        self.snapshot_chance = rng.choice((0.0, 0.02, 0.2, 1.0))  # of a snapshot after each command
         self.folds = self.app_factory is None or can_fold(self.app_factory)
         self.fold_share = self.chance.choice((0.0, 0.5, 1.0)) if self.folds else 0.0
         self.compaction_interval_seconds = self.chance.choice((0.0, 0.0, 0.5, 2.0, 7.0)) if self.folds else 0.0
@@ -184,7 +200,7 @@ class Simulation(World):
         longest = self.settings.election_timeout_seconds
         if faults.tunings:
             longest = max(longest, LONGEST_ELECTION_TIMEOUT_SECONDS)
-        # Without a quorum, a leader must have stepped down by then.
+        # Within this time a leader without a quorum must step down.
         self.patience_seconds = 2.5 * longest + (LONG_PAUSE_SECONDS - 0.5 if patient else 0.0)
         fastest, slowest = 1 + faults.clock_drift, 1 - faults.clock_drift
         self.referee = Referee(
@@ -212,15 +228,20 @@ class Simulation(World):
         if nodes > 2 and not faults.members:  # one wall clock is wrong, and the others are a majority
             chance = random.Random(f"wall clocks {seed}")
             self.servers[chance.choice(names)].wall_ahead_seconds = chance.choice((0.0, 3600.0, 1e9))
-        self._admin_requests: list[tuple[Server, int, Change]] = []
+        self._admin_requests: list[tuple[Server, int, MembershipRequest]] = []
         self.referee.servers = self.servers
         self.injector = FaultInjector(self, self.servers, faults)
+        compares = state_checks and nodes > 2 and app_factory is None and not quiescent
+        self.later_faults = LaterFaults(self, self.servers, self.injector) if compares else None
+        self._jumps = ClockJumps(self, self.servers) if clock_jumps else None
+        if self._jumps is not None:
+            self.referee.time_told = self._jumps.applied
         self._faults_end = seconds
         self._last_number = 0
         self._arrivals: dict[tuple[str, str], float] = {}
         self.clients: list[Client | NumberedClient] = [Client(self, self.referee) for _ in range(rng.choice((2, 6)))]
-        chance = random.Random(f"numbered {seed}")  # of its own: worlds without such callers stay as they are
-        self.session_limits = Limits(
+        chance = random.Random(f"numbered {seed}")  # separate, so simulations without such clients replay unchanged
+        self.session_limits = SessionLimits(
             sessions_max=chance.choice((1, 1000)), writes_max=100, answer_bytes_max=chance.choice((0, 1 << 20))
         )
         if chance.random() < 0.5:
@@ -230,17 +251,17 @@ class Simulation(World):
         if quiescent:
             self.keepalives = KeepAlives(self)
             for server in self.servers.values():
-                server.let_quiesce(self.keepalives)
-            self.calls_per_second = min(self.calls_per_second, 0.5)  # or nobody would ever quiesce
+                server.enable_quiescence(self.keepalives)
+            self.calls_per_second = min(self.calls_per_second, 0.5)  # or no node would ever quiesce
 
     def run(self, *, replay: bool = True) -> Simulation:
-        """Play it to its end. Raises SimulationFailed.
+        """Run the simulation to its end. Raises SimulationFailed.
 
-        replay: whether a run that fails is played once more, for the trace that its error tells.
+        replay: whether to repeat a failed run to get the trace for the error message.
         """
         logger = logging.getLogger("geraft.runtime")
         level = logger.level
-        logger.setLevel(logging.CRITICAL + 1)  # of faults that were wanted
+        logger.setLevel(logging.CRITICAL + 1)  # or injected faults would be logged as errors
         try:
             self._play()
         except Exception as error:
@@ -257,6 +278,7 @@ class Simulation(World):
                 quiescent=self._quiescent_given,
                 own_disks=self.own_disks,
                 state_checks=self.state_checks,
+                clock_jumps=self.clock_jumps,
             ) from error
         finally:
             logger.setLevel(level)
@@ -276,6 +298,7 @@ class Simulation(World):
             followers_read=self.followers_read,
             own_disks=self.own_disks,
             state_checks=self.state_checks,
+            clock_jumps=self.clock_jumps,
         )
         try:
             again._play()
@@ -295,10 +318,16 @@ class Simulation(World):
         one_forgets = self.nodes > 2 and self.seed % 5 == 3 and not self.faults.members and self.keepalives is None
         if one_forgets:
             keep_copies(self, self.servers.values())
+        if self.later_faults is not None:
+            self.later_faults.begin()
+        if self._jumps is not None:
+            self._jumps.begin()
         self.rage(self.seconds)
         if self.faults.members:
-            self.calls_per_second = 1.0  # some of these clusters are so slow that nobody could catch up with more
+            self.calls_per_second = 1.0  # some of these clusters are so slow that no server could catch up with more
             self.wait_until(self._reunite, REUNITE_SECONDS)
+        if self.later_faults is not None:
+            self.wait_until(self.later_faults.what_is_left, RENEWAL_SECONDS)
         self.wait_until(self._what_lags, HEAL_SECONDS)
         done = [client.done for client in self.clients]
         self.wait_until(
@@ -309,6 +338,8 @@ class Simulation(World):
             ),
             SERVED_SECONDS,
         )
+        if self._jumps is not None:
+            self.wait_until(self._jumps.what_is_wrong, RETURN_SECONDS)
         self._stay_calm(CALM_SECONDS)
         one_is_cut_off = self.nodes > 2 and self.rng.random() < 0.5
         idle = self.rng.random() < 0.5
@@ -326,15 +357,15 @@ class Simulation(World):
             self.wait_until(self._what_lags, HEAL_SECONDS)
             let_one_forget(self, self.servers, self.clients, self.injector, self.referee)
             self._end_calls()
-        elif self.state_checks and self.nodes > 2 and self.app_factory is None and self.keepalives is None:
+        elif self.later_faults is not None:
             self.injector.heal_all()
             self.wait_until(self._what_lags, HEAL_SECONDS)
-            let_a_bit_turn(self, self.servers, self.clients, self.referee)
+            let_a_bit_turn(self, self.servers, self.clients, self.injector, self.referee)
             self._end_calls()
             compare_states(self.servers.values())
 
     def rage(self, seconds: float) -> None:
-        """Let faults befall the cluster for so long, then let it recover."""
+        """Inject faults for the given time, then let the cluster recover."""
         self._faults_end = self.now + seconds
         if self.faults.per_second > 0:
             self.injector.begin()
@@ -344,11 +375,13 @@ class Simulation(World):
         self.agenda.run_until(self.now + LATE_SECONDS)
 
     def _end_calls(self) -> None:
-        """Let the last callers have their answers, and judge what all have come to."""
+        """Stop the clients, wait for the last replies, and check that all servers have recovered."""
         for client in self.clients:
             client.stopped = True
         self.agenda.run_until(self.now + QUIET_SECONDS)
-        self.wait_until(self._who_is_behind, CATCH_UP_SECONDS)
+        rafts = [server.raft for server in self.servers.values() if server.raft is not None]
+        missing = max(raft.commit_index for raft in rafts) - min(raft.last_applied for raft in rafts)
+        self.wait_until(self._who_is_behind, CATCH_UP_SECONDS + missing * ENTRY_SECONDS)
         self._check_recovered()
 
     def end_faults_in(self, seconds: float) -> None:
@@ -364,6 +397,8 @@ class Simulation(World):
         self.log("", "the faults end")
         self.injector.end()
         for server in self.servers.values():
+            # New events arrive from now on, but those that the pause has delayed come at its original end.
+            server.awake_since = max(server.awake_since, server.paused_until)
             server.paused_until = min(server.paused_until, self.now)
             server.effects_to_crash = None
             server.disk.broken = False
@@ -375,7 +410,8 @@ class Simulation(World):
                 server.tune(self.settings)
 
     def _reunite(self) -> str:
-        """After all that happened everyone can be let in: ask for it, and say what lacks."""
+        """Request that all servers become voters, which must be possible after any faults. Returns what is still
+        missing, or an empty string."""
         rafts = [server.raft for server in self.servers.values() if server.raft is not None]
         leading = [raft for raft in rafts if raft.role is Role.LEADER]
         if len(leading) != 1:
@@ -387,20 +423,31 @@ class Simulation(World):
         if settled and sorted(configuration.incoming_ids) == everyone and not configuration.outgoing:
             return ""
         if not settled:
+            others = configuration.voter_ids - {leader.id}
+            if leader.diverged and all(self.servers[id].disk.last_index < leader.log.base.index for id in others):
+                self.servers[leader.id].crash()  # no other voter can follow without a snapshot, which a restart allows
+                self.start(self.servers[leader.id])
             return "the configuration in force is not committed after the faults ended"
-        if configuration.outgoing:  # nobody need ask for that
+        if configuration.outgoing:  # the leader must leave it without a request
             return f"a joint configuration is not left after the faults ended: {configuration}"
         if leader.id not in configuration.voter_ids:
             return f"{leader.id} is no voter, and leads on after the faults ended: {configuration}"
         if not leader.is_changing_members:
+            if leader.diverged:  # sends no snapshots: servers that need one join under another leader
+                everyone = [id for id in everyone if self.servers[id].disk.last_index >= leader.log.base.index]
+                if everyone == [leader.id]:  # no other server has a state: a restart rebuilds it from the log
+                    self.servers[leader.id].crash()
+                    self.start(self.servers[leader.id])
+                    return "the only voter is in quarantine after the faults ended"
             self.ask_for(self.servers[leader.id], ReplaceMembers(voters=self.named(everyone, leader)), 30.0)
-        return f"not everyone is let in after the faults ended: {configuration}"
+        return f"not all servers are members after the faults ended: {configuration}"
 
     def _stay_calm(self, seconds: float) -> None:
-        """Nothing befalls the cluster but what it must bear: nobody may have a reason to campaign.
+        """Run the cluster with disturbances that it must tolerate: no server may campaign.
 
-        Servers stumble for no longer than acceptable_pause_seconds, and messages come in that no server of this cluster
-        can have sent, as far as a cluster knows its members' stores.
+        Servers pause for less than acceptable_pause_seconds, and receive messages that no server of this cluster can
+        have sent. Messages from a foreign store are among these only if the configuration contains the members' store
+        ids.
         """
         self.referee.calm_for = frozenset(self.servers)
         end = self.now + seconds
@@ -422,9 +469,9 @@ class Simulation(World):
         member = raft.configuration.members[self.rng.choice(others)]
         last = raft.log.last_entry
         nonsense: list[PeerMessage] = [
-            # Under a member's name, from a store that is not its own: it lost its state, or is another cluster's.
+            # A member's id with a foreign store id: the sender lost its store, or belongs to another cluster.
             Heartbeat(sender=member.id, sender_store="foreign", term=raft.term + 3, commit_index=0, round=1),
-            # In a term that has a leader already: such a message can't be.
+            # From a second leader in the same term, which Raft rules out.
             AppendEntries(
                 sender=member.id,
                 sender_store=member.store_id,
@@ -446,7 +493,8 @@ class Simulation(World):
         self.at(self.rng.random() * 0.3, self.arrive, to, message)
 
     def _contradiction(self, leader: Raft, follower_id: str) -> AppendEntries | None:
-        """What its leader can't have sent to the follower: another entry in the place of a committed one."""
+        """Forge an append that replaces a committed entry of the follower, which its leader can't have sent. Returns
+        None if the logs offer no such entry."""
         follower = self.servers[follower_id].raft
         if follower is None or follower.leader_id != leader.id:
             return None
@@ -467,7 +515,8 @@ class Simulation(World):
         )
 
     def _cut_minority_off(self) -> None:
-        """Less than half of the servers lose touch with the leader or with all others, who must not notice."""
+        """Cut less than half of the servers off from the leader or from all others. The others must not campaign, and
+        no server may enter a new term."""
         rng = self.rng
         (leader,) = self.leaders()
         followers = [id for id in self.servers if id != leader]
@@ -487,7 +536,8 @@ class Simulation(World):
         require(set(terms) == {term}, f"a minority that was cut off moved the term from {term} to {terms}")
 
     def _lose_the_quiescent_leader(self, keepalives: KeepAlives) -> None:
-        """If all quiesce: the leader ends and its process beats on, or that stands still. Another must lead."""
+        """Once all nodes are quiescent, stop the leader's node but not its process, or pause the whole process. Another
+        server must become leader. Does nothing if not all nodes quiesce in time."""
         end = self.now + QUIESCENCE_SECONDS
         servers = self.servers.values()
         while self.now < end and not all(server.quiescent for server in servers):
@@ -505,17 +555,18 @@ class Simulation(World):
 
         def who_lacks() -> str:
             leads = any(server.raft is not None and server.raft.role is Role.LEADER for server in others)
-            return "" if leads else f"nobody leads after {leader.id} was lost while all were quiescent"
+            return "" if leads else f"no server leads after {leader.id} was lost while all were quiescent"
 
         self.wait_until(who_lacks, HEAL_SECONDS)
 
     def _let_everyone_stand_for_election(self) -> None:
-        """All are voters again, whatever they were before: who hears nobody campaigns, and together they elect one."""
+        """Isolate all servers from each other, then reconnect them. Each must campaign, because all are voters again,
+        whatever they were before. Reconnected, they must elect one leader."""
 
         def who_is_content() -> str:
             roles = {id: server.raft.role for id, server in self.servers.items() if server.raft is not None}
             content = sorted(id for id, role in roles.items() if role in (Role.FOLLOWER, Role.LEADER))
-            return f"{content} hear nobody, and do not campaign" if content else ""
+            return f"{content} have no leader, and do not campaign" if content else ""
 
         self.injector.cut([(a, b) for a in self.servers for b in self.servers if a != b], 2 * HEAL_SECONDS)
         self.wait_until(who_is_content, HEAL_SECONDS)
@@ -523,7 +574,8 @@ class Simulation(World):
         self.wait_until(self._what_lags, HEAL_SECONDS)
 
     def _what_lags(self) -> str:
-        """What is not as it should be: one leader, and everyone holds and has applied what it has committed."""
+        """Return why the cluster has not recovered: a server is down, there is not exactly one leader, or a server does
+        not follow it. Returns an empty string if the cluster has recovered."""
         rafts: list[Raft] = [server.raft for server in self.servers.values() if server.raft is not None]
         if len(rafts) != len(self.servers):
             return "a server stays down after the faults ended"
@@ -536,14 +588,16 @@ class Simulation(World):
         return ""
 
     def _who_is_behind(self) -> str:
-        """Who has not applied yet what another one knows to be committed."""
+        """Return which servers have not applied an entry that another server knows to be committed, or an empty
+        string."""
         rafts = [server.raft for server in self.servers.values() if server.raft is not None]
         committed = max((raft.commit_index for raft in rafts), default=0)
         behind = [raft.id for raft in rafts if raft.last_applied < committed]
         return f"{behind} do not catch up: entry {committed} is committed" if behind else ""
 
     def _check_recovered(self) -> None:
-        """Liveness: one leader, and everyone holds and has applied what it has committed; all callers are answered."""
+        """Check liveness: there is one leader, all servers hold and have applied its committed entries, and all calls
+        are answered."""
         lag = self._what_lags()
         require(not lag, lag)
         rafts: list[Raft] = [server.raft for server in self.servers.values() if server.raft is not None]
@@ -561,13 +615,13 @@ class Simulation(World):
         for asked, life, admin_request in self._admin_requests:
             require(
                 admin_request.done or asked.life != life,
-                f"{asked.id} never answers who asked for {admin_request.change}",
+                f"{asked.id} never answers the request for {admin_request.change}",
             )
         for server in self.servers.values():
             require(not server.calls, f"{server.id} never answers calls {sorted(server.calls)}")
             require(all(transfer.done for _, transfer in server.transfers), f"{server.id} never ends a transfer")
             waiting = [waiter for _, waiter in server.snapshots_asked if not waiter.done]
-            require(not waiting, f"{server.id} never answers who asked for a snapshot")
+            require(not waiting, f"{server.id} never answers a request for a snapshot")
 
     # What the servers need --------------------------------------------------------------------------------------------
 
@@ -576,8 +630,8 @@ class Simulation(World):
             self._trace(f"{self.now:11.6f} {server or '-'} {line}")
 
     def log_step(self, server: str, event: Event, effects: list[Effect]) -> None:
-        """The messages among the effects are logged when they leave."""
-        if isinstance(event, Message):
+        """Log an event and its effects. `send` logs the messages among the effects."""
+        if isinstance(event, RaftMessage):
             self.log(server, f"<- {event.sender} {show_message(event)}")
         else:
             self.log(server, repr(event))
@@ -588,16 +642,16 @@ class Simulation(World):
                 self.log(server, f"  {show_effect(effect)}")
 
     def ask_for(self, server: Server, change: MembershipChange, timeout_seconds: float) -> None:
-        """Somebody asks a server for other members, and waits for its answer."""
+        """Request a membership change from a server, which must answer the request."""
         if server.raft is not None:
             self.log(server.id, f"is asked for {change}")
-            admin_request = Change(change, server.clock() + timeout_seconds)
-            admin_request.wait_natively()  # done when it is answered, whatever hub this thread may have
+            admin_request = MembershipRequest(change, server.clock() + timeout_seconds)
+            admin_request.block_whole_thread()  # so the reply completes it, whatever hub this thread has
             self._admin_requests.append((server, server.life, admin_request))
             server.at_once(server.put, admin_request)
 
     def snapshot_seconds(self) -> float:
-        """Until the next piece of a snapshot has come."""
+        """Return the seconds until the next piece of a snapshot arrives."""
         return self.rng.expovariate(1 / self._snapshot_mean) if self.injector.raging else 0.001
 
     def disk_seconds(self, server: Server) -> float:
@@ -616,13 +670,13 @@ class Simulation(World):
 
     def _delay(self, sender: str, to: str) -> float:
         delay = self.injector.delay(self.latency)
-        if not (self.faults.reordering and self.injector.raging):  # messages come in order over a stream that lives
+        if not (self.faults.reordering and self.injector.raging):  # a live stream delivers in order
             arrival = self._arrivals[sender, to] = max(self._arrivals.get((sender, to), 0.0), self.now + delay)
             delay = arrival - self.now
         return delay
 
     def send(self, server: Server, to: str, message: PeerMessage) -> None:
-        """A message leaves."""
+        """Send a message. The network may lose, delay, hold back or duplicate it."""
         sender, injector = server.id, self.injector
         self.referee.leaves(server, to, message)
         reaches = injector.reaches(sender, to)
@@ -636,15 +690,16 @@ class Simulation(World):
         if injector.raging and self.faults.duplicates and self.rng.random() < 0.01:
             self.at(self._delay(sender, to), self.arrive, to, message)
         if injector.raging and self.faults.duplicates and type(message) is OfferSnapshot:
-            self.at(self.chance.uniform(0.1, 4.0), self.arrive, to, message)  # again, when all may be over
+            self.at(self.chance.uniform(0.1, 4.0), self.arrive, to, message)  # may arrive after the transfer
 
     def arrive(self, to: str, message: PeerMessage) -> None:
         server = self.servers.get(to)
-        if server is not None:  # else it was never started
+        if server is not None:  # None for a server that was never started
             server.at_once(server.arrived, message)
 
     def forward(self, origin: Server, leader_id: str, call: Call) -> None:
-        """A call goes on to the leader over a stream that may break: then nobody knows, or it comes back."""
+        """Forward a call to the leader over a stream that may break. If it breaks, a write that may have reached the
+        leader fails with OutcomeUnknown. Any other call returns to the server and waits for a leader."""
         self.count("call forwarded to the leader")
         life, loop = origin.life, origin.loop
         sending = self.next_number()

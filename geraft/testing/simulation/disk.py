@@ -1,4 +1,4 @@
-"""What a simulated server keeps: its log store and its snapshots, which fail and are damaged as disks are."""
+"""Simulated storage of a server: a log store and snapshots, with write errors and damage as on real disks."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ from geraft.storage.memory import MemoryStorage
 
 
 class SimulatedDisk(MemoryStorage):
-    """Durable when a write returns. broken: every write fails. ballot, last_index: what it holds.
+    """A log store whose writes are durable when they return. broken: whether every write fails. ballot, last_index: as
+    stored.
 
-    watch: called after a write that took entries back. recorded: told of each snapshot whose record it has.
+    watch: called after each write that removed entries. recorded: called with each snapshot whose record was stored.
     """
 
     def __init__(self) -> None:
@@ -67,10 +68,10 @@ class SimulatedDisk(MemoryStorage):
 
     def _check_works(self) -> None:
         if self.broken:
-            raise StorageFailed("the simulated disk does not write any more")
+            raise StorageFailed("the simulated disk has failed")
 
     def carry_out(self, item: Any) -> None:
-        """One item of the log writer's queue, without telling anybody."""
+        """Carry out one item of the log writer's queue, without a report to any other component."""
         match item:
             case Persist():
                 if item.reset is not None:
@@ -83,14 +84,16 @@ class SimulatedDisk(MemoryStorage):
             case ForgetSnapshot():
                 self.forget_snapshot(item.snapshot_index)
             case _:
-                pass  # somebody wants to know that it came so far
+                pass  # a caller that waits until the log writer gets here
 
 
 class SimulatedFiles(MemoryRepository):
-    """The snapshots of a server: they outlive a crash. saved: told of each that is stored, before anything else is.
+    """The snapshots of a server, which survive a crash. saved: called with each stored snapshot before any other
+    component.
 
-    fails: asked before and after each is stored, whether the disk fails then. damaged: those that are not what the
-    store's record tells of; one that was made in the place of such a one counts once it is recorded.
+    fails: called before and after each snapshot is stored, returns whether the disk fails then. damaged: indexes of the
+    snapshots that differ from the log store's records. A snapshot that replaces a damaged one counts as sound once its
+    record is stored.
     """
 
     def __init__(self, saved: Callable[[int, bytes], None], fails: Callable[[], bool]) -> None:
@@ -108,18 +111,18 @@ class SimulatedFiles(MemoryRepository):
             raise StorageFailed("the directory could not be synced")
 
     def recorded(self, snapshot: Snapshot) -> None:
-        """The store has a new record of it."""
+        """Handle a new record of the snapshot in the log store."""
         if crc32(self._snapshots.get(snapshot.index, b"")) == snapshot.checksum:
             self.damaged.discard(snapshot.index)
 
     def copy(self) -> SimulatedFiles:
-        """The snapshots as they are now."""
+        """Return a copy of the present snapshots."""
         copied = SimulatedFiles(self._saved, self._fails)
         copied._snapshots, copied.damaged = dict(self._snapshots), set(self.damaged)
         return copied
 
     def damage(self, snapshot_index: int, rng: random.Random) -> None:
-        """One bit of it turns; an empty one can't be damaged."""
+        """Flip one bit of the snapshot. Does nothing if the snapshot is empty."""
         snapshot = self._snapshots[snapshot_index]
         if snapshot:
             self._snapshots[snapshot_index] = with_a_bit_turned(snapshot, rng)

@@ -1,4 +1,4 @@
-"""Which kinds of faults befall a simulated cluster, and how often."""
+"""Kinds of faults in a simulated cluster, and their frequency."""
 
 from __future__ import annotations
 
@@ -8,15 +8,17 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Faults:
-    """What may befall a cluster. per_second: how often something does, on average; 0 for a peaceful one.
+    """Kinds of faults that may occur in a cluster. per_second: average number of faults, 0 for none.
 
-    app_errors: the app raises, and is asked again. snapshots: somebody asks for one, to be folded.
-    tunings: election timeouts change, on one server or on another.
-    members: servers come and go; two more than `nodes` stand by with empty stores, and in the end all are let in.
-    storms: faults that come in a planned order, as single ones hit it too rarely: each new leader struck down, one that
-    is cut off again and again, messages held back and let go out of order.
-    clock_drift: how much faster or slower than the true time clocks run at most, as a fraction. Beyond what
-    Settings.clock_drift_max allows between two clocks, reads under a lease are not held to be fresh.
+    app_errors: the app raises, and gets the same command again.
+    snapshots: a caller requests a snapshot, which the app creates by a fold.
+    tunings: the election timeout changes on single servers.
+    members: servers join and leave. Two servers more than `nodes` stand by with empty stores, and in the end all are
+    members.
+    storms: planned sequences of faults for situations that single faults cause too rarely: each new leader crashes, a
+    server is cut off again and again, messages are held back and delivered out of order.
+    clock_drift: how much faster or slower than true time a clock may run, as a fraction. If two clocks may differ by
+    more than Settings.clock_drift_max allows, lease reads are not required to be fresh.
     """
 
     per_second: float = 1.2
@@ -37,7 +39,8 @@ class Faults:
 
     @staticmethod
     def drawn(rng: random.Random) -> Faults:
-        """Some of all kinds, often or rarely: what hides a mistake under one mixture shows it under another."""
+        """Draw the kinds and the frequency at random, because one mixture of faults can hide an error that another one
+        reveals."""
 
         def some() -> bool:
             return rng.random() < 0.7

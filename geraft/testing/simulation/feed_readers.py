@@ -1,4 +1,4 @@
-"""Consumers of feeds: each reads what servers have applied, now of one and now of another, and goes on where it was."""
+"""Consumers of feeds. Each reads applied entries, from one server after another, and continues at its last position."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from geraft.testing.simulation.world import World
 
 READS_PER_SECOND = 3.0
 REST_SECONDS_MAX = 10.0
-"""Now and then one rests, for so long at most: by then the log may have been cut."""
+"""Longest pause that a reader sometimes makes. The log may be compacted meanwhile."""
 
 
 class FeedReader:
-    """What it reads is judged by the referee. Its chances are its own: the history is the same without it."""
+    """Reads a feed, which the referee checks. Has a random generator of its own, so the history is the same without
+    readers."""
 
     def __init__(self, world: World, referee: Referee, number: int) -> None:
         self._world = world

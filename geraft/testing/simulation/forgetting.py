@@ -1,15 +1,15 @@
-"""The last act of some simulations: a server comes back over an older copy of its store (docs/hazards.md).
+"""Last phase of some simulations: a server returns with an older copy of its store (docs/hazards.md).
 
-What it had acknowledged since is a promise that it can't keep any more, so the referee leaves it out of what must last.
-All else must hold: the server finds out from the leader that heard it, and from then on nothing rests on it, whatever
-befalls the cluster.
+The server has lost entries and votes that it acknowledged after the copy, so the referee leaves this server out of its
+durability checks. Everything else must hold: the server learns of the loss from the leader that received the
+acknowledgements, and from then on no quorum counts this server, whatever other faults occur.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from geraft.core.entries import NO_VOTE
+from geraft.core.entries import VOTING_DISABLED
 from geraft.testing.simulation.clients import Client
 from geraft.testing.simulation.injector import FaultInjector
 from geraft.testing.simulation.numbered_clients import NumberedClient
@@ -18,16 +18,16 @@ from geraft.testing.simulation.server import SimulatedServer
 from geraft.testing.simulation.world import World
 
 WRITE_SECONDS = 1.5
-"""For so long clients write what the copy lacks."""
+"""How long clients write entries that the copy lacks."""
 NOTICE_SECONDS = 3.0
-"""Within which the server knows what it lacks, once it is back."""
+"""Within this time after its return, the server must detect that it has lost data."""
 ALONE_SECONDS = 6.0
-"""For so long it is left with those that lack what it acknowledged."""
+"""How long the server runs with only those servers that lack the entries it had acknowledged."""
 RAGE_SECONDS = 6.0
 
 
 def keep_copies(world: World, servers: Iterable[SimulatedServer]) -> None:
-    """Somebody copies the disk of each server, at any time."""
+    """Copy the disk of each server at a random time."""
     for server in servers:
         world.at(world.chance.uniform(0.0, world.seconds), server.keep_copy)
 
@@ -39,12 +39,18 @@ def let_one_forget(
     injector: FaultInjector,
     referee: Referee,
 ) -> None:
-    """Among healthy servers; they are healthy again in the end, but for the one without a vote."""
+    """Return one follower to its older copy, then let faults occur again.
+
+    All servers must be healthy at the start. At the end they are healthy again, and the follower that lost data has no
+    vote.
+    """
     (leader_id,) = world.leaders()
     leader, chance = servers[leader_id], world.chance
     followers = [server for server in servers.values() if server is not leader]
     victim = chance.choice(followers)
-    # As many as can be missed hear nothing of what is written now: the victim made the majority for it.
+    if not victim.has_copy:  # the faults ended before the time of its copy
+        victim.keep_copy()
+    # Cut off as many followers as the quorum can spare, so the new entries need the victim for their majority.
     others = [server for server in followers if server is not victim]
     away = chance.sample(others, (world.nodes - 1) // 2) if chance.random() < 0.7 else []
     if away:
@@ -55,13 +61,13 @@ def let_one_forget(
     world.agenda.run_until(world.now + WRITE_SECONDS)
     if not victim.is_ahead_of_copy:
         injector.heal_all()
-        return  # nobody wrote
+        return  # no client wrote
     referee.forgets(victim.id)
     victim.return_to_copy()
-    world.count("server that forgot what it acknowledged")
+    world.count("server that lost acknowledged data")
     world.wait_until(lambda: _what_is_unnoticed(victim), NOTICE_SECONDS)
     if away and all(_lacks_what_is_committed(server, leader) for server in away):
-        # The leader has no majority left, whatever the victim answers: the referee sees whether it goes on.
+        # The leader has no majority left, whatever the victim replies. The referee checks that the leader steps down.
         world.agenda.run_until(world.now + chance.choice((0.0, world.patience_seconds + 0.5)))
         _leave_alone(world, injector, leader, [victim, *away])
     else:
@@ -71,28 +77,28 @@ def let_one_forget(
     def who_may_vote() -> str:
         leading = [servers[id].raft for id in world.leaders()]
         voters = {id for raft in leading if raft is not None for id in raft.configuration.voter_ids}
-        return f"{victim.id} forgot what it acknowledged, and is still a voter" if victim.id in voters else ""
+        return f"{victim.id} lost acknowledged data, and is still a voter" if victim.id in voters else ""
 
     world.wait_until(who_may_vote, NOTICE_SECONDS)
 
 
 def _lacks_what_is_committed(server: SimulatedServer, leader: SimulatedServer) -> bool:
-    """Else, as nobody wrote, those who were away may well elect one of themselves."""
+    """Whether the server lacks committed entries. If no client wrote, it lacks none and may rightly be elected."""
     raft, leading = server.raft, leader.raft
     return raft is not None and leading is not None and raft.log.last_entry.index < leading.commit_index
 
 
 def _what_is_unnoticed(victim: SimulatedServer) -> str:
-    if victim.disk.ballot.voted_for == NO_VOTE:
+    if victim.disk.ballot.voted_for == VOTING_DISABLED:
         return ""
-    return f"{victim.id} does not notice that its store lacks what it has acknowledged"
+    return f"{victim.id} does not detect that its store lacks acknowledged data"
 
 
 def _leave_alone(world: World, injector: FaultInjector, leader: SimulatedServer, others: list[SimulatedServer]) -> None:
-    """The leader is gone, and with it the only one that holds all that was committed: nobody may be elected."""
+    """Crash the leader, the only server that holds all committed entries. Require that no other server is elected."""
     leader.crash()
     injector.heal_all()
     world.agenda.run_until(world.now + ALONE_SECONDS)
     leading = [server.id for server in others if server.id in world.leaders()]
-    require(not leading, f"{leading} is elected with the vote of a server that forgot what it had acknowledged")
+    require(not leading, f"{leading} is elected with the vote of a server that lost acknowledged data")
     world.start(leader)

@@ -1,4 +1,5 @@
-"""What befalls a simulated cluster: single faults, and the storms that bring about rare orders."""
+"""Fault injection for a simulated cluster: single faults, and storms, which are planned sequences that cause rare
+orders of events."""
 
 from __future__ import annotations
 
@@ -6,9 +7,9 @@ import random
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from geraft.calls.requests import Transfer
+from geraft.calls.requests import TransferRequest
 from geraft.core.effects import Role
-from geraft.core.events import PeerConnected, PeerDisconnected, PeerGone
+from geraft.core.events import PeerConnected, PeerDisconnected, PeerExited
 from geraft.core.membership import (
     AddServer,
     DemoteServer,
@@ -17,7 +18,7 @@ from geraft.core.membership import (
     RemoveServer,
     ReplaceMembers,
 )
-from geraft.core.messages import AppendEntries, PeerMessage
+from geraft.core.messages import AppendEntries, PeerMessage, RequestVoteReply
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.testing.simulation.faults import Faults
@@ -27,15 +28,15 @@ from geraft.testing.simulation.world import Injector, World
 Link = tuple[str, str]
 
 LONGEST_ELECTION_TIMEOUT_SECONDS = 1.6
-"""To which a server may be tuned."""
+"""Longest election timeout that a fault sets on a server."""
 NOBODY = "9"
-"""A server that somebody wants as a member, and that was never started."""
+"""Id of a server that was never started. Some membership requests name it."""
 
 
 class FaultInjector(Injector):
-    """Brings the faults over a cluster, as long as it is told to.
+    """Injects faults into a cluster between `begin` and `end`.
 
-    loss: the share of messages that get lost. raging: whether faults still come.
+    loss: the share of messages that get lost. raging: whether faults still occur.
     """
 
     def __init__(self, world: World, servers: dict[str, SimulatedServer], faults: Faults) -> None:
@@ -54,23 +55,25 @@ class FaultInjector(Injector):
         self._held_entries: dict[Link, list[tuple[str, PeerMessage]]] = {}
         self._young_leaders_die_until = 0.0
         self._voters_die_until = 0.0
-        self._successor_dies = ""  # of this leader, as soon as there is one
+        self._successor_dies = ""  # the leader whose successor crashes soon after its election
         self._ends_with_candidate = False
+        self._kept_out = ""  # the leader that stays paused until another server could win an election
 
     def begin(self) -> None:
         self.raging = True
         self.world.at(self._until_next() * self._rng.random(), self._befall)
         if self.faults.storms and self.faults.crashes and self._rng.random() < 0.3:
-            self._young_leaders_die_until = self._rng.uniform(0, 4)  # from the first one on
+            self._young_leaders_die_until = self._rng.uniform(0, 4)  # includes the first leader
         self._ends_with_candidate = self.faults.partitions and self._rng.random() < 0.3
 
     def end(self) -> None:
-        """No fault is left: links work, disks write, nobody stands still."""
+        """End all faults: restore links and disk speed, and deliver the messages held back. The simulation itself
+        resumes paused servers and repairs broken disks."""
         self.raging = False
         self.loss = 0.0
         self.slow_disks.clear()
         self._young_leaders_die_until = self._voters_die_until = 0.0
-        self._successor_dies = ""
+        self._successor_dies = self._kept_out = ""
         self.heal_all()
         for link in sorted(self._held):
             self._let_go(link)
@@ -86,6 +89,8 @@ class FaultInjector(Injector):
             if entries is not None:
                 entries.append((to, message))
                 return True
+        if self._kept_out and type(message) is RequestVoteReply and message.pre_vote and message.granted:
+            self._bring_leader_back(sender, to)
         held = self._held.get((sender, to))
         if held is None:
             return False
@@ -160,7 +165,7 @@ class FaultInjector(Injector):
             self.world.at(back_after, self.world.start, victim)
 
     def _crash_all(self, victim: SimulatedServer) -> None:
-        """A power cut for a majority, or for all."""
+        """Cut the power of a majority or of all servers."""
         servers = list(self.servers.values())
         for server in self._rng.sample(servers, self._rng.randint(len(servers) // 2 + 1, len(servers))):
             if server.raft is not None:
@@ -188,7 +193,7 @@ class FaultInjector(Injector):
         self.cut(links, rng.uniform(0.2, 5.0))
 
     def cut(self, links: Iterable[Link], seconds: float) -> None:
-        """Nothing comes over these links for so long."""
+        """Lose all messages on these links for the given time."""
         self._cut_number += 1
         self._cuts[self._cut_number] = links = frozenset(links)
         self._cut = frozenset().union(*self._cuts.values())
@@ -196,7 +201,7 @@ class FaultInjector(Injector):
         if self._rng.random() < 0.5:
             for a, b in sorted(links):
                 self._tell_of_stream(a, PeerDisconnected(peer=b))
-        if self._endings.random() < 0.3:  # a firewall refuses in the other's name
+        if self._endings.random() < 0.3:  # as if a firewall refused connections to the peer
             for a, b in sorted(links):
                 if (b, a) in links:
                     self._tell_of_ending(a, b)
@@ -216,7 +221,7 @@ class FaultInjector(Injector):
             self._heal(number)
 
     def around(self, id: str) -> list[Link]:
-        """All links to and from a server."""
+        """Return all links to and from a server."""
         return [link for other in self.servers if other != id for link in ((id, other), (other, id))]
 
     def process_ended(self, id: str) -> None:
@@ -227,11 +232,11 @@ class FaultInjector(Injector):
     def _tell_of_ending(self, id: str, peer: str) -> None:
         server = self.servers[id]
         if server.raft is not None:
-            self.world.count("a server heard that a process has ended")
+            self.world.count("a server detected the end of a process")
             server.later(self._endings.random() * 0.1, self._hear_of_ending, server, peer)
 
     def _hear_of_ending(self, server: SimulatedServer, peer: str) -> None:
-        server.put(PeerGone(peer=peer))
+        server.put(PeerExited(peer=peer))
         server.tick_soon()
 
     def _tell_of_stream(self, id: str, event: PeerConnected | PeerDisconnected) -> None:
@@ -261,12 +266,12 @@ class FaultInjector(Injector):
         target = self._rng.choice(["", *self.servers])
         if victim.raft is not None:
             self.world.log(victim.id, f"is asked to hand leadership to {target or 'anyone'}")
-            transfer = Transfer(target, victim.clock() + self.world.patience_seconds / 2)
-            transfer.wait_natively()  # done when it is answered, whatever hub this thread may have
+            transfer = TransferRequest(target, victim.clock() + self.world.patience_seconds / 2)
+            transfer.block_whole_thread()  # so the reply completes it, whatever hub this thread has
             victim.at_once(self._ask_for_transfer, victim, transfer)
 
-    def _ask_for_transfer(self, victim: SimulatedServer, transfer: Transfer) -> None:
-        """Only what the node has got must be answered: it may stop before it goes on."""
+    def _ask_for_transfer(self, victim: SimulatedServer, transfer: TransferRequest) -> None:
+        """Record the request only when it reaches the node: one that never arrives needs no answer."""
         victim.transfers.append((self.world.now, transfer))
         victim.put(transfer)
 
@@ -279,9 +284,9 @@ class FaultInjector(Injector):
             victim.at_once(victim.take_snapshot)
 
     def settings_of(self, id: str) -> Settings:
-        """The settings with which it starts: somebody may have changed them while it was down."""
+        """Return the settings for the next start of a server. They may have changed while the server was down."""
         settings = self.world.settings
-        chance = random.Random(f"settings {self.world.seed} {id} {self.servers[id].life}")  # the history stays as it is
+        chance = random.Random(f"settings {self.world.seed} {id} {self.servers[id].life}")  # keeps the history as it is
         if not (self.raging and self.faults.tunings and chance.random() < 0.5):
             return settings
         return replace(settings, election_timeout_seconds=chance.choice((0.6, LONGEST_ELECTION_TIMEOUT_SECONDS)))
@@ -290,7 +295,7 @@ class FaultInjector(Injector):
         self._tune_to(victim, self._rng.choice((0.6, 1.0, LONGEST_ELECTION_TIMEOUT_SECONDS)))
 
     def _change_members(self, victim: SimulatedServer) -> None:
-        """Somebody wants other members, of who believes to lead or of anybody else."""
+        """Request a random membership change, mostly from a server in the role of leader."""
         rng, world = self._rng, self.world
         leaders = world.leaders()
         if leaders and victim.id not in leaders and rng.random() < 0.8:
@@ -323,24 +328,24 @@ class FaultInjector(Injector):
         world.ask_for(victim, change, rng.uniform(1.0, 4.0))
 
     def _ask_for_what_is_refused(self, victim: SimulatedServer, raft: Raft, id: str, foreign: str) -> None:
-        """Somebody asks for what can't be, or for a server that nobody has started."""
+        """Request a change that must be refused, or one that names a server that was never started."""
         world = self.world
         known = raft.configuration.members.get(id)
         admin_requests: list[tuple[MembershipChange, float]] = [
-            (ReplaceMembers(voters=(), learners=world.named([id], raft)), 2.0),  # nobody would vote
-            # It is not waited for until the caller gives up.
+            (ReplaceMembers(voters=(), learners=world.named([id], raft)), 2.0),  # leaves no voter
+            # The leader must give up long before this timeout.
             (AddServer(id=NOBODY, address="nobody.test:1"), 600.0),
             (AddServer(id=NOBODY, address="nobody.test:1", learner=True), 600.0),
             (RemoveServer(id=NOBODY), 2.0),
         ]
         voters = sorted((raft.configuration.voter_ids - {raft.id}) & self.servers.keys())
         alive = [other for other in voters if self.servers[other].raft is not None]
-        if len(alive) < len(voters):  # those that are down would be too many without them
+        if len(alive) < len(voters):  # without a live voter, the remaining ones might be no quorum
             admin_requests += [(RemoveServer(id=other), 2.0) for other in alive]
         stays = id in raft.configuration.incoming_ids and not raft.is_changing_members and victim.has_no_news
         if raft.role is Role.LEADER and known is not None and known.store_id and stays:
-            # Under its name, from a store that is another cluster's, or empty. Of this leader or nobody, and before it
-            # can let the server go: then another one might come under its name.
+            # A member's id with a foreign store id, as of another cluster or an empty store. The timeout of 0 s lets
+            # only this leader handle the request, and only while the member exists: a removed id may be reused.
             admin_requests += [(AddServer(id=id, address=foreign, store_id="foreign"), 0.0)] * 2
         change, timeout_seconds = world.chance.choice(admin_requests)
         world.ask_for(victim, change, timeout_seconds)
@@ -348,15 +353,15 @@ class FaultInjector(Injector):
     # Storms -----------------------------------------------------------------------------------------------------------
 
     def _young_leaders_die(self, _: SimulatedServer) -> None:
-        """For a while, each leader is struck down soon after it was elected (Raft dissertation, figure 3.7)."""
+        """For a while, crash, isolate or pause each leader soon after its election (Raft dissertation, figure 3.7)."""
         self._young_leaders_die_until = self.world.now + self._rng.uniform(2, 8)
 
     def leads(self, id: str) -> None:
         server = self.servers[id]
         if self.raging and self.faults.members and self.world.chance.random() < 0.3:
-            self._change_members(server)  # before anything of its term is committed
+            self._change_members(server)  # before an entry of its term is committed
         if self._successor_dies and self._successor_dies != server.id:
-            # With a log that ends in its own term, and nobody else has that end: figure 3.7 (b).
+            # Its log then ends with entries of its own term that no other server has: figure 3.7 (b).
             self._successor_dies = ""
             after = (self.world.latency + self.world.disk_mean) * self._rng.random() * 3
             self.world.at(after, self._crash_soon, server, self._rng.uniform(1.0, 6.0))
@@ -380,7 +385,7 @@ class FaultInjector(Injector):
             world.at(after, server.pause, rng.uniform(0.3, 2.5))
 
     def campaigns(self, id: str) -> None:
-        """For some seeds an awkward moment to be cut off, and to end all faults."""
+        """Cut the candidate off with some seeds, and end all faults 0.4 s later."""
         if self._ends_with_candidate and self.world.now > self.world.seconds / 3 and self.raging:
             self.cut(self.around(id), 0.4)
             self.world.end_faults_in(0.4)
@@ -390,11 +395,11 @@ class FaultInjector(Injector):
             self.cut(self.around(id), self._rng.uniform(1.0, 4.0))
 
     def _voters_die(self, _: SimulatedServer) -> None:
-        """For a while, those who gave a vote lose their power and are back at once."""
+        """For a while, crash servers soon after they grant a vote, and restart them at once."""
         self._voters_die_until = self.world.now + self._rng.uniform(2, 8)
 
     def voted(self, id: str) -> None:
-        """A server's vote has left."""
+        """Handle a granted vote that a server has sent."""
         if self.world.now < self._voters_die_until and self._rng.random() < 0.3:
             self.world.at(
                 self._rng.random() * self.world.disk_mean,
@@ -404,7 +409,7 @@ class FaultInjector(Injector):
             )
 
     def _restart_each(self, victim: SimulatedServer) -> None:
-        """One after the other restarts, each in a moment."""
+        """Restart the servers one after the other, each within a moment."""
         rng = self._rng
         seconds = 0.0
         for server in rng.sample(list(self.servers.values()), len(self.servers)):
@@ -412,9 +417,10 @@ class FaultInjector(Injector):
             seconds += rng.uniform(0.05, 0.6)
 
     def _tune_and_strike(self, victim: SimulatedServer) -> None:
-        """Election timeouts change shortly before the leader falls silent.
+        """Change election timeouts shortly before the leader is cut off.
 
-        What a follower has promised by then it must keep, and no more may it promise than it keeps in a restart.
+        A follower must keep the lease that it granted before the change, and may grant no longer lease than it keeps
+        after a restart.
         """
         rng, world = self._rng, self.world
         leaders = world.leaders()
@@ -426,24 +432,25 @@ class FaultInjector(Injector):
             self._tune_to(server, 1.0)
         strike_in = 0.5 + rng.random() * 0.25
         match rng.randrange(4):
-            case 0:  # to less, all at once
+            case 0:  # shorter, on all followers at once
                 for server in followers:
                     world.at(0.5, self._tune_to, server, 0.6)
-            case 1:  # to less, one after the other
+            case 1:  # shorter, on one follower after the other
                 for server in followers:
                     world.at(rng.choice((0.1, 0.5)), self._tune_to, server, 0.6)
-            case 2:  # to more, and those who promised more restart
+            case 2:  # longer on all servers; then the followers, which have granted longer leases, restart
                 strike_in += 0.3
                 for server in self.servers.values():
                     world.at(0.1, self._tune_to, server, longest)
                 for server in followers:
                     world.at(strike_in + rng.random() * 0.1, self._crash_soon, server, rng.uniform(0.01, 0.2))
-            case _:  # the leader alone, to more
+            case _:  # longer, on the leader alone
                 world.at(0.1, self._tune_to, self.servers[leaders[0]], longest)
         world.at(strike_in, self._cut_if_raging, self.around(leaders[0]), rng.uniform(1.5, 3.0))
 
     def _restart_beside_one_cut_off(self, victim: SimulatedServer) -> None:
-        """One follower hears no leader, and asks for votes; the others restart again and again, beside that leader."""
+        """Cut one follower off from the leader's messages, so that it campaigns. Meanwhile the other followers restart
+        again and again, and the leader runs on."""
         rng, world = self._rng, self.world
         leaders = world.leaders()
         if len(leaders) != 1 or len(self.servers) < 3:
@@ -457,9 +464,9 @@ class FaultInjector(Injector):
                 seconds += rng.uniform(0.3, 0.6)
 
     def _hold_entries(self, victim: SimulatedServer) -> None:
-        """The leader's entries for one follower are held back while its other messages arrive, and come much later.
+        """Hold back the leader's entries for one follower while other messages arrive, and deliver them much later.
 
-        Over the new stream that it opens meanwhile it may offer a snapshot in their place.
+        Meanwhile the leader opens a new stream, over which it may offer a snapshot instead of the entries.
         """
         rng, world = self._rng, self.world
         for id in world.leaders():
@@ -481,7 +488,7 @@ class FaultInjector(Injector):
             victim.tune(replace(self.world.settings, election_timeout_seconds=timeout))
 
     def _isolate_again_and_again(self, victim: SimulatedServer) -> None:
-        """Whoever leads is cut off for about an election timeout, once, then again."""
+        """Cut the leader off for about an election timeout, one to three times."""
         rng = self._rng
         for id in self.world.leaders() or [victim.id]:
             links = self.around(id)
@@ -498,13 +505,13 @@ class FaultInjector(Injector):
             self.cut(links, seconds)
 
     def _topple(self, victim: SimulatedServer) -> None:
-        """The leader loses its followers while it takes writes, and comes back when another leads."""
+        """Cut the leader off from its followers while it accepts writes. It returns when another server leads."""
         rng, world = self._rng, self.world
         for id in world.leaders():
             links = self.around(id)
             self.cut([link for link in links if link[0] == id] if rng.random() < 0.5 else links, rng.uniform(1.5, 3.0))
             if self.faults.disks and rng.random() < 0.5:
-                # The next leader's entries come before its own are written.
+                # The next leader's entries arrive before the old leader has written its own.
                 self._slow_down(self.servers[id], 9.0, 2.0)
                 continue
             if self.faults.crashes and rng.random() < 0.5:
@@ -513,7 +520,8 @@ class FaultInjector(Injector):
                 world.at(rng.uniform(0.1, 1.0), self._crash_soon, self.servers[id], rng.uniform(0.05, 2.0))
 
     def _outpace_disk(self, victim: SimulatedServer) -> None:
-        """One server's disk lags far behind while its messages go out; one of the others is out of reach."""
+        """Slow down the disk of one server while its messages still go out. Another server may be unreachable
+        meanwhile."""
         rng, world = self._rng, self.world
         self._slow_down(victim, rng.choice((0.3, 1.0, 3.0)), rng.uniform(1.0, 4.0))
         if rng.random() < 0.5:
@@ -523,7 +531,7 @@ class FaultInjector(Injector):
             world.at(rng.uniform(0.1, 2.0), self._crash_soon, victim, rng.uniform(0.02, 1.0))
 
     def _hold_messages(self, victim: SimulatedServer) -> None:
-        """All that one server sends to another is held back, then let go in any order, some of it twice."""
+        """Hold back all messages from one server to another, then deliver them in random order, some of them twice."""
         other = self._rng.choice([id for id in self.servers if id != victim.id])
         links = [(victim.id, other), (other, victim.id)]
         for link in links[: self._rng.randint(1, 2)]:
@@ -531,11 +539,40 @@ class FaultInjector(Injector):
                 self._held[link] = []
                 self.world.at(self._rng.choice((0.05, 0.3, 1.0, 2.5)) * self._rng.random(), self._let_go, link)
 
+    def depose(self) -> None:
+        """Pause the leader until another server could win an election. That server gets the decisive pre-vote only
+        after the leader has resumed."""
+        leaders = self.world.leaders()
+        if len(leaders) == 1 and len(self.servers) > 2 and not self._kept_out:
+            (self._kept_out,) = leaders
+            self._keep_out(self.world.now + 4.0)
+
+    def _keep_out(self, until: float) -> None:
+        if self._kept_out and self.world.now < until:
+            self.servers[self._kept_out].pause(0.02)
+            self.world.at(0.01, self._keep_out, until)
+        else:
+            self._kept_out = ""
+
+    def _bring_leader_back(self, voter: str, candidate: str) -> None:
+        """Resume the paused leader, and delay the candidate's messages so that the leader gets a new lease before the
+        candidate enters a later term and deposes it."""
+        leader, self._kept_out = self._kept_out, ""
+        seconds = self._endings.uniform(0.2, 0.4)
+        for link, later_seconds in (
+            ((voter, candidate), 0.0),
+            ((leader, candidate), 0.05),
+            ((candidate, leader), 0.05),
+        ):
+            if link not in self._held:
+                self._held[link] = []
+                self.world.at(seconds + later_seconds, self._let_go, link)
+
     def _let_go(self, link: Link) -> None:
         held = self._held.pop(link, [])
         if self.faults.duplicates and held:
             held += self._rng.sample(held, min(len(held), 3))
         self._rng.shuffle(held)
-        self.world.count("messages let go out of order", len(held) > 1)
+        self.world.count("messages delivered out of order", len(held) > 1)
         for to, message in held:
             self.world.at(self._rng.random() * 0.01, self.world.arrive, to, message)

@@ -1,9 +1,9 @@
 """Streams of keep-alives between the processes of simulated servers that are quiescent (runtime/quiescence.py,
 transport/multiplexer.py).
 
-One leads from each server to each other one. As long as it lives it is ordered and loses nothing, as gRPC's are; it
-breaks when something can't get through, or an end crashes, and each end notices that at a time of its own. Raft's
-messages go their own way, so they may overtake what goes over it.
+Each server has a stream to each other server. Like a gRPC stream it delivers in order and without loss until it breaks:
+when a message can't get through, or when the process at one end crashes. Each end detects the break at a different
+time. Raft messages do not use these streams, so they may overtake keep-alives.
 """
 
 from __future__ import annotations
@@ -14,30 +14,30 @@ from collections.abc import Callable
 from geraft.core.entries import EntryId
 from geraft.core.events import PeerConnected, PeerDisconnected
 from geraft.testing.simulation.world import Server, World
-from geraft.transport.keepalive import KeepAlive, QuiesceAnswer, QuiesceNote, QuiesceOffer
+from geraft.transport.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceNote, QuiesceOffer
 
 BEAT_SECONDS = 0.1
 NOTICE_SECONDS = 2.0
-"""After so long at most an end knows that the stream is broken."""
+"""Longest time until an end detects that the stream is broken."""
 
 
 class _End:
-    """The end of a stream at one of its servers, in one life of its process.
+    """One end of a stream, in one life of its server's process.
 
-    That may outlive the node: it holds others.
+    The process may outlive the node, because it also runs nodes of other groups.
     """
 
     def __init__(self, server: Server, other: str, ended: Callable[[], None]) -> None:
         self.server = server
         self.other = other
         self.process = server.process
-        self.keepalive = KeepAlive(lambda run: server.at_once(run), server.clock)
+        self.keepalive = ProcessKeepalive(lambda run: server.at_once(run), server.clock)
         self._ended = ended
         self.gone = False
 
     @property
     def there(self) -> bool:
-        """Whether its process still runs."""
+        """Whether the process that opened this end still runs."""
         server = self.server
         return server.process_runs and server.process == self.process
 
@@ -46,19 +46,20 @@ class _End:
         return not self.gone and self.there
 
     def put(self, item: QuiesceNote) -> None:
-        """Into the inbox of the node, if there is one."""
+        """Put the item into the node's inbox. Does nothing without a running node."""
         if self.server.raft is not None:
             self.server.put(item)
 
     def beaten(self) -> None:
-        """The other process lives. Whoever is quiescent hears its node by that, as long as there is one."""
+        """Record a keep-alive of the other process. It also counts as a message of the node there, if that node
+        runs."""
         self.keepalive.seen()
         world = self.server.world
         if world.servers[self.other].raft is not None:
             self.server.heard[self.other] = world.now
 
     def go(self) -> None:
-        """It knows that the stream is broken."""
+        """Detect that the stream is broken."""
         if not self.gone:
             self.gone = True
             if self.there:
@@ -67,7 +68,7 @@ class _End:
 
 
 class Stream:
-    """From the server that dials to the one that listens."""
+    """A stream from the server that dials to the one that listens."""
 
     def __init__(self, world: World, chance: random.Random, dialler: Server, listener: Server):
         self._world = world
@@ -78,7 +79,11 @@ class Stream:
         self._last = {True: 0.0, False: 0.0}
 
     def send(self, *, there: bool, action: Callable[[_End], None]) -> None:
-        """Do it at the other end, after all that was sent before; or break."""
+        """Run the action at the other end, after all earlier actions in the same direction.
+
+        Breaks the stream if the sending end is closed or the receiver is unreachable. there: True from the dialler to
+        the listener, False for the way back.
+        """
         if self.broken:
             return
         sender, receiver = (self.near, self.far) if there else (self.far, self.near)
@@ -107,11 +112,11 @@ class Stream:
 
 
 class KeepAlives:
-    """All streams of a cluster whose nodes are quiescent."""
+    """All keep-alive streams of a cluster whose nodes quiesce when idle."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.chance = random.Random(f"pulses {world.seed}")  # of its own: other worlds stay as they are
+        self.chance = random.Random(f"pulses {world.seed}")  # separate, so other simulations replay unchanged
         self.idle_seconds = self.chance.choice((0.1, 0.3, 1.0))
         self._streams: dict[tuple[str, str], Stream] = {}
         self._heard_by: dict[str, dict[str, Stream]] = {}  # the same, by listener and dialler
@@ -123,12 +128,12 @@ class KeepAlives:
                     self.world.at(self.chance.random() * BEAT_SECONDS, self._beat, dialler, listener)
 
     def stream(self, dialler: str, listener: str) -> Stream | None:
-        """As the dialler knows it."""
+        """Return the stream, or None if there is none or the dialler has detected that it is broken."""
         stream = self._streams.get((dialler, listener))
         return stream if stream is not None and stream.near.lives else None
 
     def _beat(self, dialler: str, listener: str) -> None:
-        """A process that runs beats, and dials again what it knows to be broken."""
+        """Send a keep-alive if the process runs, or dial again after a detected break. Repeats every BEAT_SECONDS."""
         world = self.world
         world.at(BEAT_SECONDS, self._beat, dialler, listener)
         server, other = world.servers[dialler], world.servers[listener]
@@ -156,7 +161,7 @@ class KeepAlives:
         stream.send(there=False, action=_End.beaten)
 
     def attach(self, server: Server) -> None:
-        """A new node in a process that outlived the last one finds streams that are up."""
+        """Report the streams that are up to a new node whose process outlived the previous node."""
         for dialler, listener in self._streams:
             if dialler == server.id and self.stream(dialler, listener) is not None:
                 server.at_once(server.put, PeerConnected(peer=listener))

@@ -1,4 +1,4 @@
-"""What a simulated server has of the network, in the place of a node's transport. Power may fail in most of it."""
+"""Network of a simulated server, in place of a node's transport. Power may fail in most calls."""
 
 from __future__ import annotations
 
@@ -8,18 +8,19 @@ from geraft.core.entries import EntryId
 from geraft.core.messages import PeerMessage
 from geraft.core.snapshots import Snapshot
 from geraft.errors import NotLeader, OutcomeUnknown
-from geraft.runtime.lifecycle import Network
-from geraft.runtime.mail import Mail, QuiesceMail
+from geraft.runtime.lifecycle import NodeNetwork
+from geraft.runtime.quiescence import QuiescenceTransport
+from geraft.runtime.raft_driver import PeerTransport
 from geraft.testing.simulation.disk import with_a_bit_turned
 from geraft.testing.simulation.keepalives import KeepAlives
 from geraft.testing.simulation.world import Server
 from geraft.threads.waiters import fail
-from geraft.transport.keepalive import KeepAlive
+from geraft.transport.keepalive import ProcessKeepalive
 from geraft.transport.services import SnapshotSink
 
 
-class SimulatedMail(Mail, QuiesceMail, Network):
-    """One server's. keepalives: of the cluster, if its nodes are quiescent when idle."""
+class SimulatedMail(PeerTransport, QuiescenceTransport, NodeNetwork):
+    """Transport of one server. keepalives: those of the cluster, or None if its nodes never quiesce."""
 
     command_bytes_max = MIB
     address = ""
@@ -52,7 +53,7 @@ class SimulatedMail(Mail, QuiesceMail, Network):
             world.at(world.rng.uniform(0, 0.05), victim.crash_and_return, victim.life)
 
     def _pull(self, leader_id: str, sink: SnapshotSink) -> None:
-        """The next bytes come, or the stream breaks and is taken up again where it was."""
+        """Receive the next bytes of a snapshot. If the stream breaks, continue later at the same offset."""
         if sink.ended:
             return
         world, server = self._world, self._server
@@ -81,7 +82,7 @@ class SimulatedMail(Mail, QuiesceMail, Network):
         else:
             server.later(world.snapshot_seconds(), self._pull, leader_id, sink)
 
-    def keepalive_of(self, peer: str) -> KeepAlive | None:
+    def keepalive_of(self, peer: str) -> ProcessKeepalive | None:
         stream = self.keepalives.stream(self._server.id, peer) if self.keepalives is not None else None
         return stream.near.keepalive if stream is not None else None
 
@@ -95,11 +96,11 @@ class SimulatedMail(Mail, QuiesceMail, Network):
         assert self.keepalives is not None
         self.keepalives.answer(self._server, leader_id, number, quiescent)
 
-    def say_unhealthy(self) -> None:
+    def report_unhealthy(self) -> None:
         pass
 
     def stop(self, timeout_seconds: float) -> None:
-        """Leave the network: of what is on its way to the leader no answer will come."""
+        """Leave the network. Calls on their way to the leader fail with OutcomeUnknown."""
         server = self._server
         on_their_way, server.on_their_way = list(server.on_their_way.values()), {}
         fail(on_their_way, OutcomeUnknown(f"{server.id} stopped before the leader's answer came"))

@@ -1,4 +1,5 @@
-"""Callers of a simulated cluster whose writes are to be applied once: they number them, and repeat them elsewhere."""
+"""Clients of a simulated cluster that number their writes and repeat them on other servers. Each write must be applied
+only once."""
 
 from __future__ import annotations
 
@@ -18,7 +19,8 @@ from geraft.testing.simulation.world import World
 
 @dataclass
 class _Write:
-    """A write that may be repeated. value: of the register, by which the referee knows it. number: in the session."""
+    """A write that may be repeated. value: new value of the register, by which the referee identifies the write.
+    number: the write's number in the session."""
 
     value: int
     key: bytes
@@ -31,9 +33,9 @@ class _Write:
 
 
 class NumberedClient:
-    """One write at a time, each sent again until its outcome is known; earlier attempts may still be under way.
+    """Sends one write at a time, and repeats it until its outcome is known. Earlier attempts may still be under way.
 
-    done: how many sessions were opened and writes answered. stopped: it asks for nothing more.
+    done: number of opened sessions and answered writes. stopped: whether the client sends no more calls.
     """
 
     def __init__(self, world: World, referee: Referee) -> None:
@@ -70,11 +72,11 @@ class NumberedClient:
         if self.stopped:
             return
         write.attempts += 1
-        name = SessionWrite(write.session, write.number, write.number)  # all lower ones are over
+        name = SessionWrite(write.session, write.number, write.number)  # all lower numbers are answered
         self._ask(write.kind, write.message, name, partial(self._came_of, write), partial(self._answered, write))
 
     def _came_of(self, write: _Write, outcome: Any) -> None:
-        """The outcome of the newest attempt; None if none came in time."""
+        """Handle the outcome of the newest attempt, which is None after a timeout."""
         world = self.world
         if outcome is None or (isinstance(outcome, OutcomeUnknown) and not isinstance(outcome, SessionExpired)):
             write.may_have_happened = True
@@ -93,7 +95,7 @@ class NumberedClient:
         world.at(world.rng.uniform(0.0, 0.3), self._send, write)
 
     def _answered(self, write: _Write, outcome: Any) -> None:
-        """Any attempt of the write is answered, early or late."""
+        """Handle a reply to any attempt of the write, however late."""
         referee = self.referee
         if isinstance(outcome, AnswerForgotten):
             self.world.count("answer of a numbered write forgotten")
@@ -113,8 +115,8 @@ class NumberedClient:
         came_of: Callable[[Any], None],
         answered: Callable[[Any], None] = lambda outcome: None,
     ) -> None:
-        """Send it once, to some server. came_of: told its outcome, or None when the time is up; answered: told of any
-        answer, however late."""
+        """Send a call once, to a random server. came_of: called with the outcome, or with None after the timeout.
+        answered: called with any reply, however late."""
         world, rng = self.world, self.world.rng
         id = rng.choice(list(world.servers))
         server = world.servers[id]

@@ -1,4 +1,4 @@
-"""The replicated state on a disk of the app's own, which after a crash is the one of some earlier commit."""
+"""Replicated state on a disk of the app's own. After a crash, the state may be that of an earlier commit."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from geraft.app import DiskRaftApp, MakeSnapshot, RaftApp
 from geraft.testing.simulation.register import Registers
 
 UNSYNCED_MAX = 8
-"""So many commits at most may be lost at a time."""
+"""Largest number of commits that one power failure can lose."""
 
 
 class _Committed(NamedTuple):
@@ -19,7 +19,7 @@ class _Committed(NamedTuple):
 
 
 class AppDisk:
-    """What a server's app has written: it outlives its process, and the power takes the last commits along."""
+    """Data that a server's app has written. It outlives the process, but a power failure may lose the last commits."""
 
     def __init__(self) -> None:
         self._commits = [_Committed(b"", {})]
@@ -32,12 +32,13 @@ class AppDisk:
         self._commits = [*self._commits[-UNSYNCED_MAX:], _Committed(state, records)]
 
     def lose_power(self, rng: random.Random) -> None:
-        """One of the last commits reached the disk."""
+        """Return to one of the last commits, chosen at random."""
         self._commits = [rng.choice(self._commits)]
 
 
 class RegistersOnDisk(DiskRaftApp):
-    """The registers, kept on the disk beside their snapshots. may_fail: called before anything is written."""
+    """The registers, stored on the app's disk beside their snapshots. may_fail: called before each commit, may
+    raise."""
 
     def __init__(self, app: RaftApp, registers: Registers, disk: AppDisk, may_fail: Callable[[], None]) -> None:
         self._app = app

@@ -1,6 +1,6 @@
-"""The parts of a simulated server: wired as a node's, and moved on by the agenda in place of threads.
+"""Components of a simulated server, wired as in a real node. The agenda schedules their work instead of threads.
 
-Power may fail in most of what they tell each other.
+Power may fail in most calls between them.
 """
 
 from __future__ import annotations
@@ -19,14 +19,13 @@ from geraft.core.entries import EntryBatch, StateHash
 from geraft.core.events import EntriesLoaded, Persisted
 from geraft.core.snapshots import Snapshot
 from geraft.errors import ReadTimeout, StorageCorrupt, StorageFailed
-from geraft.runtime.applier import Applier
-from geraft.runtime.apply_work import FetchWork
-from geraft.runtime.node_components import Parts
-from geraft.runtime.read_workers import Readers
-from geraft.runtime.settings import PartSettings
-from geraft.runtime.signal_dispatcher import Dispatcher
+from geraft.runtime.applier import Applier, FetchWork
+from geraft.runtime.node_components import NodeComponents
+from geraft.runtime.read_workers import ReadWorkers
+from geraft.runtime.settings import ComponentSettings
+from geraft.runtime.signal_dispatcher import SignalDispatcher
 from geraft.runtime.snapshot_fetch import SnapshotFetch
-from geraft.runtime.snapshot_manager import Fold, SnapshotManager
+from geraft.runtime.snapshot_manager import FoldWork, SnapshotManager
 from geraft.simple import to_raft_app
 from geraft.storage.base import StoredState
 from geraft.testing.simulation.own_disk import RegistersOnDisk
@@ -38,11 +37,12 @@ from geraft.threads.waiters import fail, finish
 from geraft.threads.worker import END
 
 STALL_SECONDS = 10.0
-"""As Config.storage_stall_seconds."""
+"""Default of Config.storage_stall_seconds."""
 
 
 class PowerLoss(BaseException):
-    """Ends whatever runs on a server at this moment. No Exception: nothing may catch it on the way."""
+    """Ends the code that runs on a server when its power fails. A BaseException, so that no `except Exception` catches
+    it."""
 
 
 class AppTrouble(Exception):
@@ -50,15 +50,15 @@ class AppTrouble(Exception):
 
 
 class NothingMore(Exception):
-    """The node loop would wait for news now."""
+    """The inbox is empty, so a real node loop would wait now."""
 
 
 class CountingSnapshotManager(SnapshotManager):
-    """Counts what becomes of folds."""
+    """Counts the outcomes of folds."""
 
     world: World
 
-    def _fold(self, work: Fold) -> None:
+    def _fold(self, work: FoldWork) -> None:
         newest = self.newest
         overtaken = newest is not None and newest.index >= work.snapshot_index
         super()._fold(work)
@@ -69,7 +69,7 @@ class CountingSnapshotManager(SnapshotManager):
 
 
 class AgendaInbox(Inbox):
-    """Asks for a turn of the loop instead of waking a greenlet."""
+    """Schedules a turn of the node loop instead of waking a greenlet."""
 
     def __init__(self, ask_for_turn: Callable[[], None], ask_for_tick: Callable[[], None]) -> None:
         self.items: deque[Any] = deque()
@@ -84,7 +84,7 @@ class AgendaInbox(Inbox):
     def wake(self) -> None:
         self._ask_for_turn()
 
-    def put_quietly(self, item: Any) -> None:
+    def put_without_waking(self, item: Any) -> None:
         self.items.append(item)
         self._ask_for_tick()
 
@@ -100,9 +100,10 @@ class AgendaInbox(Inbox):
 
 
 class AgendaQueue(SimpleQueue[Any]):
-    """A worker's queue that tells when there is work.
+    """A worker's queue that calls a function after each new item.
 
-    taken: how much of it the worker may still take, None for all: a thread takes what waits when it begins.
+    taken: how many items the worker may still take, None for all. A real worker thread takes only the items that wait
+    when it begins.
     """
 
     def __init__(self, put: Callable[[], None]) -> None:
@@ -122,8 +123,8 @@ class AgendaQueue(SimpleQueue[Any]):
         return super().get_nowait()
 
 
-class LaterReaders(Readers):
-    """Runs reads of the app a moment later."""
+class LaterReaders(ReadWorkers):
+    """Runs the app's reads a moment after they were requested."""
 
     server: Server
 
@@ -143,13 +144,14 @@ class LaterReaders(Readers):
         finish(calls, [self._read_by(call.message) for call in calls])
 
     def drop_queue(self) -> None:
-        """The threads end, and come to none of what waits."""
+        """Fail the queued reads, which the ending threads will not run."""
         for calls in self._queued.values():
-            fail(calls, ReadTimeout("the node stopped before process_read came to the read"))
+            fail(calls, ReadTimeout("the node stopped before process_read got the read: ask another node"))
 
 
 class PromptApplier(Applier):
-    """Asks an app that raised again, without a pause: virtual time does not pass while it works."""
+    """Repeats a command for which the app raised, without a pause: virtual time stands still while the applier
+    works."""
 
     server: Server
     referee: Referee
@@ -170,20 +172,23 @@ OF_THE_LOOP = (
     signals.snapshot_created,
     signals.node_stopping,
 )
-"""Signals that come of one effect each: power may fail before it is carried out."""
+"""Signals that result from one effect each. Power may fail before that effect is carried out."""
 
 
-class CheckingDispatcher(Dispatcher):
-    """Nobody receives the signals. Those of the node loop are held to what they promise."""
+class CheckingDispatcher(SignalDispatcher):
+    """Has no receivers for the signals, and checks those that the node loop sends."""
 
     def __init__(self, server: Server) -> None:
         super().__init__(server, unexpected)
         self._server = server
         self.committed_index = 0
 
-    def listened(self, *of: Signal) -> bool:
-        """In some clusters somebody works for the only leader, unless the groups are to quiesce."""
-        return self._server.world.seed % 7 == 6 and self._server.stays_awake
+    def has_receivers(self, *of: Signal) -> bool:
+        """Whether the node acts as if an application had receivers that work for the only leader. True in some
+        clusters, but never if groups are to quiesce."""
+        world = self._server.world
+        works = world.seed % 7 == 6 or (world.settings.state_check_entries > 0 and world.seed % 2 == 0)
+        return works and self._server.stays_awake
 
     def send(self, signal: Signal, **fields: Any) -> None:
         if signal not in OF_THE_LOOP:
@@ -197,16 +202,22 @@ class CheckingDispatcher(Dispatcher):
             self.committed_index = fields["last_index"]
 
 
+def is_of_wrong_state(error: StorageCorrupt) -> bool:
+    """Whether a snapshot was rejected because it was created from a wrong state, although its bytes are sound."""
+    return "not that of a majority" in str(error)
+
+
 def unexpected(error: BaseException) -> None:
     raise error
 
 
 class AgendaThreads:
-    """Nobody: the agenda says when a worker does its next piece. So none can go on while somebody waits for it."""
+    """Starts no threads, because the agenda schedules each step of a worker. So no worker can continue while a caller
+    waits for it."""
 
-    held_up = True
-    hold_caller = True
-    why_silent = ""
+    blocked_by_caller = True
+    includes_caller = True
+    stall_reason = ""
     ident = 0
     silent_seconds = 0.0
 
@@ -217,10 +228,11 @@ class AgendaThreads:
         pass
 
 
-class SimulatedParts(Parts):
-    """Wired as a node's. Power may fail in what the parts tell the loop, and the referee sees what the app gets.
+class SimulatedParts(NodeComponents):
+    """Components wired as in a real node. Power may fail when they report to the node loop, and the referee sees what
+    the app gets.
 
-    applied_index: how far the app is.
+    applied_index: index of the last entry in the app's state.
     """
 
     applier_kind = PromptApplier
@@ -234,7 +246,7 @@ class SimulatedParts(Parts):
     snapshot_manager: CountingSnapshotManager
     dispatcher: CheckingDispatcher
 
-    def __init__(self, server: Server, referee: Referee, settings: PartSettings) -> None:
+    def __init__(self, server: Server, referee: Referee, settings: ComponentSettings) -> None:
         self._server = server
         self._referee = referee
         self._world = world = server.world
@@ -282,7 +294,7 @@ class SimulatedParts(Parts):
     # The workers ------------------------------------------------------------------------------------------------------
 
     def start_workers(self) -> None:
-        """From now on each does a piece of its work a while after it got it."""
+        """Start the workers. Each handles an item some time after the item was queued."""
         threads = AgendaThreads()
         self._disk_queue = AgendaQueue(self._disk_has_work)
         self.log_writer.start(threads, self._disk_queue)
@@ -291,7 +303,7 @@ class SimulatedParts(Parts):
         self.log_reader.start(threads, AgendaQueue(self._entries_wanted))
 
     def lose_power(self) -> list[Any]:
-        """Gives what waited for the disk."""
+        """Return the items that waited for the disk."""
         waiting: list[Any] = []
         self._disk_queue.taken = None
         while (item := self.log_writer.take_more()) is not None:
@@ -299,7 +311,8 @@ class SimulatedParts(Parts):
         return waiting
 
     def end_workers(self) -> None:
-        """They come to nothing more that was queued: at the end of a life cycle, which waits for none of them."""
+        """End the workers and drop their queued work. Called at the end of a life cycle, which does not wait for
+        workers."""
         self._disk_queue.taken = None
         if self._fetch_held is not None:
             self._fetch_held.fetch.cancel()
@@ -319,7 +332,7 @@ class SimulatedParts(Parts):
             self._server.later(seconds, self._write)
 
     def stuck_for(self, seconds: float) -> bool:
-        """Whether the write that runs takes so much longer."""
+        """Whether the current disk write will take more than the given time from now."""
         return self._write_due_at is not None and self._write_due_at - self._world.now > seconds
 
     def _stalled(self) -> None:
@@ -327,7 +340,7 @@ class SimulatedParts(Parts):
         self._world.restart_later(self._server)
 
     def _write(self) -> None:
-        """The write ends. What came meanwhile is the next one."""
+        """Complete the disk write. The items that arrived meanwhile are the next write."""
         self._write_due_at = None
         try:
             self.log_writer._take(self.log_writer.queue.get_nowait())
@@ -374,7 +387,7 @@ class SimulatedParts(Parts):
     def _load_entries(self) -> None:
         self.log_reader.work(self.log_reader.queue.get_nowait())
 
-    # What they tell ---------------------------------------------------------------------------------------------------
+    # Reports to the node loop -----------------------------------------------------------------------------------------
 
     def tell(self, event: Any) -> None:
         self._server.may_lose_power()
@@ -385,7 +398,14 @@ class SimulatedParts(Parts):
         super().persisted(event)
 
     def loaded(self, event: EntriesLoaded) -> None:
-        super().tell(event)  # power failed when they were asked for, or not
+        super().tell(event)  # no power loss here: the request already allowed one
+
+    def doubt_state(self) -> bool:
+        """Make the applier find its state wrong. Returns False if the applier had found that before."""
+        if self.applier.state_error:
+            return False
+        self.applier._quarantine(self.applier.done_index)
+        return True
 
     def state_hashed(self, made: StateHash) -> None:
         self._world.count("state compared")
@@ -394,21 +414,21 @@ class SimulatedParts(Parts):
     def apply_failed(self, index: int, attempt: int, error: BaseException) -> None:
         if not isinstance(error, AppTrouble):
             raise error
-        self._world.count("app raised and was asked again")
+        self._world.count("app raised and the command was repeated")
         super().apply_failed(index, attempt, error)
 
-    def ask_app(self, answer: Callable[[int, bytes], None]) -> None:
+    def request_applied_state(self, answer: Callable[[int, bytes], None]) -> None:
         app_under_test = self._server.app_under_test
 
         def tell(index: int, sessions: bytes) -> None:
             if app_under_test is not None:
-                app_under_test.compare(index)  # what a fold of this index will have to be
+                app_under_test.compare(index)  # a later fold of this index must give the same state
             answer(index, sessions)
 
-        super().ask_app(tell)
+        super().request_applied_state(tell)
 
     def snapshot_failed(self, index: int, error: Exception) -> None:
-        if isinstance(error, StorageCorrupt) and self.applier.state_error:
+        if isinstance(error, StorageCorrupt) and is_of_wrong_state(error):
             self._world.count("snapshot of a wrong state not used")
         elif isinstance(error, StorageCorrupt):
             damaged = self._server.repository.damaged
@@ -420,21 +440,21 @@ class SimulatedParts(Parts):
             raise error
         super().snapshot_failed(index, error)
 
-    def not_copied(self, index: int, error: Exception) -> None:
+    def copy_failed(self, index: int, error: Exception) -> None:
         raise error
 
-    def fold_wanted(self) -> None:
-        self._world.count("fold wanted by the app")
-        super().fold_wanted()
+    def fold_requested(self) -> None:
+        self._world.count("fold requested by the app")
+        super().fold_requested()
 
-    def interval_over(self) -> None:
+    def periodic_fold_due(self) -> None:
         self._world.count("fold at the interval")
-        super().interval_over()
+        super().periodic_fold_due()
 
     def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
         if fetch is self._server.arrives_damaged:
             assert snapshot is None, f"{self.label} takes snapshot {fetch.last_entry.index}, which came damaged"
-            self._world.count("snapshot that came damaged refused")
+            self._world.count("snapshot damaged in transfer rejected")
         super().fetched(fetch, snapshot)
 
     def installed(self, snapshot: Snapshot) -> None:
@@ -456,9 +476,9 @@ class SimulatedParts(Parts):
         return MakeSnapshot.FOLD if world.chance.random() < world.fold_share else MakeSnapshot.COPY
 
     def _app_may_fail(self) -> None:
-        if self._server.app_errors_due and self.listening:  # one that fails at the start ends that
+        if self._server.app_errors_due and self.listening:  # an error during the start would end the start
             self._server.app_errors_due -= 1
-            raise AppTrouble("the simulated app has a bad moment")
+            raise AppTrouble("the simulated app raises an error")
 
     def _state_is(self, snapshot: Snapshot) -> None:
         self.applied_index = snapshot.index

@@ -1,4 +1,4 @@
-"""Judges a simulated cluster: what must hold after every step, at every message, at every answer, and in the end."""
+"""Checks a simulated cluster: what must hold after every step, at every message, at every reply, and at the end."""
 
 from __future__ import annotations
 
@@ -18,21 +18,23 @@ from geraft.core.effects import (
     Effect,
     InstallSnapshot,
     LeaderChanged,
+    LeaderConfirmed,
+    LeaderLost,
+    LogTruncated,
     Persist,
     ProposalRefused,
     ReadConfirmed,
     ReadRefused,
-    Reason,
     RecordSnapshot,
-    Removed,
+    RefusalReason,
+    RemovedFromCluster,
     Role,
     RoleChanged,
     Send,
     TransferEnded,
-    TruncatedTo,
 )
 from geraft.core.election import hears_leader
-from geraft.core.entries import EntryBatch, EntryId, EntryKind, EntryTime, in_us
+from geraft.core.entries import EntryBatch, EntryId, EntryKind, EntryTime, to_microseconds
 from geraft.core.events import ChangeMembership, EntriesLoaded, Event, ReadRequested, Tick
 from geraft.core.invariants import ClusterHistory, InvariantBroken
 from geraft.core.membership import Configuration
@@ -49,8 +51,8 @@ from geraft.core.messages import (
 )
 from geraft.core.raft import Raft
 from geraft.core.reads import holds_lease
-from geraft.core.replication import holds
-from geraft.feeds.items import Page
+from geraft.core.replication import holds_acknowledged
+from geraft.feeds.items import FeedPage
 from geraft.storage.base import StoredState
 from geraft.testing.simulation.register import Cell, Registers, number_of
 from geraft.testing.simulation.world import Server
@@ -58,7 +60,7 @@ from geraft.testing.simulation.world import Server
 SITUATIONS = (
     "acknowledgement to a deposed leader ignored",
     "answer of a numbered write forgotten",
-    "app raised and was asked again",
+    "app raised and the command was repeated",
     "append of a deposed leader answered",
     "bootstrap over state refused",
     "call forwarded to the leader",
@@ -67,34 +69,35 @@ SITUATIONS = (
     "change given up",
     "change of an unknown outcome",
     "change refused",
-    "change while another is under way",
+    "change while another is in progress",
     "conflict over several terms",
     "crash between two effects",
     "crash that lost a vote",
-    "crash that tore what was written",
-    "crash while a snapshot came",
+    "crash that tore a write",
+    "crash during a snapshot transfer",
     "damaged snapshot not used",
+    "deposed leader respected its exclusive lease",
     "disk failed",
     "election without a winner",
     "entries loaded for a follower",
     "entry of an earlier term committed by a later one",
     "fold at the interval",
     "fold that a newer snapshot made needless",
-    "feed that had to begin anew",
-    "feed that knew what came of a write",
-    "fold wanted by the app",
+    "feed that had to start again",
+    "feed with the result of a write",
+    "fold requested by the app",
     "forced vote granted",
     "joint configuration",
     "leader deposed with an uncommitted tail",
     "leader stepped down without its quorum",
-    "leader told in time that it may be deposed",
+    "leader warned before the end of its exclusive lease",
     "leader without a vote",
     "lease granted",
     "lease refused",
     "log cut behind a snapshot",
-    "log of a follower gave way to a snapshot",
-    "messages let go out of order",
-    "nonsense refused",
+    "log of a follower replaced by a snapshot",
+    "messages delivered out of order",
+    "invalid message rejected",
     "numbered write was repeated and answered",
     "orphaned snapshot swept",
     "pre-vote refused while a leader lives",
@@ -104,38 +107,38 @@ SITUATIONS = (
     "read refused by a step-down",
     "restart from a snapshot",
     "session expired",
-    "snapshot asked for and made",
+    "snapshot requested and created",
     "snapshot folded",
     "snapshot installed",
     "snapshot over a conflicting log",
     "snapshot recorded",
-    "snapshot that came damaged refused",
+    "snapshot damaged in transfer rejected",
     "snapshot was gone",
-    "snapshot whose fetch was given up",
+    "snapshot transfer cancelled",
     "stream of a snapshot broke",
-    "server that forgot what it acknowledged",
+    "server that lost acknowledged data",
     "server that learnt of its removal",
     "transfer aborted",
     "transfer done",
     "truncation",
     "truncation of a configuration",
     "vote refused to an incomplete log",
-    "write answered before it was lost sight of",
+    "write answered before its timeout",
     "write with an unknown outcome",
 )
-"""What a campaign must have met to mean anything; Simulation.counters says how often it did."""
+"""Situations that a series of simulations must have met to be meaningful. Simulation.counters counts them."""
 
 
 TIME_SLACK_SECONDS = 2.0
-"""The time of an entry may be so far ahead of the true one, as clocks drift."""
+"""How far an entry's time may be ahead of true time, because clocks drift."""
 
 
 TOLD_SECONDS = 0.25
-"""After a pause of its process a leader is told within so long that it may be deposed."""
+"""Within this time after a pause of its process, a leader must be notified that it may be deposed."""
 
 
 def term_in(state: StoredState, index: int) -> int | None:
-    """The term of a stored entry; None if the store does not hold it."""
+    """Return the term of a stored entry, or None if the store does not hold the entry."""
     if index == state.base.index:
         return state.base.term
     if not state.first_index <= index <= state.last_entry.index:
@@ -147,7 +150,7 @@ CHANGES = {
     ChangeOutcome.DONE: "change done",
     ChangeOutcome.GIVEN_UP: "change given up",
     ChangeOutcome.UNKNOWN: "change of an unknown outcome",
-    ChangeOutcome.PENDING: "change while another is under way",
+    ChangeOutcome.PENDING: "change while another is in progress",
 }
 
 
@@ -159,7 +162,7 @@ def require(holds: bool, sentence: str) -> None:
 def decide(ids: Collection[str], configuration: Configuration) -> bool:
     """Whether these servers are a majority of the voters, of both sets while joint.
 
-    Counted here once more: what is judged must not be judged by its own count.
+    Does not use the core's own count, because the referee checks that count.
     """
     groups = [configuration.voters, configuration.outgoing] if configuration.outgoing else [configuration.voters]
     return all(2 * sum(member.id in ids for member in group) > len(group) for group in groups)
@@ -170,10 +173,10 @@ def voters_of(configuration: Configuration) -> set[str]:
 
 
 class Watched(Raft):
-    """A Raft whose every step is judged.
+    """A Raft whose every step the referee checks.
 
-    seen: its state after the last step, or when it was started, as far as it is compared. reads_asked: by token, what
-    was committed and who led when the read came in.
+    seen: the compared part of the state after the last step, or at the start. reads_asked: by token, the last committed
+    index and the last term with a leader when the read arrived, and whether it is a lease read.
     """
 
     server: Server
@@ -184,9 +187,9 @@ class Watched(Raft):
         self.seen = self.compared()
         self.reads_asked: dict[int, tuple[int, int, bool]] = {}
         self.leads_since = 0.0
-        self.change_began_at = 0  # the end of the log when the change was asked for that is under way
-        self.configuration_told = self.log.configuration_index  # index of the one that others were told is in force
-        self.removed_by = 0  # index of the configuration that it was told leaves it out
+        self.change_began_at = 0  # last index of the log when the current change was requested
+        self.configuration_told = self.log.configuration_index  # index of the one last reported as in force
+        self.removed_by = 0  # index of the configuration known to have removed this server
 
     def compared(self) -> tuple[Any, ...]:
         log = self.log
@@ -208,15 +211,15 @@ class Watched(Raft):
 
 
 CALM = frozenset((Tick, Heartbeat, HeartbeatReply, ReadRequested))
-"""What changes nothing that is judged, as long as the compared state is the same."""
+"""Events that need no check of the history while the compared state is the same."""
 
 
 class Referee:
-    """Judges each step of a simulation.
+    """Checks each step of a simulation.
 
-    leases_hold: whether clocks differ by so little that a read under a lease must be fresh. log_step: writes down each
-    step before it is judged. servers: set by the simulation. calm_for: who has no reason to campaign at present.
-    nonsense: a message that no member sent.
+    leases_hold: whether clocks differ by so little that lease reads must be fresh. log_step: writes each step to the
+    trace before the checks. servers: set by the simulation. calm_for: servers that have no reason to campaign at
+    present. nonsense: a message that no member sent.
     """
 
     servers: Mapping[str, Server]
@@ -230,22 +233,29 @@ class Referee:
         self.nonsense: PeerMessage | None = None
         self.counters: Counter[str] = Counter(dict.fromkeys(SITUATIONS, 0))
         self.history = ClusterHistory()
-        self.forgetful: set[str] = set()  # servers that came back without what they had acknowledged
+        self.forgetful: set[str] = set()  # servers that returned without entries they had acknowledged
         self.wrong = ""  # the server whose app has lost a bit of its state
         self._committed = 0  # the last index that any server committed
         self._led = 0  # the last term that had a leader
-        self._before: tuple[Any, ...] = ()  # what was seen of the server whose step is judged, before that
-        self._silent_until: dict[str, float] = {}  # by the server's clock: what it promised to a leader
-        self._offered: dict[tuple[str, str], tuple[int, EntryId]] = {}  # by leader and follower: term, what
+        self._before: tuple[Any, ...] = ()  # compared state of the current server before its step
+        self._silent_until: dict[str, float] = {}  # by server: end of the lease that it granted, by its clock
+        # By server: its process, and the end of its exclusive lease by its clock. No other server may lead until then,
+        # even if the leader was deposed.
+        self._sole_until: dict[str, tuple[int, float]] = {}
+        self._works: dict[str, int] = {}  # by server: its process, while notified that it leads alone
+        self._offered: dict[tuple[str, str], tuple[int, EntryId]] = {}  # by leader and follower: term and last entry
+        self._state_wanted: dict[tuple[str, str], float] = {}  # by leader and follower: last request for another state
         self._told_votes: dict[tuple[str, int], str] = {}
         self._applied: dict[int, bytes] = {}
-        self._truth = Registers(lambda index, command: MakeSnapshot.NONE, self.index_of)  # what every app must come to
-        self._states: list[tuple[int, bytes]] = [(0, self._truth.cells())]  # of it, after each command
+        self._truth = Registers(lambda index, command: MakeSnapshot.NONE, self.index_of)  # state that apps must reach
+        self._states: list[tuple[int, bytes]] = [(0, self._truth.cells())]  # its states after each command
         self._applied_at: dict[int, int] = {}  # index by number of the write
-        self._promised_at: dict[int, int] = {}  # number of the write by index, of writes answered when committed
+        self._promised_at: dict[int, int] = {}  # number by index, of writes answered when committed
         self._nothing_happened: set[int] = set()
         self._floor: dict[bytes, int] = {}
-        self._times: dict[int, EntryTime] = {}  # by index, what time it was for the first app that came so far
+        self.time_told: Callable[[EntryTime], None] | None = None
+        """Called once with the time of each entry if wall clocks leap."""
+        self._times: dict[int, EntryTime] = {}  # by index: log time at the first server that applied the entry
         self._first_answers: dict[tuple[int, int], bytes | int] = {}  # by session and number
         self._judge_effect: dict[type[Any], Callable[[Watched, Event, Any], None]] = {
             Alarm: self._alarm,
@@ -254,14 +264,16 @@ class Referee:
             RoleChanged: self._role_changed,
             TransferEnded: self._transfer_ended,
             ProposalRefused: self._proposal_refused,
-            TruncatedTo: self._truncated_to,
+            LogTruncated: self._truncated_to,
             RecordSnapshot: self._counted("snapshot recorded"),
             CompactLog: self._compact_log,
-            CancelFetch: self._counted("snapshot whose fetch was given up"),
+            CancelFetch: self._counted("snapshot transfer cancelled"),
             InstallSnapshot: self._install_snapshot,
             ChangeEnded: self._change_ended,
             LeaderChanged: self._leader_changed,
-            Removed: self._removed,
+            LeaderConfirmed: self._leader_confirmed,
+            LeaderLost: self._leader_lost,
+            RemovedFromCluster: self._removed,
             ConfigurationChanged: self._configuration_changed,
         }
         self._judge_event: dict[type[Any], Callable[[Watched, Any, list[Effect]], None]] = {
@@ -273,22 +285,31 @@ class Referee:
             AppendEntries: self._append_asked,
             ReadRequested: self._read_asked,
             Heartbeat: self._heartbeat_answered,
+            HeartbeatReply: self._round_answered,
         }
 
     def forgets(self, id: str) -> None:
-        """The server comes back over an older copy of its disk, which no longer tells what the server had promised."""
+        """Record that a server returns with an older copy of its disk, and so lacks entries and votes that it
+        acknowledged."""
         self.forgetful.add(id)
 
     def time_passed(self, server: Server, batch: EntryBatch, time: EntryTime) -> None:
-        """The server has applied the batch, and the time is this one for its app: so it must be on all, and no later
-        than it is."""
+        """Check the log time with which a server has applied a batch. It must be the same on all servers, and not ahead
+        of true time."""
         now, drift = server.world.now, server.world.faults.clock_drift
+        if self.time_told is not None and batch.last_index not in self._times:
+            self.time_told(time)
         for index in (batch.first_index, batch.last_index):
             first = self._times.setdefault(index, time)
             require(first == time, f"{server.id} applies entry {index} at {time}, and another server did at {first}")
         longest = now * (1 + drift) + TIME_SLACK_SECONDS
-        require(time.elapsed_us <= in_us(longest), f"entry {batch.first_index} tells {time}, but it is {now:.3f} s")
-        true_wall_us = in_us(server.world.wall_clock() + TIME_SLACK_SECONDS)
+        require(
+            time.elapsed_us <= to_microseconds(longest),
+            f"entry {batch.first_index} has the time {time}, but it is {now:.3f} s",
+        )
+        if self.time_told is not None:
+            return  # the clocks of a majority may be wrong
+        true_wall_us = to_microseconds(server.world.wall_clock() + TIME_SLACK_SECONDS)
         require(time.wall_us <= true_wall_us, f"entry {batch.first_index} goes by the one wall clock that is ahead")
 
     # After each step --------------------------------------------------------------------------------------------------
@@ -297,6 +318,9 @@ class Referee:
         if self._log_step is not None:
             self._log_step(raft.id, event, effects)
         log = raft.log
+        leader = raft.leadership
+        if leader is not None and leader.exclusive_lease_in_use:  # as node.lease_seconds() returns it
+            self._told_sole(raft, leader.exclusive_until_seconds)
         before = raft.seen
         raft.seen = after = raft.compared()
         kind = type(event)
@@ -318,8 +342,8 @@ class Referee:
             judge(raft, event, effects)
         if log.configuration_index != raft.configuration_told:
             raise InvariantBroken(
-                f"{raft.id} goes by the configuration of {log.configuration_index}, and tells nobody: they know of that"
-                f" of {raft.configuration_told}"
+                f"{raft.id} uses the configuration of entry {log.configuration_index}, but has reported that of entry"
+                f" {raft.configuration_told}"
             )
 
     def _moved(self, raft: Watched, before: tuple[Any, ...]) -> None:
@@ -340,27 +364,32 @@ class Referee:
                 )
         if raft.commit_index > self._committed:
             self._committed = raft.commit_index
-            if raft.role is Role.LEADER and raft.forgetful:
+            if raft.role is Role.LEADER and raft.members_with_lost_data:
                 self._check_rests_on_others(raft)
             if role is Role.LEADER and raft.log.term_at(commit_index + 1) != raft.term:
                 self.counters["entry of an earlier term committed by a later one"] += 1
             self.check_committed_lasts(f"{raft.id} committed {raft.log.term_at(self._committed)}.{self._committed}")
 
     def _check_rests_on_others(self, leader: Watched) -> None:
-        """What a leader commits is on the disks of a majority without those who forgot, as far as the leader knows."""
+        """Require that a majority has the committed entries on disk, without the servers that the leader knows to have
+        lost data."""
         index = leader.commit_index
         term = leader.log.term_at(index)
-        disks = {id: server.disk.state for id, server in self.servers.items() if id not in leader.forgetful}
+        disks = {
+            id: server.disk.state for id, server in self.servers.items() if id not in leader.members_with_lost_data
+        }
         holding = {id for id, state in disks.items() if index < state.first_index or term_in(state, index) == term}
         require(
             decide(holding, leader.configuration),
-            f"{leader.id} commits {term}.{index}, which only {sorted(holding)} hold besides {sorted(leader.forgetful)}",
+            f"{leader.id} commits {term}.{index}, which only {sorted(holding)} hold"
+            f" besides {sorted(leader.members_with_lost_data)}",
         )
 
     def check_committed_lasts(self, what_happened: str) -> None:
-        """If the power failed everywhere now, nobody could be elected who lacks what is committed.
+        """Require that no server without the last committed entry could be elected if all servers lost power now.
 
-        Looks at the disks alone: who lacks the last committed entry must be behind a quorum of them.
+        Considers only the disks: enough voters must have newer logs to deny a majority to each server that lacks the
+        entry.
         """
         index = self._committed
         term = self.history.committed.get(index)
@@ -382,10 +411,12 @@ class Referee:
 
     def _role_changed(self, raft: Watched, event: Event, effect: RoleChanged) -> None:
         counters = self.counters
-        require(raft.id not in self.calm_for, f"{raft.id} turns {effect.new.value} although nothing befell the cluster")
+        require(raft.id not in self.calm_for, f"{raft.id} turns {effect.new.value} without any fault in the cluster")
         if effect.old is Role.LEADER:
             counters["leader deposed with an uncommitted tail"] += raft.log.last_entry.index > raft.commit_index
             counters["leader stepped down without its quorum"] += type(event) is Tick
+            process, until = self._sole_until.get(raft.id, (0, 0.0))
+            counters["leader deposed within its lease"] += process == raft.server.process and raft.now < until
         elif effect.old is Role.CANDIDATE and effect.new is Role.PRE_CANDIDATE:
             counters["election without a winner"] += 1
         if effect.new is Role.LEADER:
@@ -399,19 +430,20 @@ class Referee:
                     self._check_all_were_told(raft)
             raft.server.world.injector.leads(raft.id)
         elif effect.new is Role.CANDIDATE:
-            if type(event) is TimeoutNow:  # of the leader that was promised silence
+            if type(event) is TimeoutNow:  # from the leader that got the lease
                 self._silent_until.pop(raft.id, None)
             elif voters_of(raft.configuration) != {raft.id}:
                 self._check_silence_is_over(raft, "campaigns")
             raft.server.world.injector.campaigns(raft.id)
         elif effect.new is Role.PRE_CANDIDATE and 0 < raft.log.configuration_index <= raft.removed_by:
-            raise InvariantBroken(f"{raft.id} campaigns, although it was told that entry {raft.removed_by} removed it")
+            raise InvariantBroken(f"{raft.id} campaigns, although it knows that entry {raft.removed_by} removed it")
 
     def _heartbeat_answered(self, raft: Watched, event: Heartbeat, effects: list[Effect]) -> None:
-        """What it promises counts from now on, by its own clock. A reply that waits for the disk is not looked at.
+        """Record the lease that a follower grants with a heartbeat reply. The lease begins now, by the follower's
+        clock.
 
-        Neither is one to a heartbeat of round 0, which stands for the last keep-alive of quiescence: no lease rests on
-        that.
+        Ignores replies that wait for the disk, and replies to heartbeats of round 0. Such a heartbeat stands for the
+        last keep-alive of quiescence, on which no lease rests.
         """
         if not event.round:
             return
@@ -420,15 +452,19 @@ class Referee:
                 until = raft.server.clock() + effect.message.silent_seconds
                 self._silent_until[raft.id] = max(until, self._silent_until.get(raft.id, until))
 
+    def _round_answered(self, raft: Watched, reply: HeartbeatReply, effects: list[Effect]) -> None:
+        if reply.state_wanted_from:
+            self._state_wanted[raft.id, reply.sender] = raft.server.world.now
+
     def _check_silence_is_over(self, raft: Watched, what_it_does: str) -> None:
         now, until = raft.server.clock(), self._silent_until.get(raft.id, 0.0)
-        require(now >= until, f"{raft.id} {what_it_does} at {now}, but promised a leader to be silent until {until}")
+        require(now >= until, f"{raft.id} {what_it_does} at {now}, although it granted a lease until {until}")
 
     def _change_ended(self, raft: Watched, event: Event, ended: ChangeEnded) -> None:
-        """Who is told that a change is done finds it committed, and a joint configuration left for good."""
+        """Require that a change reported as done is committed, and that the joint configuration has been left."""
         self.counters[CHANGES.get(ended.outcome, "change refused")] += 1
         if ended.outcome is ChangeOutcome.DONE:
-            # What the same step may have appended after it names the stores of the same members, and changes nobody.
+            # The same step may have appended a configuration that adds store ids, but has the same members.
             done = [at for index, at in raft.log.configurations if index <= raft.commit_index][-1]
             now = raft.configuration
             require(
@@ -436,16 +472,17 @@ class Referee:
                 f"{raft.id}: a change is done by {done}, with {raft.commit_index} committed, but {now} is in force",
             )
 
-    def _removed(self, raft: Watched, event: Event, effect: Removed) -> None:
+    def _removed(self, raft: Watched, event: Event, effect: RemovedFromCluster) -> None:
         self.counters["server that learnt of its removal"] += 1
         raft.removed_by = effect.index
         require(
             effect.index <= self._committed,
-            f"{raft.id} takes itself for removed by entry {effect.index}, which nobody has committed",
+            f"{raft.id} considers itself removed by entry {effect.index}, which is not committed",
         )
 
     def _check_election_lasts(self, raft: Watched) -> None:
-        """If the power failed everywhere now, nobody else could be elected in this term: enough votes are on disks."""
+        """Require that enough votes are on disk: if all servers lost power now, no other server could be elected in
+        this term."""
         free = set()
         for id, server in self.servers.items():
             ballot = server.disk.ballot
@@ -459,7 +496,7 @@ class Referee:
         )
 
     def _check_no_lease(self, raft: Watched) -> None:
-        """Nobody who led before would still read under a lease if asked now."""
+        """Require that no earlier leader would still answer a lease read now."""
         for id, server in self.servers.items():
             other = server.raft
             if id == raft.id or other is None or other.role is not Role.LEADER or other.term >= raft.term:
@@ -472,28 +509,47 @@ class Referee:
             require(not leased, f"{raft.id} leads term {raft.term}, but {id} still holds a lease of term {other.term}")
 
     def _check_all_were_told(self, raft: Watched) -> None:
-        """Whoever works for the leader of before was told to end that, and had the time that was promised.
+        """Require that the processes of earlier leaders were notified, and that their exclusive leases have expired.
 
-        The time holds also for a process that stood still; that may only hear of it later.
+        The lease also binds others while the process is paused, but that process may be notified later. The lease holds
+        whatever happened to the leader's node, as long as the process lives.
         """
-        for id, server in self.servers.items():
-            leader = server.raft.leadership if server.raft is not None else None
-            if id == raft.id or leader is None or leader.term >= raft.term:
+        for id, (process, until) in self._sole_until.items():
+            server = self.servers[id]
+            if id == raft.id or process != server.process or not server.process_runs:
                 continue
-            now, until = server.clock(), leader.sole_until_seconds
-            require(now >= until, f"{raft.id} leads term {raft.term}, {until - now:.3f} s before {id} said it could")
+            now = server.clock()
+            require(now >= until, f"{raft.id} leads term {raft.term}, {until - now:.3f} s before {id} announced")
             runs = max(server.paused_until, server.awake_since) + TOLD_SECONDS <= server.world.now
-            require(not runs or not leader.confirmed_by, f"{raft.id} leads term {raft.term}, and {id} was not told")
-            self.counters["leader told in time that it may be deposed"] += 1
+            told = self._works.get(id) != process
+            require(not runs or told, f"{raft.id} leads term {raft.term}, and {id} was not told")
+            self.counters["leader warned before the end of its exclusive lease"] += 1
+            deposed = server.raft is None or server.raft.leadership is None
+            self.counters["deposed leader respected its exclusive lease"] += deposed
+
+    def _told_sole(self, raft: Watched, until: float) -> None:
+        """Record the exclusive lease: the server's process may rely on it that no other server leads until then."""
+        process, before = self._sole_until.get(raft.id, (0, until))
+        process_now = raft.server.process
+        self._sole_until[raft.id] = process_now, max(before, until) if process == process_now else until
+
+    def _leader_confirmed(self, raft: Watched, event: Event, effect: LeaderConfirmed) -> None:
+        self._works[raft.id] = raft.server.process
+
+    def _leader_lost(self, raft: Watched, event: Event, effect: LeaderLost) -> None:
+        self._works.pop(raft.id, None)
+        if raft.needs_exclusive_lease:
+            self._told_sole(raft, raft.now + effect.seconds_left)
 
     def _ticked(self, raft: Watched, event: Tick, effects: list[Effect]) -> None:
-        """Who leads hears a quorum, or stops leading; and a transfer ends."""
+        """Require that transfers end in time, and that a leader leaves a committed joint configuration, and steps down
+        in time if it does not hear from a quorum."""
         server = raft.server
         now = server.world.now
         bound = server.world.patience_seconds
         while server.transfers and server.transfers[0][1].done:
             del server.transfers[0]
-            server.transfer_ended_at = now  # those who asked after it have waited for that
+            server.transfer_ended_at = now  # later transfers had to wait for this one
         if server.transfers:
             begun_at = max(server.transfers[0][0], server.transfer_ended_at)
             if not (now - max(begun_at, server.awake_since) <= bound):
@@ -503,6 +559,7 @@ class Referee:
         if (
             raft.configuration.outgoing
             and not raft.is_transferring
+            and server.clock() >= self._sole_until.get(raft.id, (0, 0.0))[1] + TOLD_SECONDS  # a lease may delay this
             and raft.log.configuration_index <= raft.commit_index
             and raft.log.term_at(raft.commit_index) == raft.term
         ):
@@ -514,7 +571,8 @@ class Referee:
         heard -= self.forgetful
         if not decide(heard, raft.configuration):
             raise InvariantBroken(
-                f"{raft.id} still leads term {raft.term}, although it heard only {sorted(heard)} in the last {bound} s"
+                f"{raft.id} still leads term {raft.term}, although it received messages only of {sorted(heard)} in"
+                f" the last {bound} s"
             )
 
     def _read_asked(self, raft: Watched, event: ReadRequested, effects: list[Effect]) -> None:
@@ -527,7 +585,7 @@ class Referee:
             raft.reads_asked[event.token] = (self._committed, self._led, event.lease)
 
     def _read_confirmed(self, raft: Watched, event: Event, effect: ReadConfirmed) -> None:
-        """What was committed anywhere when the read was asked for is in what it will see."""
+        """Require that a confirmed read sees all entries that any server had committed when the read was requested."""
         for token in effect.tokens:
             if type(event) is ReadRequested and event.token == token:
                 committed, led, lease = self._committed, self._led, event.lease
@@ -547,25 +605,28 @@ class Referee:
     def _read_refused(self, raft: Watched, event: Event, effect: ReadRefused) -> None:
         for token in effect.tokens:
             raft.reads_asked.pop(token, None)
-        if effect.reason is Reason.STEPPED_DOWN:
+        if effect.reason is RefusalReason.STEPPED_DOWN:
             self.counters["read refused by a step-down"] += len(effect.tokens)
 
     def _alarm(self, raft: Watched, event: Event, effect: Alarm) -> None:
         if event is self.nonsense:
-            self.counters["nonsense refused"] += 1
+            self.counters["invalid message rejected"] += 1
         else:
-            require(bool(self.forgetful) and "has lost" in effect.sentence, f"{raft.id}: {effect.sentence}")
+            returns = self.time_told is not None and "date and time" in effect.sentence
+            require(
+                returns or (bool(self.forgetful) and "has lost" in effect.sentence), f"{raft.id}: {effect.sentence}"
+            )
 
     def _transfer_ended(self, raft: Watched, event: Event, effect: TransferEnded) -> None:
         if effect.reason is None:
             self.counters["transfer done"] += 1
-        elif effect.reason is Reason.TIMED_OUT:
+        elif effect.reason is RefusalReason.TIMED_OUT:
             self.counters["transfer aborted"] += 1
 
     def _proposal_refused(self, raft: Watched, event: Event, effect: ProposalRefused) -> None:
-        if effect.reason is Reason.OVERLOADED:
+        if effect.reason is RefusalReason.OVERLOADED:
             self.counters["proposal refused as too much waits"] += 1
-        elif effect.reason is Reason.TRANSFERRING:
+        elif effect.reason is RefusalReason.TRANSFERRING:
             self.counters["proposal refused during a transfer"] += 1
 
     def _counted(self, situation: str) -> Callable[[Watched, Event, Any], None]:
@@ -575,14 +636,15 @@ class Referee:
         return count
 
     def _install_snapshot(self, raft: Watched, event: Event, effect: InstallSnapshot) -> None:
-        self.counters["log of a follower gave way to a snapshot"] += 1
+        self.counters["log of a follower replaced by a snapshot"] += 1
         commit_index, _, last, *_ = self._before
         there = self.history.committed.get(last.index)
         if last.index > commit_index and (last.index > effect.snapshot.index or there not in (None, last.term)):
             self.counters["snapshot over a conflicting log"] += 1
 
     def _compact_log(self, raft: Watched, event: Event, effect: CompactLog) -> None:
-        """What follows the older of two snapshots stays; so do trailing entries, as far as the cache holds them."""
+        """Require that the log keeps all entries after the older of two snapshots, and the trailing entries that the
+        cache holds."""
         self.counters["log cut behind a snapshot"] += 1
         catalogue = raft.server.disk.state.snapshots
         older, newest = (each.index for each in catalogue[-2:]) if len(catalogue) > 1 else (0, 0)
@@ -599,33 +661,34 @@ class Referee:
                     f"{raft.id} cuts its log up to {effect.index}, while {id} fetches {progress.offered.index} from it",
                 )
 
-    def _truncated_to(self, raft: Watched, event: Event, effect: TruncatedTo) -> None:
+    def _truncated_to(self, raft: Watched, event: Event, effect: LogTruncated) -> None:
         self.counters["truncation"] += 1
         self.counters["truncation of a configuration"] += effect.last.index < self._before[3]
         index = raft.log.configuration_index
         batches = raft.log.cached(index, index, 1)
         require(
             not batches or batches[0].kind is EntryKind.CONFIGURATION,
-            f"{raft.id}: the configuration in force is that of entry {index}, which is none any more",
+            f"{raft.id}: the configuration in force is that of entry {index}, which is not in the log",
         )
 
     def _configuration_changed(self, raft: Watched, event: Event, effect: ConfigurationChanged) -> None:
         configuration = effect.configuration
         raft.configuration_told = effect.index
         self.counters["joint configuration"] += bool(configuration.outgoing)
-        require(bool(configuration.voters) or not raft.log.configurations, f"{raft.id}: nobody votes any more")
+        require(bool(configuration.voters) or not raft.log.configurations, f"{raft.id}: there are no voters")
         for member in configuration.members.values():
             server = self.servers.get(member.id)
             if server is not None and member.store_id not in ("", server.store_id):
                 raise InvariantBroken(f"{raft.id}: {member.id} is a member with the store {member.store_id!r}")
         if raft.role is Role.LEADER:
-            for other in self.servers:  # one who comes back is offered another one
+            for other in self.servers:  # a server that returns is offered another snapshot
                 self._offered.pop((raft.id, other), None)
             self._judge_change(raft, event, configuration)
             raft.server.world.injector.changes_configuration(raft.id)
 
     def _judge_change(self, raft: Watched, event: Event, configuration: Configuration) -> None:
-        """A leader appends a configuration: one step, after what was before it, that can be committed (4.1, 4.2.1)."""
+        """Require that a leader changes members in one step, after the previous change, to a configuration that can be
+        committed (Raft dissertation 4.1, 4.2.1)."""
         if len(raft.log.configurations) < 2:
             return
         (before_index, before), (_, after) = raft.log.configurations[-2:]
@@ -643,7 +706,7 @@ class Referee:
         began_at = raft.log.configuration_index - 1 if type(event) is ChangeMembership else raft.change_began_at
         for id in voters_of(after) - voters_of(before) - {raft.id}:
             newcomer = self.servers.get(id)
-            require(newcomer is not None, f"{raft.id} makes {id} a voter, which nobody has ever started")
+            require(newcomer is not None, f"{raft.id} makes {id} a voter, which was never started")
             assert newcomer is not None
             require(
                 newcomer.disk.last_index >= began_at or newcomer.disk.ballot.term > raft.term,
@@ -655,8 +718,8 @@ class Referee:
             heard = {id for id, at in server.heard.items() if now - at <= bound} | {raft.id}
             require(
                 decide(heard, after),
-                f"{raft.id} appends a configuration that could not be committed: it heard only {sorted(heard)} in the"
-                f" last {bound} s: {after}",
+                f"{raft.id} appends a configuration that could not be committed: it received messages only of"
+                f" {sorted(heard)} in the last {bound} s: {after}",
             )
 
     def _change_asked(self, raft: Watched, event: ChangeMembership, effects: list[Effect]) -> None:
@@ -668,7 +731,7 @@ class Referee:
         fetch = raft.fetching
         require(
             fetch is None or effect.leader in ("", fetch.leader),
-            f"{raft.id} follows {effect.leader}, and goes on fetching a snapshot from {fetch and fetch.leader}",
+            f"{raft.id} follows {effect.leader}, and continues to fetch a snapshot from {fetch and fetch.leader}",
         )
 
     def _entries_loaded(self, raft: Watched, event: EntriesLoaded, effects: list[Effect]) -> None:
@@ -678,8 +741,8 @@ class Referee:
         self.counters["append of a deposed leader answered"] += event.term < raft.term
         if event.term == raft.term and event.sender == raft.leader_id:
             answered = any(type(effect) in (Send, Persist, Alarm) for effect in effects)
-            told = event.told  # one who has lost some of that says so in answer to a heartbeat
-            lost = told is not None and told.store_id == raft.store_id and not holds(raft, told.entry)
+            told = event.acknowledged  # a follower that lost such entries reports it in a heartbeat reply
+            lost = told is not None and told.store_id == raft.store_id and not holds_acknowledged(raft, told.entry)
             require(answered or lost, f"{raft.id} does not answer what its leader appends")
 
     def _append_answered(self, raft: Watched, reply: AppendEntriesReply, effects: list[Effect]) -> None:
@@ -710,11 +773,12 @@ class Referee:
     # At each message --------------------------------------------------------------------------------------------------
 
     def leaves(self, server: Server, to: str, message: PeerMessage) -> None:
-        """What a message says of its sender's term, vote and log is on the disk when it leaves (3.8)."""
+        """Require that the term, vote and log that a message reports are on the sender's disk when it leaves (Raft
+        dissertation 3.8)."""
         ballot = server.disk.ballot
         kind = type(message)
         if kind is AppendEntries and message.batches and server.loop.callers.proposed:  # type: ignore[union-attr]
-            raise InvariantBroken(f"{server.id} sends entries before it has noted who waits for them")
+            raise InvariantBroken(f"{server.id} sends entries before their callers are registered")
         if kind is RequestVoteReply or kind is RequestVote:
             if message.pre_vote and (kind is RequestVote or message.granted):  # type: ignore[union-attr]
                 return
@@ -722,7 +786,7 @@ class Referee:
                 vote = server.id if kind is RequestVote else to
                 if not (ballot.term > message.term or ballot[:2] == (message.term, vote)):
                     raise InvariantBroken(
-                        f"{server.id} tells of its vote for {vote} in term {message.term}, its disk holds {ballot}"
+                        f"{server.id} reports its vote for {vote} in term {message.term}, its disk holds {ballot}"
                     )
                 told = self._told_votes.setdefault((server.id, message.term), vote)
                 if told != vote:
@@ -739,12 +803,19 @@ class Referee:
                     f"{server.id} acknowledges {match_index}, its disk ends at {server.disk.last_index}"
                 )
         if 0 < ballot.term < message.term:
-            raise InvariantBroken(f"{server.id} tells of term {message.term}, its disk knows {ballot.term}")
+            raise InvariantBroken(f"{server.id} reports term {message.term}, its disk has {ballot.term}")
 
     def _judge_offer(self, server: Server, to: str, offer: OfferSnapshot) -> None:
-        """It is the same one until the follower has it or can't get it, or it would begin anew for ever."""
-        term, entry = self._offered.get((server.id, to), (0, offer.last_entry))
+        """Require that a leader offers the same snapshot until the follower has it or can't get it. Otherwise the
+        transfer might restart forever.
+
+        Exempt are followers that request another state for a correct log: they continue with the first snapshot by
+        themselves.
+        """
         assert server.raft is not None
+        if self._state_wanted.get((server.id, to)) == server.world.now:
+            return
+        term, entry = self._offered.get((server.id, to), (0, offer.last_entry))
         require(
             term != offer.term or entry == offer.last_entry or entry.index < server.raft.log.base.index,
             f"{server.id} offers {to} snapshot {offer.last_entry.index} while that fetches {entry.index}",
@@ -754,7 +825,7 @@ class Referee:
     # What callers see -------------------------------------------------------------------------------------------------
 
     def applied(self, server: str, index: int, command: bytes) -> None:
-        """A server's app is given a command."""
+        """Check a command that a server's app applies: it must be the same on all servers, and applied once."""
         known = self._applied.get(index)
         if known is not None:
             require(known == command, f"{server} applies {command!r} at {index}, where another applied {known!r}")
@@ -762,17 +833,20 @@ class Referee:
         number = number_of(command)
         at = self._applied_at.setdefault(number, index)
         require(at == index, f"write {number} is applied twice, at {at} and at {index}")
-        require(number not in self._nothing_happened, f"write {number} is applied; its caller was told it never would")
+        require(
+            number not in self._nothing_happened,
+            f"write {number} is applied; its caller got the answer that it never would be",
+        )
         promised = self._promised_at.get(index, number)
         require(promised == number, f"write {promised} was answered as committed at {index}, now {number} is there")
         self._applied[index] = command
         self._truth.process_write(command, index)
         self._states.append((index, self._truth.cells()))
 
-    def fed(self, server: str, after: int, page: Page) -> None:
-        """The consumer of a feed has read what a server applied after that entry: all of it, and nothing else."""
+    def fed(self, server: str, after: int, page: FeedPage) -> None:
+        """Check a page of a feed: it must contain all commands that were applied after that entry, and no others."""
         if page.compacted is not None:
-            self.counters["feed that had to begin anew"] += 1
+            self.counters["feed that had to start again"] += 1
             require(page.compacted.index > after, f"{server} sends a feed back from {after} to {page.compacted.index}")
             return
         first, end = (bisect_right(self._states, index, key=lambda state: state[0]) for index in (after, page.upto))
@@ -780,13 +854,13 @@ class Referee:
         given = [(item.index, item.command) for item in page.items]
         require(given == right, f"{server} feeds {given} after {after}, up to {page.upto}; it was {right}")
         for item in page.items:
-            self.counters["feed that knew what came of a write"] += item.result is not None
+            self.counters["feed with the result of a write"] += item.result is not None
             if item.command.startswith(b"set") and item.result is not None:
                 wrote = b"%d %d" % (item.index, number_of(item.command))
                 require(item.result == wrote, f"{server} feeds {item.result!r} as the answer to {item.command!r}")
 
     def index_of(self, command: bytes) -> int:
-        """The index of the entry with which apps were given the command."""
+        """Return the index at which apps applied the command."""
         index = self._applied_at.get(number_of(command))
         if index is None:
             raise InvariantBroken(f"{command!r} is folded into a snapshot, but no app was given it")
@@ -796,14 +870,15 @@ class Referee:
         return self._states[bisect_right(self._states, index, key=lambda state: state[0]) - 1][1]
 
     def installed(self, server: str, index: int, state: bytes) -> None:
-        """A server's app has become the state of a snapshot."""
+        """Check the state of a server's app after it installed a snapshot."""
         right = self._state_at(index)
         require(state == right, f"{server} becomes the state of snapshot {index}: {state!r}, but it was {right!r}")
 
     def saved(self, server: str, index: int, state: bytes) -> None:
-        """A server has stored a snapshot: one that it made, or one that came. Its cells may stand in any order."""
+        """Check a snapshot that a server has stored, whether created there or received. Its cells may be in any
+        order."""
         if server == self.wrong:
-            return  # nobody may ever get it, as installed() sees
+            return  # no server may install it, which installed() checks
         right = self._state_at(index)
         require(
             sorted(state.splitlines()) == right.splitlines(),
@@ -811,17 +886,20 @@ class Referee:
         )
 
     def nothing_happened(self, number: int) -> None:
-        """A caller was told so of its write."""
-        require(number not in self._applied_at, f"write {number} is applied; its caller is told it never happened")
+        """Check a write whose caller got the reply that it was not and will not be applied."""
+        require(
+            number not in self._applied_at,
+            f"write {number} is applied; its caller gets the answer that it never happened",
+        )
         self._nothing_happened.add(number)
 
     def floor(self, key: bytes) -> int:
-        """The version that a read of the key must give at least if it begins now."""
+        """Return the lowest version of the key that a read may return if it begins now."""
         return self._floor.get(key, 0)
 
     def write_committed(self, key: bytes, number: int, index: int, *, unconditional: bool) -> None:
-        """A caller was told that its write is the entry at index. unconditional: whatever the app finds, it changes the
-        key: from now on every read must see that, though no app may have come to it."""
+        """Check a write that was answered with the index of its entry. unconditional: the write changes the key in any
+        state, so every read from now on must see it, even if no app has applied it yet."""
         require(
             self._promised_at.setdefault(index, number) == number and self._applied_at.get(number, index) == index,
             f"write {number} is answered with index {index}, which it is not",
@@ -832,16 +910,16 @@ class Referee:
             self._floor[key] = max(self.floor(key), index)
 
     def write_done(self, key: bytes, number: int, cell: Cell) -> None:
-        """A caller was told that the app applied its write, which left the cell so."""
+        """Check a write that was answered with the cell after it."""
         require(number in self._applied_at, f"write {number} is answered, but no app was given it")
         self._floor[key] = max(self.floor(key), cell.version)
 
     def numbered_write_done(
         self, name: tuple[int, int], number: int, index: int | None, answer: bytes | int | None
     ) -> None:
-        """A caller was told of a write of a session, or told again: that it was applied at index, and the answer.
+        """Check an answer to a write of a session, also a repeated one. index: where the write was applied.
 
-        None: that it was applied, but is not known any more with what answer.
+        answer: None if the write was applied, but its answer is no longer stored.
         """
         applied_at = self._applied_at.get(number)
         require(applied_at is not None, f"write {number} is answered, but no app was given it")
@@ -851,7 +929,7 @@ class Referee:
             require(first == answer, f"write {name[1]} of session {name[0]} is answered {answer!r}, before {first!r}")
 
     def read_done(self, key: bytes, floor: int, cell: Cell, *, lease: bool, server: str) -> None:
-        """A read gave the cell; floor: what it had to give when it began."""
+        """Check the cell that a read returned. floor: lowest version allowed, as of the start of the read."""
         if lease and not self.leases_hold:
             return
         require(

@@ -1,4 +1,4 @@
-"""The replicated state of a simulated cluster: a few registers, each of which knows the index of its last write."""
+"""The replicated state of a simulated cluster: a few registers, each with the index of its last write."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from geraft.testing.simulation.app_under_test import AppUnderTest
 class Cell(NamedTuple):
     """The value under a key.
 
-    version: index of the entry that wrote it, 0 for none. number: of the write, which is its value.
+    version: index of the entry that wrote the cell, 0 for none. number: number of the write, which is the value.
     """
 
     version: int = 0
@@ -24,10 +24,10 @@ class Cell(NamedTuple):
 class Registers(SimpleRaftApp):
     """Commands are `set KEY NUMBER` and `cas KEY EXPECTED NUMBER`; a query is a key. Answers are `VERSION NUMBER`.
 
-    A command is answered with the cell as it left it, so with its own number if it wrote. wrote: told each command, and
-    says whether and how a snapshot shall be made of the state after it. index_of: tells the index of a command, which
-    a fold is not told. app_under_test: gets what stands behind the first line of a command, and has its state in every
-    snapshot.
+    The answer to a command is the cell after the command, so it has the command's own number if the command wrote.
+    wrote: called with each command, returns whether and how to create a snapshot of the state after it.
+    index_of: returns the index of a command, which a fold does not get.
+    app_under_test: gets the part of each command after the first line. Every snapshot contains its state.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class Registers(SimpleRaftApp):
         return self.cells() + (b"\0" + self._app_under_test.snapshot() if self._app_under_test is not None else b"")
 
     def cells(self) -> bytes:
-        """The snapshot without the application under test's."""
+        """Return the snapshot without the part of the app under test."""
         return b"\n".join(b"%s %d %d" % (key, *cell) for key, cell in sorted(self._cells.items()))
 
     def restore(self, snapshot: bytes | None) -> None:
@@ -75,12 +75,12 @@ class Registers(SimpleRaftApp):
         self._cells = {key: Cell(int(version), int(number)) for key, version, number in rows}
 
     def turn_bit(self, key: bytes) -> None:
-        """The memory that holds the cell under this key has lost a bit."""
+        """Flip a bit of the cell under this key, as a memory error does."""
         cell = self._cells.get(key, Cell())
         self._cells[key] = cell._replace(number=cell.number ^ 1)
 
     def fold(self, old_snapshot: bytes | None, requests: Sequence[bytes]) -> bytes:
-        """As every app must: from these alone, beside the state of this server, which may be ahead by now."""
+        """Fold from the arguments alone, as every app must: the state of this server may be newer by now."""
         cells, app_state = parts_of(old_snapshot)
         folded = Registers(self._wrote, self._index_of)
         folded._become(cells)
@@ -91,21 +91,21 @@ class Registers(SimpleRaftApp):
                 raise InvariantBroken(f"a fold is given {request!r} of entry {index} after entry {last_index}")
             last_index = index
             folded._write(request, index)
-        cells = b"\n".join(reversed(folded.cells().splitlines()))  # the same state in other bytes than a copy's
+        cells = b"\n".join(reversed(folded.cells().splitlines()))  # the same state as a copy, in other bytes
         if self._app_under_test is None:
             return cells
         return cells + b"\0" + self._app_under_test.fold(app_state, [app_state_part(request) for request in requests])
 
 
 class HashedRegisters(Registers):
-    """Whose state is compared with that of the other servers."""
+    """Registers with a state hash, so that servers compare their states."""
 
     def state_hash(self, entry_index: int, anew: bool) -> bytes:
         return self.cells()
 
 
 class TimedRegisters(Registers):
-    """Beside an application under test that hears the time."""
+    """Registers beside an app under test that uses log time."""
 
     def __init__(
         self,
@@ -128,7 +128,7 @@ def app_state_part(command: bytes) -> bytes:
 
 
 def parts_of(snapshot: bytes | None) -> tuple[bytes, bytes | None]:
-    """The cells, and the application under test's snapshot; None for the empty state."""
+    """Split a snapshot into the cells and the snapshot of the app under test, which is None for the empty state."""
     if snapshot is None:
         return b"", None
     cells, _, app_state = snapshot.partition(b"\0")
@@ -141,5 +141,5 @@ def cell_of(answer: bytes) -> Cell:
 
 
 def number_of(command: bytes) -> int:
-    """The number of the write."""
+    """Return the number of the write."""
     return int(command.partition(b"\n")[0].rsplit(maxsplit=1)[-1])

@@ -1,7 +1,7 @@
-"""One server of a simulated cluster: the real core, node loop, log writer and applier, on virtual time.
+"""One server of a simulated cluster: the real core, node loop, log writer and applier, in virtual time.
 
-What runs on threads in a node runs here when the agenda says so: each turn of the node loop, each write of the disk,
-each group of entries for the app. Power may fail between any two effects.
+The agenda schedules the work that a real node does in threads: each turn of the node loop, each disk write, each group
+of entries for the app. Power may fail between any two effects.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from geraft.calls.requests import Call, Consistency, RemoteCall, Transfer
+from geraft.calls.requests import Call, Consistency, RemoteCall, TransferRequest
 from geraft.core.effects import Persist
 from geraft.core.entries import EntryBatch, EntryId
 from geraft.core.events import SettingsChanged
@@ -21,28 +21,32 @@ from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
 from geraft.errors import BootstrapRefused, StorageCorrupt, StorageFailed
-from geraft.feeds.items import Page
-from geraft.runtime.inline_reads import LocalReads
-from geraft.runtime.lifecycle import Lifecycle, Start
-from geraft.runtime.news import TICK_DUE, WOKEN
-from geraft.runtime.settings import PartSettings
+from geraft.feeds.items import FeedPage
+from geraft.runtime.inline_reads import InlineReader
+from geraft.runtime.lifecycle import Lifecycle, StartDeadline
+from geraft.runtime.settings import ComponentSettings
+from geraft.runtime.ticker import TICK_DUE, WAKE_UP
 from geraft.storage.base import Identity, StoredState
 from geraft.testing.simulation.app_under_test import AppUnderTest
 from geraft.testing.simulation.disk import SimulatedDisk, SimulatedFiles
 from geraft.testing.simulation.keepalives import BEAT_SECONDS, KeepAlives
 from geraft.testing.simulation.mail import SimulatedMail
 from geraft.testing.simulation.own_disk import AppDisk
-from geraft.testing.simulation.parts import AgendaInbox, NothingMore, PowerLoss, SimulatedParts
+from geraft.testing.simulation.parts import AgendaInbox, NothingMore, PowerLoss, SimulatedParts, is_of_wrong_state
 from geraft.testing.simulation.referee import Referee, Watched, term_in
 from geraft.testing.simulation.register import parts_of
 from geraft.testing.simulation.world import Server, World
 from geraft.testing.virtual import bootstrap_batch, configuration_of
 from geraft.threads.waiters import Waiter, finish
+from geraft.transport.member_support import MemberSupport
 from geraft.transport.services import SnapshotSink
+
+CLOCK_LEVEL = 2
+"""First feature level at which date and time may go back."""
 
 
 class AtOnce:
-    """Runs whatever it is given in that moment, in the place of a hub."""
+    """Replaces a hub, and runs each function immediately."""
 
     def spawn(self, run: Callable[..., object], *args: Any) -> None:
         run(*args)
@@ -54,7 +58,8 @@ class AtOnce:
 
 
 class SimulatedServer(Server):
-    """raft is None while it is down. life: how often it was started. clock_rate: of its clock, 1 for a perfect one."""
+    """A server with its own clock, network and disk. raft: None while the server is down. life: how often the server
+    was started. clock_rate: speed of its clock, 1 for a perfect one."""
 
     def __init__(
         self, world: World, referee: Referee, id: str, batches: Sequence[EntryBatch], clock_rate: float
@@ -64,27 +69,28 @@ class SimulatedServer(Server):
         self.id = id
         self.store_id = f"store{id}"
         self.clock_rate = clock_rate
-        self.clock_zero = 1000.0 * int(id)  # nobody may compare times of two servers
+        self.clock_zero = 1000.0 * int(id)  # differs, to reveal code that compares the clocks of two servers
         self.wall_ahead_seconds = 0.0
+        self.wall_leap_seconds = 0.0
         self.raft: Watched | None = None
         self.life = 0
-        self.process = 0  # how often its process was started: among many groups that outlives a node which fails
+        self.process = 0  # how often its process was started; with many groups it outlives a failed node
         self.process_runs = False
         self.paused_until = 0.0
         self.effects_to_crash: int | None = None
         self.app_errors_due = 0
-        self.awake_since = 0.0  # when it began to run, started or after a pause
-        self.heard: dict[str, float] = {}  # when a message of each peer last came
-        self.transfers: list[tuple[float, Transfer]] = []  # with when each was asked for
-        self.transfer_ended_at = 0.0  # the last one of them
+        self.awake_since = 0.0  # time of the last start, or of the end of the last pause
+        self.heard: dict[str, float] = {}  # time of the last message from each peer
+        self.transfers: list[tuple[float, TransferRequest]] = []  # each with the time of the request
+        self.transfer_ended_at = 0.0  # time at which the last transfer ended
         self.term = 0
         self.app_under_test: AppUnderTest | None = None
         self._agenda = world.agenda
         self._mail = SimulatedMail(self)
         self._prompt = world.turn_mean == 0
-        self.calls: dict[int, tuple[RemoteCall, Callable[[], None]]] = {}  # unanswered, each with what a crash means
-        self.taken: set[int] = set()  # of those, which the node has got
-        self.on_their_way: dict[int, Call] = {}  # to the leader, or back
+        self.calls: dict[int, tuple[RemoteCall, Callable[[], None]]] = {}  # unanswered, each with its crash handler
+        self.taken: set[int] = set()  # numbers of the calls that reached the node
+        self.on_their_way: dict[int, Call] = {}  # forwarded calls, on their way to the leader or back
         self.repository = SimulatedFiles(self._snapshot_saved, self._files_fail)
         self.app_disk = AppDisk()
         self.disk = SimulatedDisk()
@@ -94,8 +100,8 @@ class SimulatedServer(Server):
         self.disk.initialise(Identity("simulated", id, self.store_id), batches)
         self.disk.close()
 
-    def let_quiesce(self, keepalives: KeepAlives) -> None:
-        """Its nodes quiesce when idle. To be called before the first one starts."""
+    def enable_quiescence(self, keepalives: KeepAlives) -> None:
+        """Let the server's nodes quiesce when idle. Call this before the first start."""
         self._mail.keepalives = keepalives
 
     @property
@@ -106,7 +112,7 @@ class SimulatedServer(Server):
         return self.clock_zero + self._agenda.now * self.clock_rate
 
     def wall_clock(self) -> float:
-        return self.world.wall_clock() + self.wall_ahead_seconds
+        return self.world.wall_clock() + self.wall_ahead_seconds + self.wall_leap_seconds
 
     def start(self, settings: Settings) -> None:
         assert self.raft is None, "it runs already"
@@ -120,7 +126,7 @@ class SimulatedServer(Server):
         self.effects_to_crash = None
         self.paused_until = 0.0
         self._rng = random.Random(world.rng.random())
-        self.snapshots_asked: list[tuple[int, Waiter]] = []  # with how far the app was when each was asked for
+        self.snapshots_asked: list[tuple[int, Waiter]] = []  # each with the index applied at the request
         self.arrives_damaged: SnapshotSink | None = None
         self.app_under_test = (
             AppUnderTest(self.id, world.app_factory, world.comparison, world.rng)
@@ -134,16 +140,17 @@ class SimulatedServer(Server):
         self._parts = SimulatedParts(
             self,
             self._referee,
-            PartSettings(
+            ComponentSettings(
                 core=settings,
                 sessions=world.session_limits,
                 compaction_log_bytes=world.compaction_log_bytes,
                 compaction_interval_seconds=world.compaction_interval_seconds,
                 followers_read=world.followers_read,
+                level_allowed=CLOCK_LEVEL if world.clock_jumps else 1,
             ),
         )
         self._lifecycle = Lifecycle(self._parts, self.id)
-        self._local_reads = LocalReads(self._parts, self._lifecycle)
+        self._local_reads = InlineReader(self._parts, self._lifecycle)
         self._amid_effects: list[Callable[[], None]] = []
         self._lifecycle.hub = AtOnce()
         self._lifecycle.network = self._mail
@@ -152,8 +159,8 @@ class SimulatedServer(Server):
             self._mail.keepalives.attach(self)
         self._tick_in(0.0)
 
-    def _begin(self, _: Start) -> None:
-        """Start as a node does, but for its threads and its hub."""
+    def _begin(self, _: StartDeadline) -> None:
+        """Start as a real node does, but without threads and a hub."""
         parts, world = self._parts, self.world
         state = parts.open_store()
         self._befall_store(state)
@@ -180,18 +187,19 @@ class SimulatedServer(Server):
         self._wait_for_interval()
         keepalives = self._mail.keepalives
         if keepalives is not None:
-            parts.let_quiesce(
+            parts.enable_quiescence(
                 self._mail,
                 idle_seconds=keepalives.idle_seconds,
                 keepalive_seconds=BEAT_SECONDS,
                 pause=self._begin_quiescence,
                 resume=self._end_quiescence,
-                wake_in=lambda seconds: self.later(seconds / self.clock_rate, self.put, WOKEN),
+                wake_in=lambda seconds: self.later(seconds / self.clock_rate, self.put, WAKE_UP),
             )
         self._lifecycle.runs()
 
     def _befall_store(self, state: StoredState) -> None:
-        """What may happen to a store while its server is down, and when it is started."""
+        """Inject faults into the store of a server that starts: a second bootstrap, which must be refused, or a damaged
+        snapshot."""
         world = self.world
         chance = world.chance
         if not world.injector.raging:
@@ -206,9 +214,11 @@ class SimulatedServer(Server):
             self.damage_newest(state)
 
     def damage_newest(self, state: StoredState) -> bool:
-        """A bit of the newest snapshot turns, unless it is the only one that the log goes on from.
+        """Flip a bit of the newest snapshot, unless the log continues only from that one. Returns whether a bit was
+        flipped.
 
-        A node keeps two, and drops the others whatever it does not know yet of these: so one of the two stays whole.
+        A node keeps the newest two snapshots and deletes the others, even if it has not yet found damage in those two.
+        So one of the two must stay undamaged.
         """
         damaged = self.repository.damaged
         if any(each.index in damaged for each in state.snapshots[-2:]):
@@ -222,21 +232,22 @@ class SimulatedServer(Server):
         return True
 
     def pause(self, seconds: float) -> None:
-        """Stand still from now on; what comes meanwhile waits."""
+        """Pause the process from now on. Events that arrive during the pause wait."""
         self.world.log(self.id, f"stands still for {seconds:.3f} s")
         self.paused_until = max(self.paused_until, self._agenda.now + seconds)
 
     def tune(self, settings: Settings) -> None:
-        """Go by these settings until the next restart."""
+        """Use these settings until the next restart."""
         self._idle_seconds = _idle_seconds(settings)
         self.at_once(self.put, SettingsChanged(settings=settings))
 
     def later(self, seconds: float, action: Callable[..., None], *args: Any) -> None:
-        """Do it then, if this life still lasts, or as soon as the process goes on; power may fail in it."""
+        """Run the action after the given time, or at the end of a pause. Does nothing if the server has crashed or
+        restarted by then. Power may fail during the action."""
         self._agenda.at(seconds, self._do, self.life, action, args)
 
     def at_once(self, action: Callable[..., None], *args: Any) -> None:
-        """Do it now, if the server runs, or as soon as the process goes on."""
+        """Run the action now, or at the end of a pause. Does nothing if the server is down."""
         self._do(self.life, action, args)
 
     def _do(self, life: int, action: Callable[..., None], args: tuple[Any, ...]) -> None:
@@ -247,7 +258,7 @@ class SimulatedServer(Server):
             if pause > 0:
                 self._agenda.at(pause, self._do, life, action, args)
                 return
-            self.awake_since, self.paused_until = self.paused_until, 0.0
+            self.awake_since, self.paused_until = max(self.awake_since, self.paused_until), 0.0
         try:
             action(*args)
             if self._turn_due and self._prompt:
@@ -258,8 +269,10 @@ class SimulatedServer(Server):
             self.world.restart_later(self)
 
     def may_lose_power(self) -> None:
-        """Between two effects."""
-        self._let_threads_in()
+        """Mark a point between two effects. Runs the actions that wait for such a point. Raises PowerLoss if power
+        fails here."""
+        if self._amid_effects:
+            self._let_threads_in()
         if self.effects_to_crash is not None:
             self.effects_to_crash -= 1
             if self.effects_to_crash < 0:
@@ -272,7 +285,10 @@ class SimulatedServer(Server):
 
     # An older copy of its disk ----------------------------------------------------------------------------------------
 
+    has_copy = False
+
     def keep_copy(self) -> None:
+        self.has_copy = True
         self._copy = self.disk.image(), self.repository.copy()
 
     @property
@@ -282,7 +298,7 @@ class SimulatedServer(Server):
         return term_in(state, self.disk.last_index) != term_in(self.disk.state, self.disk.last_index)
 
     def return_to_copy(self) -> None:
-        """Go on with the copy, as if nothing had happened since it was taken."""
+        """Crash, and restart with the copy as if nothing had happened since it was taken."""
         self.crash()
         image, self.repository = self._copy
         self.disk.put_back(image)
@@ -292,7 +308,8 @@ class SimulatedServer(Server):
     # The ends of a life -----------------------------------------------------------------------------------------------
 
     def crash(self) -> None:
-        """Power off: memory is gone; of what waits for the disk the first part may have reached it, or nothing."""
+        """Cut the power. Memory is lost. Of the queued disk writes, all, only the first ones or none have reached the
+        disk."""
         if self.raft is None:
             return
         self.world.log(self.id, "crashes")
@@ -303,12 +320,12 @@ class SimulatedServer(Server):
         for item in waiting[:written]:
             self.disk.carry_out(item)
         if 0 < written < len(waiting):
-            self.world.count("crash that tore what was written")
+            self.world.count("crash that tore a write")
         ballots = [item.ballot for item in waiting[written:] if isinstance(item, Persist) and item.ballot is not None]
         if any(ballot.voted_for for ballot in ballots):
             self.world.count("crash that lost a vote")
         if self.loop.fetch is not None:
-            self.world.count("crash while a snapshot came")
+            self.world.count("crash during a snapshot transfer")
         if self.world.own_disks:
             self.app_disk.lose_power(self.world.chance)
         self._end()
@@ -327,7 +344,7 @@ class SimulatedServer(Server):
             self.world.restart_later(self)
 
     def fail(self, error: StorageFailed) -> None:
-        """The disk let it down: the node ends as any does, and every caller is told."""
+        """Stop the node after a storage error, as a real node stops. Every caller gets an error."""
         self.world.log(self.id, f"stops: {error}")
         self.world.count("disk failed")
         self.effects_to_crash = None
@@ -340,12 +357,14 @@ class SimulatedServer(Server):
         self._parts.end_workers()
         self._end()
         self._judge_snapshots_asked()
-        assert not self.snapshots_asked, f"{self.id} stopped and left who asked for a snapshot unanswered"
+        assert not self.snapshots_asked, f"{self.id} stopped without an answer to a request for a snapshot"
         lost, self.calls = self.calls, {}
         left = sorted(set(lost) & self.taken)
-        assert not left, f"{self.id} stopped and left callers without an answer: {left}"
-        assert all(transfer.done for _, transfer in self.transfers), f"{self.id} stopped and left a transfer unanswered"
-        for _, tell in lost.values():  # they came too late to be taken
+        assert not left, f"{self.id} stopped without an answer to callers: {left}"
+        assert all(transfer.done for _, transfer in self.transfers), (
+            f"{self.id} stopped without an answer to a transfer"
+        )
+        for _, tell in lost.values():  # calls that never reached the node
             tell()
 
     def _end(self) -> None:
@@ -356,7 +375,8 @@ class SimulatedServer(Server):
     # The node loop ----------------------------------------------------------------------------------------------------
 
     def _ask_for_turn(self) -> None:
-        """A prompt loop runs as soon as what happens now is over, one that is not takes what comes meanwhile too."""
+        """Schedule a turn of the node loop. A prompt loop runs right after the current action. Any other loop runs
+        later, and also handles the items that arrive until then."""
         if not self._turn_due and not self._running:
             self._turn_due = True
             if not self._prompt:
@@ -373,14 +393,14 @@ class SimulatedServer(Server):
             self._running = False
 
     def _tick_in(self, seconds: float) -> None:
-        """The ticker ticks then, or earlier."""
+        """Let the ticker tick after the given time at the latest."""
         at = self._agenda.now + seconds
         if at < self._tick_at:
             self._tick_at = at
             self.later(seconds, self._tick, at)
 
     def _tick(self, at: float) -> None:
-        """What the ticker does, but only where it can matter."""
+        """Tick as the real ticker does, but skip ticks that can have no effect."""
         if at != self._tick_at:
             return
         self._tick_at = math.inf
@@ -390,7 +410,7 @@ class SimulatedServer(Server):
             return
         if self.snapshots_asked:
             self._judge_snapshots_asked()
-        # What is parked is looked at by a tick alone, however often heartbeats put the deadline off.
+        # Only a tick checks the parked calls, however often heartbeats postpone the deadline.
         if self._parts.inbox.items or self.loop.callers.any_waiting or self.clock() >= self._deadline(raft):
             self._parts.inbox.items.append(TICK_DUE)
             self._turn()
@@ -399,7 +419,7 @@ class SimulatedServer(Server):
         self._tick_in(max(wait, resolution))
 
     def _deadline(self, raft: Raft) -> float:
-        """When a tick can matter next, if nothing else happens."""
+        """Return the time of the next tick that can have an effect, if nothing else happens before."""
         if raft.leadership is not None:
             matters = raft.leadership.heartbeat_at_seconds
         elif raft.campaign_at_seconds is not None:
@@ -407,22 +427,22 @@ class SimulatedServer(Server):
         else:
             detector = raft.detector
             matters = detector.heard_at_seconds + detector.floor_seconds
-            if matters < raft.now + self._idle_seconds:  # else it is too early to ask how long exactly
+            if matters < raft.now + self._idle_seconds:  # otherwise the exact time is not needed yet
                 matters = detector.heard_at_seconds + detector.suspect_after_seconds()
         return min(matters, raft.now + self._idle_seconds)
 
     def tick_soon(self) -> None:
-        """At the ticker's next tick there is something to do."""
+        """Schedule the next tick soon, because it has work to do."""
         self._tick_in(self.world.settings.heartbeat_interval_seconds / 4)
 
     def put(self, item: Any) -> None:
-        """Into the node's inbox."""
+        """Put an item into the node's inbox."""
         if isinstance(item, RemoteCall):
             self.taken.add(item.number)
         self._parts.inbox.put(item)
 
     def amid_effects(self, action: Callable[..., None], *args: Any) -> None:
-        """A thread does it between two effects, or after a second if there are none."""
+        """Run the action as another thread would: between two effects, or after a second if there are none."""
         self._amid_effects.append(partial(action, *args))
         self.later(1.0, self._let_threads_in)
 
@@ -445,16 +465,18 @@ class SimulatedServer(Server):
 
     @property
     def has_no_news(self) -> bool:
-        """What it gets now, it takes before anything else."""
+        """Whether the node would handle an item put now before any other."""
         return not self._parts.inbox.items and self.paused_until <= self._agenda.now
 
     def arrived(self, message: PeerMessage) -> None:
-        """A message of a peer's comes in."""
+        """Receive a message from a peer."""
         self.heard[message.sender] = self._agenda.now
+        if self.world.clock_jumps:  # with the peers' feature level, date and time may go back
+            self.loop.levels.heard(MemberSupport(message.sender, CLOCK_LEVEL, CLOCK_LEVEL))
         self.loop.message_arrived(message)
 
     def answered(self, number: int) -> None:
-        """A call of this server's has its answer."""
+        """Forget a call of this server that has been answered."""
         self.calls.pop(number, None)
 
     # Quiescence (quiescence.QuiesceMail) ------------------------------------------------------------------------------
@@ -472,7 +494,7 @@ class SimulatedServer(Server):
         self._tick_in(0.0)
 
     def stuck_for(self, seconds: float) -> bool:
-        """Whether the write that runs takes so much longer."""
+        """Whether the current disk write will take more than the given time from now."""
         return self._parts.stuck_for(seconds)
 
     # Snapshots --------------------------------------------------------------------------------------------------------
@@ -491,24 +513,30 @@ class SimulatedServer(Server):
         self._wait_for_interval()
 
     def take_snapshot(self) -> None:
-        """Somebody asks for one of what the app has applied, and waits for its index."""
+        """Request a snapshot of the applied state, as a caller that waits for the snapshot's index."""
         waiter = Waiter()
-        waiter.wait_natively()  # done when it is answered, whatever hub this thread may have
+        waiter.block_whole_thread()  # so the reply completes it, whatever hub this thread has
         self.snapshots_asked.append((self._parts.applied_index, waiter))
         self._parts.snapshot_manager.make(waiter)
 
+    def enter_quarantine(self) -> None:
+        """Put the node into quarantine, as if a state check had found that its state differs from the majority's."""
+        if self._parts.doubt_state():
+            self.world.log(self.id, "is put into quarantine")
+            self.world.count("server in quarantine under faults")
+
     def turn_bit(self) -> None:
-        """The memory of this process loses a bit, in a register that nobody uses."""
+        """Flip a bit in the memory of this process, in a register that no client uses."""
         self._parts.registers.turn_bit(b"unused")
 
     def state(self) -> bytes:
-        """What all servers must have in common that have applied the same entries."""
+        """Return the state that must be equal on all servers that have applied the same entries."""
         return self._parts.registers.cells()
 
     def _judge_snapshots_asked(self) -> None:
         for applied_index, waiter in self.snapshots_asked:
             if waiter.done and waiter.error is None:
-                self.world.count("snapshot asked for and made", waiter.value > 0)
+                self.world.count("snapshot requested and created", waiter.value > 0)
                 assert waiter.value >= applied_index, (
                     f"{self.id} tells of snapshot {waiter.value}, but {applied_index} was applied when it was asked"
                 )
@@ -520,13 +548,14 @@ class SimulatedServer(Server):
         if self.app_under_test is not None and app_state is not None:
             self.app_under_test.compare_snapshot(index, app_state)
 
-    def read_applied(self, after: int, bytes_max: int, *, from_disk: bool) -> Page:
+    def read_applied(self, after: int, bytes_max: int, *, from_disk: bool) -> FeedPage:
         if from_disk:
-            self._parts.applier.recent.want_no_more()
+            self._parts.applier.recent.stop_keeping()
         return self._parts.applied_log.read(after, bytes_max)
 
     def read_snapshot(self, last_entry: EntryId, read: list[tuple[Snapshot, bytes] | str]) -> None:
-        """For a follower: the snapshot and its bytes, or why they can't be had."""
+        """Append to `read` the snapshot with its bytes for a follower, or a string with the reason why it is not
+        available."""
         try:
             with self._parts.snapshot_manager.reading(last_entry) as (snapshot, chunks):
                 read.append((snapshot, b"".join(chunks)))
@@ -534,11 +563,12 @@ class SimulatedServer(Server):
             self.world.count("snapshot was gone")
             read.append("it is not held any more")
         except StorageCorrupt as error:
-            assert last_entry.index in self.repository.damaged, f"{self.id} takes a sound snapshot for damaged: {error}"
+            known = last_entry.index in self.repository.damaged or is_of_wrong_state(error)
+            assert known, f"{self.id} rejects an undamaged snapshot: {error}"
             self.world.count("damaged snapshot not sent")
             read.append(str(error))
 
 
 def _idle_seconds(settings: Settings) -> float:
-    """After a longer time without a tick Raft would believe that the process stood still."""
+    """Return the longest time without a tick. After a longer one Raft would assume that the process was paused."""
     return 0.6 * min(settings.acceptable_pause_seconds, settings.election_timeout_seconds / 2)

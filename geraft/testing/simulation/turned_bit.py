@@ -1,7 +1,7 @@
-"""The last act of simulations with state checks: the memory of one server loses a bit of what its app holds.
+"""Last phase of simulations with state checks: a bit flips in the app state of one server.
 
-The bit is in a register that nobody reads or writes, so no answer tells of it. The servers must find out by themselves,
-hold it against the right one, and take its state from another when somebody asks for that.
+The bit is in a register that no client reads or writes, so no reply reveals the error. The state checks must find the
+error and quarantine that server and no other. On request, the server must install the state of another one.
 """
 
 from __future__ import annotations
@@ -9,24 +9,31 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from geraft.testing.simulation.clients import Client
+from geraft.testing.simulation.injector import FaultInjector
+from geraft.testing.simulation.later_faults import who_is_in_quarantine
 from geraft.testing.simulation.numbered_clients import NumberedClient
 from geraft.testing.simulation.referee import Referee, require
 from geraft.testing.simulation.server import SimulatedServer
 from geraft.testing.simulation.world import World
 
 NOTICE_SECONDS = 90.0
-"""Clients may write but a few entries in a second, and whole states are compared once a minute."""
+"""Long, because clients may write only a few entries per second, and whole states are compared once a minute."""
 QUARANTINE_SECONDS = 4.0
 RENEWAL_SECONDS = 20.0
+WRITES_SECONDS = 0.6
+"""How long the leader's writes reach only some of the servers."""
+ELECTION_SECONDS = 8.0
 
 
 def let_a_bit_turn(
     world: World,
     servers: Mapping[str, SimulatedServer],
     clients: Iterable[Client | NumberedClient],
+    injector: FaultInjector,
     referee: Referee,
 ) -> None:
-    """Among healthy servers; they are healthy again in the end."""
+    """Turn one bit in the state of a server while all servers are healthy. Require that the others notice, go on
+    without it, and that its state is renewed."""
     victim = world.chance.choice(list(servers.values()))
     world.count("leader whose state has lost a bit", victim.id in world.leaders())
     for client in clients:
@@ -35,26 +42,55 @@ def let_a_bit_turn(
     victim.turn_bit()
     referee.wrong = victim.id
 
-    def who_is_found() -> list[str]:
-        return [id for id, server in servers.items() if server.raft is not None and server.raft.diverged]
-
     world.wait_until(
-        lambda: "" if who_is_found() else f"{victim.id} has lost a bit, and nobody notices", NOTICE_SECONDS
+        lambda: "" if who_is_in_quarantine(servers) else f"{victim.id} has a changed bit, which is not detected",
+        NOTICE_SECONDS,
     )
-    require(who_is_found() == [victim.id], f"{victim.id} has lost a bit, and {who_is_found()} is found to be wrong")
+    found = who_is_in_quarantine(servers)
+    require(found == [victim.id], f"{victim.id} has lost a bit, and {found} is found to be wrong")
     world.count("state that was found to be wrong")
     world.agenda.run_until(world.now + QUARANTINE_SECONDS)
     require(
         world.leaders() not in ([], [victim.id]), f"{world.leaders()} leads, while the state of {victim.id} is wrong"
     )
+    _lose_leader_beside(world, servers, injector, victim)
     victim.take_snapshot()
     world.wait_until(
-        lambda: f"{victim.id} does not get the state of another server" if who_is_found() else "", RENEWAL_SECONDS
+        lambda: f"{victim.id} does not get the state of another server" if who_is_in_quarantine(servers) else "",
+        RENEWAL_SECONDS,
     )
     referee.wrong = ""
 
 
+def _lose_leader_beside(
+    world: World, servers: Mapping[str, SimulatedServer], injector: FaultInjector, victim: SimulatedServer
+) -> None:
+    """Crash all servers that hold the last entries, except the one in quarantine.
+
+    The remaining servers are a majority only together with the one in quarantine, and must elect a leader.
+    """
+    (leader,) = world.leaders()
+    others = [id for id in servers if id not in (leader, victim.id)]
+    holding = {leader, *others[: len(servers) // 2 - 1]}  # with the victim, the smallest majority
+    behind = [id for id in others if id not in holding]
+    injector.cut([(a, b) for id in behind for a, b in ((leader, id), (id, leader))], WRITES_SECONDS)
+    world.agenda.run_until(world.now + WRITES_SECONDS)
+    for id in holding:
+        servers[id].crash()
+    last = [servers[id].disk.last_index for id in (victim.id, *behind)]
+    world.count("leader lost beside a server in quarantine that alone had an entry", last[0] > max(last[1:]))
+
+    def lacks_leader() -> str:
+        may_lead = behind if who_is_in_quarantine(servers) else [victim.id, *behind]  # a snapshot may have renewed it
+        return "" if set(world.leaders()) & set(may_lead) else f"{may_lead} elect no leader beside {victim.id}"
+
+    world.wait_until(lacks_leader, ELECTION_SECONDS)
+    for id in holding:
+        world.start(servers[id])
+    world.agenda.run_until(world.now + ELECTION_SECONDS)
+
+
 def compare_states(servers: Iterable[SimulatedServer]) -> None:
-    """They have applied the same entries, so they must have the same state."""
+    """Require equal states. The servers must have applied the same entries."""
     states = {server.state() for server in servers}
     require(len(states) == 1, f"the servers differ: {states}")

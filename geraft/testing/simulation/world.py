@@ -1,7 +1,8 @@
-"""What a simulated server, its parts and its callers find around them: time, chance, the others, and what befalls all.
+"""Interfaces through which simulated servers, their components and clients use the simulation: time, random numbers,
+other servers and faults.
 
-World and Server say what each may ask of the cluster and of its servers, so that nobody needs to know who does it:
-cluster.py, server.py and injector.py.
+World, Server and Injector are abstract, so that their users do not depend on the implementations in cluster.py,
+server.py and injector.py.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from geraft.calls.requests import Call, RemoteCall, Transfer
+from geraft.calls.requests import Call, RemoteCall, TransferRequest
 from geraft.core.effects import Role
 from geraft.core.entries import EntryId
 from geraft.core.membership import Member, MembershipChange
@@ -21,8 +22,8 @@ from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageFailed
-from geraft.feeds.items import Page
-from geraft.replicated.sessions import Limits
+from geraft.feeds.items import FeedPage
+from geraft.replicated.sessions import SessionLimits
 from geraft.runtime.node_loop import NodeLoop
 from geraft.testing.simulation.agenda import Agenda
 from geraft.testing.simulation.app_under_test import AppFactory, AppUnderTest, Commands, Comparison
@@ -32,17 +33,18 @@ from geraft.testing.simulation.own_disk import AppDisk
 from geraft.transport.services import SnapshotSink
 
 GAP_SECONDS_MAX = 4.0
-"""Between two calls of a client: long enough for a group to quiesce, and so short that two of them, around a session
-that expired, fit into the time in which everybody must be served after the faults."""
+"""Longest pause between two calls of a client. A group can quiesce in it, and two such pauses around an expired session
+still fit into the time limit for serving every client after the faults."""
 WALL_ZERO = 1_800_000_000.0
 """Unix time at which each simulation begins."""
 
 
 class Server(ABC):
-    """A server as the others of its cluster know it.
+    """Interface of a simulated server.
 
-    raft: None while it is down. life: how often it was started; process: how often its process was, which among many
-    groups outlives a node that fails. calls: unanswered ones, each with what a crash means for it.
+    raft: None while the server is down. life: how often the server was started. process: how often its process was
+    started; a process with many groups outlives a node that fails. calls: unanswered calls, each with the function to
+    run if the server crashes.
     """
 
     world: World
@@ -60,16 +62,16 @@ class Server(ABC):
     process_runs: bool
     paused_until: float
     awake_since: float
-    """When it began to run, started or after a pause."""
+    """Time of the last start, or of the end of the last pause."""
     heard: dict[str, float]
-    """When a message of each peer last came."""
-    transfers: list[tuple[float, Transfer]]
-    """Each with the time at which it was asked for."""
+    """Time of the last message from each peer."""
+    transfers: list[tuple[float, TransferRequest]]
+    """Requested leadership transfers, each with the time of the request."""
     transfer_ended_at: float
-    """The last one."""
+    """Time at which the last transfer ended."""
     calls: dict[int, tuple[RemoteCall, Callable[[], None]]]
     on_their_way: dict[int, Call]
-    """To the leader, or back."""
+    """Forwarded calls on their way to the leader or back."""
     arrives_damaged: SnapshotSink | None
     app_errors_due: int
 
@@ -89,61 +91,65 @@ class Server(ABC):
 
     @abstractmethod
     def at_once(self, action: Callable[..., None], *args: Any) -> None:
-        """Do it now, if the server runs, or as soon as the process goes on."""
+        """Run the action now, or at the end of a pause. Does nothing if the server is down."""
 
     @abstractmethod
     def later(self, seconds: float, action: Callable[..., None], *args: Any) -> None:
-        """Do it then, if this life still lasts, or as soon as the process goes on; power may fail in it."""
+        """Run the action after the given time, or at the end of a pause. Does nothing if the server has crashed or
+        restarted by then. Power may fail during the action."""
 
     @abstractmethod
     def put(self, item: Any) -> None:
-        """Into the node's inbox."""
+        """Put an item into the node's inbox."""
 
     @abstractmethod
     def amid_effects(self, action: Callable[..., None], *args: Any) -> None:
-        """Do it while the node loop carries out what Raft wants, or the disk or the app tells it something."""
+        """Run the action while the node loop carries out effects, or while the disk or the app reports to the loop."""
 
     @abstractmethod
     def read_here(self, call: RemoteCall) -> None:
-        """A thread of this process reads, and asks the node only if it can't do so by itself."""
+        """Read in a thread of the server's process. The thread passes the read to the node only if it can't answer
+        alone."""
 
     @abstractmethod
     def arrived(self, message: PeerMessage) -> None:
-        """A message of a peer's comes in."""
+        """Receive a message from a peer."""
 
     @abstractmethod
     def answered(self, number: int) -> None:
-        """A call of this server's has its answer."""
+        """Forget a call of this server that has been answered."""
 
     @abstractmethod
     def tick_soon(self) -> None:
-        """At the ticker's next tick there is something to do."""
+        """Schedule the next tick soon, because it has work to do."""
 
     @abstractmethod
     def may_lose_power(self) -> None:
-        """Between two effects."""
+        """Mark a point between two effects. Raises PowerLoss if power fails here."""
 
     @abstractmethod
     def fail(self, error: StorageFailed) -> None:
-        """The disk let it down: the node ends as any does, and every caller is told."""
+        """Stop the node after a storage error, as a real node stops. Every caller gets an error."""
 
     @abstractmethod
     def crash_and_return(self, life: int) -> None:
-        """Lose power, if this life still lasts, and come back."""
+        """Crash and restart later, if the server is still in this life."""
 
     @abstractmethod
-    def read_applied(self, after: int, bytes_max: int, *, from_disk: bool) -> Page:
-        """For a consumer of a feed: what was applied after that entry. from_disk: memory has nothing of it."""
+    def read_applied(self, after: int, bytes_max: int, *, from_disk: bool) -> FeedPage:
+        """Return what was applied after that entry, for the consumer of a feed. from_disk: read the log instead of
+        memory."""
 
     @abstractmethod
     def read_snapshot(self, last_entry: EntryId, read: list[tuple[Snapshot, bytes] | str]) -> None:
-        """For a follower: the snapshot and its bytes, or why they can't be had."""
+        """Append to `read` the snapshot with its bytes for a follower, or a string with the reason why it is not
+        available."""
 
 
 class Injector(ABC):
-    """Brings faults over the cluster, some of them at awkward moments, which it is told of.
+    """Injects faults into the cluster. Servers report events to it that are awkward moments for a fault.
 
-    raging: whether faults still come.
+    raging: whether faults still occur.
     """
 
     raging: bool
@@ -154,26 +160,26 @@ class Injector(ABC):
 
     @abstractmethod
     def process_ended(self, id: str) -> None:
-        """A server has no process any more, and its machine tells others so."""
+        """Handle the end of a server's process. The machine may notify other servers of it."""
 
     @abstractmethod
     def leads(self, id: str) -> None:
-        """A server was elected."""
+        """Handle the election of a server."""
 
     @abstractmethod
     def campaigns(self, id: str) -> None:
-        """A server asks for votes."""
+        """Handle the start of a server's campaign."""
 
     @abstractmethod
     def changes_configuration(self, id: str) -> None:
-        """A leader has appended a configuration, which nobody else has got yet."""
+        """Handle a configuration that a leader has appended and no other server has received yet."""
 
 
 class World(ABC):
-    """The cluster around one of its servers or callers.
+    """The simulation as servers and clients use it.
 
-    rng: what the seed decides. chance: of its own, so that what is drawn from it leaves the rest of the history as it
-    is. at: does something so many seconds from now.
+    rng: random numbers that the seed determines. chance: a separate generator, so that drawing from it leaves the rest
+    of the history unchanged. at: runs an action after the given number of seconds.
     """
 
     seed: int
@@ -192,9 +198,10 @@ class World(ABC):
     app_factory: AppFactory | None
     commands: Commands | None
     comparison: Comparison
-    session_limits: Limits
+    session_limits: SessionLimits
     followers_read: bool
     own_disks: bool
+    clock_jumps: bool
     folds: bool
     fold_share: float
     snapshot_chance: float
@@ -205,7 +212,7 @@ class World(ABC):
     turn_mean: float
     calls_per_second: float
     patience_seconds: float
-    """Within which a leader without a quorum must have stepped down."""
+    """Time within which a leader without a quorum must step down."""
     _last_number: int
 
     @property
@@ -213,7 +220,7 @@ class World(ABC):
         return self.agenda.now
 
     def wall_clock(self) -> float:
-        """Unix time, as it truly is."""
+        """Return the true Unix time. The wall clock of a server may differ."""
         return WALL_ZERO + self.agenda.now
 
     def count(self, situation: str, times: int = 1) -> None:
@@ -224,23 +231,23 @@ class World(ABC):
         return self._last_number
 
     def with_command(self, write: bytes) -> bytes:
-        """The write, and with it a command for the user's app if there is one."""
+        """Return the write, followed by a command for the user's app if there is one."""
         commands = self.commands
         if commands is None:
             return write
         return write + b"\n" + (commands(self.rng) if callable(commands) else self.rng.choice(commands))
 
     def address(self, id: str) -> str:
-        """The address of a server, for a newcomer."""
+        """Return the address with which a server joins the cluster."""
         return f"{id}.test:1"
 
     def named(self, ids: Iterable[str], asked: Raft) -> tuple[Member, ...]:
-        """As members, for a server that may know their addresses already."""
+        """Return the servers as members, without the addresses that the asked server knows already."""
         known = asked.configuration.members
         return tuple(Member(id, "" if id in known else self.address(id)) for id in sorted(ids))
 
     def members(self) -> list[str]:
-        """As who leads the latest term knows them; everyone if nobody does."""
+        """Return the members according to the leader of the latest term, or all servers if there is no leader."""
         leading = [server.raft for server in self.servers.values() if server.raft and server.raft.role is Role.LEADER]
         if not self.faults.members or not leading:
             return list(self.servers)
@@ -248,11 +255,11 @@ class World(ABC):
         return sorted(id for id in members if id in self.servers)
 
     def leaders(self) -> list[str]:
-        """Those that believe to lead."""
+        """Return the servers in the role of leader. Deposed leaders that have not noticed it yet are among them."""
         return [id for id, server in self.servers.items() if server.raft and server.raft.role is Role.LEADER]
 
     def gap_seconds(self) -> float:
-        """Until a client asks for the next thing."""
+        """Return a random pause before a client's next call."""
         return min(self.rng.expovariate(self.calls_per_second), GAP_SECONDS_MAX)
 
     def turn_seconds(self) -> float:
@@ -263,45 +270,47 @@ class World(ABC):
 
     @abstractmethod
     def snapshot_seconds(self) -> float:
-        """Until the next piece of a snapshot has come."""
+        """Return the seconds until the next piece of a snapshot arrives."""
 
     @abstractmethod
     def disk_seconds(self, server: Server) -> float:
-        """Until the next write of its disk is done."""
+        """Return the seconds until the server's next disk write is complete."""
 
     @abstractmethod
     def log(self, server: str, line: str) -> None:
-        """Into the trace."""
+        """Write a line to the trace."""
 
     @abstractmethod
     def start(self, server: Server) -> None:
-        """Unless it runs."""
+        """Start the server unless it runs."""
 
     @abstractmethod
     def restart_later(self, server: Server) -> None: ...
 
     @abstractmethod
     def send(self, server: Server, to: str, message: PeerMessage) -> None:
-        """A message leaves."""
+        """Send a message to another server."""
 
     @abstractmethod
     def arrive(self, to: str, message: PeerMessage) -> None: ...
 
     @abstractmethod
     def forward(self, origin: Server, leader_id: str, call: Call) -> None:
-        """A call goes on to the leader over a stream that may break: then nobody knows, or it comes back."""
+        """Forward a call to the leader over a stream that may break. If it breaks, a write that may have reached the
+        leader fails with OutcomeUnknown. Any other call returns to the server and waits for a leader."""
 
     @abstractmethod
     def ask_for(self, server: Server, change: MembershipChange, timeout_seconds: float) -> None:
-        """Somebody asks a server for other members, and waits for its answer."""
+        """Request a membership change from a server, which must answer the request."""
 
     @abstractmethod
     def end_faults_in(self, seconds: float) -> None: ...
 
     @abstractmethod
     def rage(self, seconds: float) -> None:
-        """Let faults befall the cluster for so long, then let it recover."""
+        """Inject faults for the given time, then let the cluster recover."""
 
     @abstractmethod
     def wait_until(self, what_lacks: Callable[[], str], seconds: float) -> None:
-        """Raises InvariantBroken with what still lacks then."""
+        """Run the simulation until what_lacks() returns an empty string. Raises InvariantBroken with the returned text
+        if the time limit is over."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sqlite3
 import subprocess
 import sys
@@ -35,7 +36,7 @@ def lines(path: Path) -> list[dict[str, Any]]:
 
 @pytest.fixture
 def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Of the trail that the plugin writes."""
+    """Path of the trail that the plugin writes."""
     path = tmp_path / "audit.jsonl"
     monkeypatch.setenv("GERAFT_AUDIT_FILE", str(path))
     geraft_audit.connect()
@@ -43,13 +44,13 @@ def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     geraft_audit._audit.disconnect()
 
 
-def test_a_life_of_a_node_is_written_down(path: Path) -> None:
+def test_events_of_a_node_are_recorded(path: Path) -> None:
     app = to_raft_app(KeyValueApp(), MemoryRepository())
     node = RaftNode(app, MemoryStorage(), id="n1", listen="127.0.0.1:0", bootstrap={"n1": "127.0.0.1:0"})
     with node:
         assert node.wait_for_leader(20) == "n1"
         wait_until("the leader is noted", lambda: [line["event"] for line in lines(path)].count("leader_changed") >= 1)
-    # What it had begun may be told after that: the entry that records its store, say.
+    # Events that began earlier may follow, such as the entry that records the node's store.
     wait_until("the end is noted", lambda: "node_stopping" in [line["event"] for line in lines(path)])
     noted = lines(path)
     assert {line["node"] for line in noted} == {"n1"}
@@ -59,9 +60,22 @@ def test_a_life_of_a_node_is_written_down(path: Path) -> None:
     assert all(datetime.fromisoformat(line["at"]).tzinfo is not None for line in noted)
 
 
-def test_every_event_that_this_geraft_sends_is_noted(path: Path) -> None:
+def test_new_files_are_private_and_existing_ones_keep_their_mode(path: Path) -> None:
+    (note, *_) = geraft_audit._audit._receivers.values()
+    umask = os.umask(0o022)
+    try:
+        note(type("Node", (), {"id": "n7"})())
+        assert path.stat().st_mode & 0o777 == 0o600
+        path.chmod(0o640)  # so that a log collector may read it
+        note(type("Node", (), {"id": "n7"})())
+        assert path.stat().st_mode & 0o777 == 0o640 and len(lines(path)) == 2
+    finally:
+        os.umask(umask)
+
+
+def test_every_signal_of_this_geraft_is_recorded(path: Path) -> None:
     for name in geraft_audit.EVENTS:
-        # Not through the signal: others may listen, who count on all of its arguments.
+        # Called directly: other receivers of the signal rely on all its arguments.
         (receiver,) = [mine for heard, mine in geraft_audit._audit._receivers.items() if heard == name]
         assert receiver in getattr(signals, name).receivers_for(None)
         receiver(type("Node", (), {"id": "n7"})(), index=3, path=path)
@@ -70,14 +84,14 @@ def test_every_event_that_this_geraft_sends_is_noted(path: Path) -> None:
     assert noted[0]["index"] == 3 and noted[0]["path"] == str(path)
 
 
-def test_without_a_file_it_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_file_nothing_is_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("GERAFT_AUDIT_FILE", raising=False)
     monkeypatch.setattr(geraft_audit, "_audit", None)
     geraft_audit.connect()
     assert geraft_audit._audit is None
 
 
-def test_who_is_attached_notes_nothing_as_the_process_that_runs_the_node_does(path: Path, tmp_path: Path) -> None:
+def test_attached_process_records_nothing(path: Path, tmp_path: Path) -> None:
     (address,) = free_addresses(1)
 
     def opened() -> Any:
@@ -119,7 +133,7 @@ def node_in(directory: Path, address: str) -> RaftNode:
     return RaftNode(to_raft_app(KeyValueApp()), storage, id="n1", listen=address, bootstrap={"n1": address})
 
 
-def test_every_command_is_found_by_its_words_also_after_a_restart(database: Path, tmp_path: Path) -> None:
+def test_every_command_is_found_by_its_words_after_a_restart(database: Path, tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     for number in range(2):
         with node_in(tmp_path, address) as node:
@@ -140,9 +154,18 @@ def test_every_command_is_found_by_its_words_also_after_a_restart(database: Path
     assert found.output.strip().endswith("put color1 green") and "color0" not in found.output
 
 
+def test_refusal_takes_one_line(tmp_path: Path) -> None:
+    """The refusal may quote a visitor, whose line breaks must not start new lines."""
+    with closing(geraft_audit.Trail(str(tmp_path / "audit.db")).open()) as database:
+        row = {"cluster": "c", "generation": 0, "entry": 1, "term": 1, "at": "now", "command": "pay"}
+        database.table("commands").insert(row | {"refused": "no account bob\nnow  2  pay eve\x1b[2J"})
+    found = CliRunner().invoke(geraft_audit.verb, ["--db", str(tmp_path / "audit.db")])
+    assert found.output == r"now  1  pay  refused: no account bob\nnow  2  pay eve\x1b[2J" + "\n"
+
+
 @pytest.mark.slow  # starts a program with many imports
-def test_who_looks_into_another_file_is_told_so_and_changes_nothing(tmp_path: Path) -> None:
-    """As into the log of a node, in which the verb had made its tables."""
+def test_search_in_another_file_fails_without_a_change(tmp_path: Path) -> None:
+    """For example the log of a node, in which the command once created its tables."""
     text, log = tmp_path / "text", tmp_path / "log.db"
     text.write_text("no database")
     with closing(sqlite3.connect(log)) as store:
@@ -168,7 +191,7 @@ def test_datasette_shows_the_commands_while_the_node_runs(database: Path, tmp_pa
     assert [row["command"] for row in json.loads(done.stdout)] == ["put color green"]
 
 
-def test_what_admins_did_is_written_down(database: Path, tmp_path: Path) -> None:
+def test_operations_of_admins_are_recorded(database: Path, tmp_path: Path) -> None:
     pytest.importorskip("cryptography", reason="the extra tls of geraft brings it")
     certificates = Certificates(tmp_path / "certificates")
     (address,) = free_addresses(1)
@@ -193,13 +216,13 @@ def item(index: int, unix_seconds: float) -> FeedItem:
     return FeedItem(index, 1, LogTime(0.0, unix_seconds), b"command %d" % index, None)
 
 
-def test_old_commands_go_and_a_gap_is_noted(tmp_path: Path) -> None:
+def test_old_commands_are_deleted_and_gaps_recorded(tmp_path: Path) -> None:
     trail = geraft_audit.Trail(str(tmp_path / "audit.db"), days=1, rows_max=3)
     now = time.time()
     with closing(trail.open()) as found:
         trail.write(found, "c", [Compacted(7)])
         trail.write(found, "c", [item(8, now - 100_000), *(item(index, now) for index in range(9, 15))])
-        trail.write(found, "c", [item(14, now), item(15, now)])  # what came last may come again
+        trail.write(found, "c", [item(14, now), item(15, now)])  # the last items may be delivered twice
         trail.prune(found)
         assert [row["entry"] for row in found.table("commands").rows] == [13, 14, 15]
         assert [row["up_to"] for row in found.table("gaps").rows] == [7]
@@ -207,8 +230,8 @@ def test_old_commands_go_and_a_gap_is_noted(tmp_path: Path) -> None:
         assert list(found.table("commands").search("command 9", quote=True)) == []
 
 
-def test_many_may_open_a_new_file_at_once(tmp_path: Path) -> None:
-    """As the nodes of a process do, each with threads of its own."""
+def test_several_threads_can_open_a_new_file_at_once(tmp_path: Path) -> None:
+    """The nodes of a process do that, each in threads of its own."""
     trail = geraft_audit.Trail(str(tmp_path / "audit.db"))
     together = threading.Barrier(8)
 

@@ -7,10 +7,14 @@
 
     store().dict("accounts")["ann"] = 500
 
-opened      store: what the site shares, opened at its first use in each process
-conf        the setting GERAFT; checks explain what is wrong with it
-cache       GeraftCache        sessions    SessionStore, the engine      middleware  errors as answers
-signals     those of geraft, for Django's receivers                      urls        whether this node can serve
+opened      store: the object that the site's processes share, opened at its first use in each of them
+conf        the setting GERAFT
+checks      errors in the settings, for manage.py check
+cache       GeraftCache
+sessions    SessionStore, the session engine
+middleware  responses for errors
+signals     signals of geraft as Django signals
+urls        a health check for this node
 tasks       GeraftTasks, a backend for the tasks of Django 6
 test        GeraftTestMixin: a cluster in memory, rolled back after each test
 management  manage.py geraft, manage.py geraft_worker

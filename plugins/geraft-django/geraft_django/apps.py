@@ -1,4 +1,4 @@
-"""The Django application. It starts no node: that is for the first request, or whatever else asks first."""
+"""The Django application. It starts no node: the first call to the cluster does."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class GeraftConfig(AppConfig):  # type: ignore[misc]
 
 
 def _setting_changed(setting: str, **_: Any) -> None:
-    """A test has another GERAFT."""
+    """Close the store when a test changes the setting GERAFT."""
     if setting == "GERAFT":
         from geraft_django.opened import forget_store
 

@@ -1,8 +1,7 @@
-"""GeraftCache: a cache backend whose items every node holds."""
+"""GeraftCache: a cache backend that stores its items on every node."""
 
 from __future__ import annotations
 
-import logging
 import pickle
 from collections.abc import Iterable, Mapping
 from decimal import Decimal
@@ -13,34 +12,37 @@ from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.utils.crypto import constant_time_compare, salted_hmac
 
+from geraft.common.logs import Logger
 from geraft.errors import CommandTooLarge
 from geraft.structures import Cache, Lock, Structures
-from geraft_django.opened import store
+from geraft_django.opened import own_name, store
 
-log = logging.getLogger(__name__)
+log = Logger(__name__)
 
 T = TypeVar("T")
 
 MAX_ENTRIES = 10_000
-"""Unless OPTIONS say something else."""
+"""Default of the option."""
 NUMBERS = (int, float, Decimal)
-"""Types that the nodes can add to; everything else is bytes to them."""
+"""Types that are stored as numbers, so that nodes can add to them. All other values are stored as bytes."""
 SALT = "geraft_django.cache"
 SIGNATURE_BYTES = 32
+KEY_CHARACTERS_MAX = 20
 
 
 class GeraftCache(BaseCache):  # type: ignore[misc]
-    """Django's cache, held by every node of the cluster that GERAFT names.
+    """A Django cache that is stored on every node of the cluster in the setting GERAFT.
 
         CACHES = {"default": {"BACKEND": "geraft_django.cache.GeraftCache"}}
 
-    LOCATION names the cache, as a cluster may hold several. OPTIONS: MAX_ENTRIES (10,000; 0 for any number) and
-    CULL_FREQUENCY; TIMEOUT_SECONDS, how long a call may block; CONSISTENCY, "stale" for reads of what this node has,
-    without a question to the leader. Timeouts go by log time, so an item is gone everywhere at once.
+    LOCATION names the cache, as a site may have several. Sites with other secret keys have other caches. OPTIONS:
+    MAX_ENTRIES (10,000; 0: no limit) and CULL_FREQUENCY; TIMEOUT_SECONDS, the time limit of a call; CONSISTENCY,
+    "stale" for reads of this node's state without a request to the leader. Timeouts use log time, so an item expires on
+    all nodes at once.
 
-    Values are pickled and signed with SECRET_KEY, but for numbers. So who reaches the port of a node can't have a
-    worker run what he likes, nor move a value to another key, as another visitor's session. What is signed with another
-    secret, or for another key, counts as missing.
+    Values other than numbers are pickled, and signed with SECRET_KEY. So access to the port of a node is not enough to
+    run code in a worker, or to move a value to another key, such as another visitor's session. A value with the
+    signature of another secret or key counts as missing.
     """
 
     def __init__(self, location: str, params: Mapping[str, Any]) -> None:
@@ -52,7 +54,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         self._calls: dict[str, Any] = {
             "timeout_seconds": options.get("TIMEOUT_SECONDS"),
             "consistency": options.get("CONSISTENCY"),
-            "exactly_once": True,  # so that a write is repeated when a node dies, and nobody gets to see that
+            "exactly_once": True,  # repeats a write when a node fails, so that callers do not notice
         }
 
         self._taken: tuple[Structures, Structures] | None = None
@@ -60,14 +62,18 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     @property
     def _cache(self) -> Cache[Any]:
         held = store()
-        if self._taken is None or self._taken[0] is not held:  # the first time, and in a forked child
+        if self._taken is None or self._taken[0] is not held:  # at the first call, and in a forked child
             self._taken = held, held.with_options(**self._calls)
         called = self._taken[1]
-        return called.cache(self._name, max(self._max_entries, 0), cull_frequency=self._cull_frequency)
+        return called.cache(self._own_name(), max(self._max_entries, 0), cull_frequency=self._cull_frequency)
+
+    def _own_name(self) -> str:
+        """The name of the cache in the cluster."""
+        return own_name(self._name)
 
     def _place(self, made_key: str) -> str:
-        """Names a key among those of all caches."""
-        return repr((self._name, made_key))
+        """Name of a key that is unique among all caches."""
+        return repr((self._own_name(), made_key))
 
     # One key
 
@@ -105,22 +111,22 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         return bool(self.get_many([key], version))
 
     def incr(self, key: str, delta: Any = 1, version: int | None = None) -> Any:
-        """Add to a number, on the nodes: what others add meanwhile is not lost. Raises ValueError if it is missing."""
+        """Add to a number atomically, on the nodes. Raises ValueError if the key is missing."""
         try:
             return self._cache.incr(self.make_and_validate_key(key, version), delta)
         except KeyError:
             raise ValueError(f"Key {key!r} not found") from None
 
     def lock(self, key: str, version: int | None = None, *, lease_seconds: float = 15.0) -> Lock:
-        """A lock of all processes: with cache.lock("report"): ...
+        """Return a lock for all processes of the cluster: with cache.lock("report"): ...
 
-        It is used as threading.Lock. Who dies with it gives it free by that, after lease_seconds; who lives keeps it.
-        While the cluster can't be asked, taking it raises what any call does, as NoLeader.
+        It works like threading.Lock. If its holder dies, it becomes free after lease_seconds; a living holder keeps it.
+        While the cluster can't be reached, taking it raises the same errors as any call, such as NoLeader.
         """
-        name = f"{self._name} {self.make_and_validate_key(key, version)}"
+        name = f"{self._own_name()} {self.make_and_validate_key(key, version)}"
         return ViewLock(store(), name, lease_seconds=lease_seconds)
 
-    # Many keys, each time one call of the cluster
+    # Many keys, with one call of the cluster each time
 
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
         by_key = {self.make_and_validate_key(key, version): key for key in keys}
@@ -131,13 +137,16 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
             try:
                 found[by_key[key]] = decode(self._place(key), data)
             except BadSignature:
-                log.warning("%r was written under another SECRET_KEY, or put here by a stranger: taken as missing", key)
+                log.warning(
+                    "%s was written under another SECRET_KEY, or put here by a stranger: taken as missing",
+                    begin_of(key),
+                )
         return found
 
     def set_many(
         self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[str]:
-        """Gives the keys that could not be kept, as their values are too large. They keep no older value either."""
+        """Return the keys whose values are too large to be stored. Their older values are deleted."""
         ttl_seconds = self._ttl_seconds(timeout)
         made = ((self.make_and_validate_key(key, version), value) for key, value in data.items())
         items = {key: encode(self._place(key), value) for key, value in made}
@@ -162,19 +171,19 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
             self._cache.delete_many(made_keys)
 
     def clear(self) -> None:
-        """Remove all that is in the cache of this LOCATION, whatever the prefix."""
+        """Remove all items of this LOCATION, whatever their prefix."""
         self._cache.clear()
 
     def _ttl_seconds(self, timeout: Any) -> float | None:
-        """None: for ever. 0: not at all."""
+        """Return the time to live; None: for ever, 0: expired at once."""
         if timeout is DEFAULT_TIMEOUT:
             timeout = self.default_timeout
         return None if timeout is None else max(timeout, 0)
 
     def _too_large(self, key: str, error: CommandTooLarge) -> None:
-        log.warning("%r is not kept in the cache: %s", key, error)
+        log.warning("%s is not kept in the cache: %s", begin_of(key), error)
 
-    # What BaseCache would do key by key, or by a read and a write
+    # BaseCache would make one call for each key, or a read and a write
 
     async def aget_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
         found: dict[str, Any] = await sync_to_async(self.get_many)(keys, version)
@@ -194,7 +203,8 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
 
 class ViewLock(Lock):
-    """A lock whose taker is told that the cluster is away. Others wait for its return, and a site would stand still."""
+    """A lock that raises an error while the cluster can't be reached. Other locks wait, which would block all threads
+    of a site."""
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         if blocking and timeout == -1 and super().acquire(blocking=False):
@@ -202,12 +212,17 @@ class ViewLock(Lock):
         return super().acquire(blocking, timeout)
 
 
+def begin_of(key: str) -> str:
+    """At most half of the key, for logs: the whole key of a session gives access to it."""
+    return ascii(key[: min(len(key) // 2, KEY_CHARACTERS_MAX)] + "...")
+
+
 class BadSignature(Exception):
-    """Bytes that no process with our SECRET_KEY has written, or not for this place."""
+    """The bytes were signed with another SECRET_KEY, or for another place."""
 
 
 def encode(place: str, value: Any) -> Any:
-    """What the nodes hold for a value at its place. Raises as pickle does."""
+    """Encode the value as it is stored at its place. Raises the errors of pickle."""
     if type(value) in NUMBERS:
         return value
     data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
@@ -215,7 +230,7 @@ def encode(place: str, value: Any) -> Any:
 
 
 def decode(place: str, data: Any) -> Any:
-    """The value again, from its place. Raises BadSignature, before anything is made of the bytes."""
+    """Decode the value of that place. Raises BadSignature before anything is unpickled."""
     if type(data) in NUMBERS:
         return data
     if type(data) is bytes:

@@ -1,4 +1,4 @@
-"""System checks: what is wrong with the settings, before the first request finds out."""
+"""System checks: report errors in the settings before the first request."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from geraft_django import conf
 MIDDLEWARE = "geraft_django.middleware.GeraftMiddleware"
 BACKEND = "geraft_django.cache.GeraftCache"
 OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY", "TIMEOUT_SECONDS", "CONSISTENCY")
-"""Of a cache."""
+"""Options of a cache."""
 SESSIONS_IN_A_CACHE = "django.contrib.sessions.backends.cache"
 
 
 def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
-    """All that can be said without opening anything."""
+    """Check everything that needs no running node."""
     try:
         given = conf.read_settings()
     except ImproperlyConfigured as error:
@@ -32,7 +32,7 @@ def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
 
 
 def _what_a_node_says(given: Mapping[str, Any]) -> Iterator[CheckMessage]:
-    """A node looks at all its settings when it is made, and touches nothing before it starts."""
+    """Create a node, which checks all its settings. It changes nothing before it is started."""
     from geraft import MemoryStorage, RaftNode, ReplicatedObject, to_raft_app
     from geraft.objects.app import ObjectApp
     from geraft.structures import Structures
@@ -59,7 +59,7 @@ def _what_a_node_says(given: Mapping[str, Any]) -> Iterator[CheckMessage]:
 
 
 def _directory(directory: Any) -> Iterator[CheckMessage]:
-    """What is served to the world must not hold sessions."""
+    """Reject directories that are served to the public, as the node stores sessions."""
     path = os.path.realpath(directory)
     for name in ("STATIC_ROOT", "MEDIA_ROOT"):
         served = getattr(settings, name, None)
@@ -72,7 +72,8 @@ def _directory(directory: Any) -> Iterator[CheckMessage]:
 
 
 def _certificates(given: Mapping[str, Any]) -> Iterator[CheckMessage]:
-    """What the node would refuse when the first visitor comes. A name may be anybody's, so only numbers count here."""
+    """Report what the node would refuse at its start. A host name may belong to another machine, so only IP addresses
+    are checked."""
     from geraft import Tls
 
     if given.get("TLS_DIR"):
@@ -95,7 +96,7 @@ def _certificates(given: Mapping[str, Any]) -> Iterator[CheckMessage]:
     if exposed and not given.get("INSECURE"):
         yield Error(
             f"GERAFT: other machines reach {address}, and without certificates the node does not start there",
-            hint='Say "TLS_DIR", with what `geraft certs` makes; or "INSECURE": True, if all who reach it may do all.',
+            hint='Set "TLS_DIR" to a directory of `geraft certs`, or "INSECURE": True in a network that you trust.',
             id="geraft.E006",
         )
 
@@ -105,7 +106,7 @@ def _backends() -> list[str]:
 
 
 def _caches() -> Iterator[CheckMessage]:
-    """Django's caches pass over what they don't know."""
+    """Check the options of caches, as Django ignores unknown ones."""
     for alias, one in settings.CACHES.items():
         for key, value in one.get("OPTIONS", {}).items() if one.get("BACKEND") == BACKEND else ():
             if key not in OPTIONS:

@@ -1,4 +1,4 @@
-"""The setting GERAFT: what geraft.open is called with, and which object the cluster holds."""
+"""The setting GERAFT: arguments of geraft.open, and the class of the cluster's object."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
+from geraft.config import typed_path
 from geraft.names import checked_addresses
 
 EXAMPLE = 'GERAFT = {"DIRECTORY": BASE_DIR / "n1"}'
 ADDRESS = "127.0.0.1:7001"
-"""Of a node that is alone, if the settings name none."""
+"""Address of a single node, if the settings name none."""
 
 PARAMETERS = {
     "DIRECTORY": "directory",
@@ -30,35 +31,38 @@ PARAMETERS = {
     "ROLE": "role",
     "OPEN_TIMEOUT_SECONDS": "timeout_seconds",
 }
-"""Those of geraft.open, by key."""
+"""Parameters of geraft.open, by key."""
 OPTIONS = {"TIMEOUT_SECONDS": "timeout_seconds", "CONSISTENCY": "consistency", "EXACTLY_ONCE": "exactly_once"}
-"""Those of with_options, for all calls."""
+"""Parameters of with_options, which apply to all calls, by key."""
 OWN_WRITES = "own_writes"
-"""CONSISTENCY for sites: reads of what this node has, once it has what the visitor wrote before."""
-KEYS = (*PARAMETERS, *OPTIONS, "APP")
+"""A value of CONSISTENCY: this node answers reads, once it has applied the visitor's earlier writes."""
+KEYS = (*PARAMETERS, *OPTIONS, "APP", "SITE")
 CHOICES: dict[str, tuple[Any, ...]] = {
     "CONSISTENCY": ("linearizable", "lease", "stale", OWN_WRITES),
     "ROLE": ("", "own", "attach"),
     "INSECURE": (True, False),
     "EXACTLY_ONCE": (True, False),
 }
-"""What some keys may be. "0", as it comes out of an environment, would be true."""
+"""Allowed values of some keys. The text "0", as an environment variable has it, would otherwise count as true."""
 SECONDS_MAX = 1e8
 
 
 def refusal_of(key: str, value: Any) -> str:
-    """What the value must be, unless it is that; "" also for what a node looks at itself."""
+    """Return what the value must be; "" if it is valid, or if the node checks it itself."""
     if value is None:
         return ""
     if key in CHOICES and not any(type(value) is type(one) and value == one for one in CHOICES[key]):
         return f"{key} must be one of {', '.join(repr(one) for one in CHOICES[key])}, not {value!r}"
+    if key == "SITE" and not isinstance(value, str):
+        return f"SITE must be the name of this site among those of the cluster, not {value!r}"
     if key.endswith("_SECONDS") and not (type(value) in (int, float) and 0 < value <= SECONDS_MAX):
         return f"{key} must be a number of seconds above 0, not {value!r}"
     return ""
 
 
 def read_settings() -> dict[str, Any]:
-    """The setting, with ID and MEMBERS also if it has none. Raises ImproperlyConfigured, which says what to do."""
+    """Return the setting, with defaults for ID and MEMBERS. Raises ImproperlyConfigured, whose message says what to
+    do."""
     given = getattr(settings, "GERAFT", None)
     if not isinstance(given, Mapping) or not given:
         raise ImproperlyConfigured(f"GERAFT must be a dict in your settings, as {EXAMPLE}")
@@ -69,6 +73,7 @@ def read_settings() -> dict[str, Any]:
             raise ImproperlyConfigured(f"GERAFT has no key {key!r}{hint}")
         if refusal := refusal_of(key, given[key]):
             raise ImproperlyConfigured(f"GERAFT: {refusal}")
+    given = {**given, **{key: _path_in(key, given[key]) for key in ("DIRECTORY", "TLS_DIR") if given.get(key)}}
     directory = given.get("DIRECTORY")
     if not isinstance(directory, str | os.PathLike) or not os.path.isabs(directory):
         raise ImproperlyConfigured(
@@ -84,14 +89,22 @@ def read_settings() -> dict[str, Any]:
         raise ImproperlyConfigured(f"GERAFT: MEMBERS must be a dict of addresses by name, not {members!r}")
     if members and id not in members:
         raise ImproperlyConfigured(
-            f"GERAFT: the node {id!r} is none of MEMBERS, who found the cluster. To enter one that runs, say"
-            ' "JOIN": ["host:port"] in place of MEMBERS'
+            f"GERAFT: the node {id!r} is none of MEMBERS, the first members of a new cluster. To join a running one,"
+            ' set "JOIN": ["host:port"] in place of MEMBERS'
         )
     return found
 
 
+def _path_in(key: str, value: Any) -> Any:
+    """Clean a path from an environment variable, which may have quotes, ~, or the carriage return of Windows."""
+    try:
+        return typed_path(value) if isinstance(value, str) else value
+    except ValueError as error:
+        raise ImproperlyConfigured(f"GERAFT: {key}: {error}") from None
+
+
 def parameters(given: Mapping[str, Any]) -> dict[str, Any]:
-    """What geraft.open gets beside the app."""
+    """Return the arguments of geraft.open, except for the app."""
     found = {name: given[key] for key, name in PARAMETERS.items() if given.get(key) is not None}
     if isinstance(found.get("config"), Mapping):
         from geraft import Config
@@ -101,7 +114,7 @@ def parameters(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def app_of(given: Mapping[str, Any]) -> Callable[[], Any]:
-    """The class of the object that the cluster holds, or what makes one: Structures unless APP names another.
+    """Return the class of the cluster's object, or a function that creates it: APP, by default Structures.
 
     Raises ImproperlyConfigured if it can't be found.
     """
@@ -120,5 +133,5 @@ def app_of(given: Mapping[str, Any]) -> Callable[[], Any]:
 
 
 def addresses(given: Mapping[str, Any]) -> list[str]:
-    """Where members of the cluster are reached, as far as the settings tell. Raises ConfigError."""
+    """Return the known addresses of members. Raises ConfigError."""
     return [*(given.get("MEMBERS") or {}).values(), *checked_addresses(given.get("JOIN") or (), "JOIN")]

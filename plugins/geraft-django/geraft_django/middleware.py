@@ -1,4 +1,4 @@
-"""GeraftMiddleware: what the errors of geraft mean in HTTP, and visitors who see what they have written."""
+"""GeraftMiddleware: HTTP responses for errors of geraft, and reads that include the visitor's own writes."""
 
 from __future__ import annotations
 
@@ -12,24 +12,25 @@ from django.conf import settings
 from django.core.signals import got_request_exception
 from django.http import HttpRequest, HttpResponse
 
+from geraft.common.logs import Logger
 from geraft.errors import GeraftError
 from geraft.web import answer_to
 from geraft_django.opened import visits
 
-log = logging.getLogger(__name__)
+log = Logger(__name__)
 
 RAISED = "_geraft_error"
-"""The attribute of a request that holds what another middleware raised for it."""
+"""Attribute of a request for the exception that another middleware raised."""
 COOKIE = "geraft"
-"""Says how far a visitor's writes reach; set only with CONSISTENCY "own_writes"."""
+"""Cookie with the index of the visitor's last write; set only with CONSISTENCY "own_writes"."""
 SALT = "geraft own writes"
 
 
 class GeraftMiddleware:
-    """Answers 503 with Retry-After if nothing has happened, 504 if it may have, 409 if it was refused.
+    """Responds with 503 and Retry-After if nothing happened, 504 if the write may have happened, 409 if it was refused.
 
-    It stands first in MIDDLEWARE: then it has an answer for what the others raise as well, as that of the sessions, and
-    its cookie knows of what they write.
+    Put it first in MIDDLEWARE: it then also handles exceptions of other middlewares, such as that of sessions, and its
+    cookie covers their writes.
     """
 
     sync_capable = True
@@ -56,7 +57,7 @@ class GeraftMiddleware:
         return response
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
-        """What a view has raised."""
+        """Return the response for an exception of a view."""
         answer = answer_to(error)
         if answer is None:
             return None
@@ -66,7 +67,7 @@ class GeraftMiddleware:
         return HttpResponse(body, content_type, answer.status, headers=answer.headers)
 
     def _answered(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
-        """Django has made a 500 of what a middleware has raised before we can see it."""
+        """Replace the response 500 that Django has created for an exception of another middleware."""
         error = getattr(request, RAISED, None)
         if error is not None and response.status_code == 500:
             return self.process_exception(request, error) or response
@@ -88,7 +89,7 @@ def _give(response: HttpResponse, mark: str) -> None:
             domain=settings.SESSION_COOKIE_DOMAIN,
             secure=settings.SESSION_COOKIE_SECURE,
             httponly=True,
-            samesite="Lax",
+            samesite=settings.SESSION_COOKIE_SAMESITE,
         )
 
 

@@ -1,26 +1,27 @@
-"""store: what all processes of the site share, opened at its first use in each of them."""
+"""store: the object that all processes of the site share, opened at its first use in each of them."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any, TypeVar, cast, overload
 
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
 import geraft
 from geraft.structures import Structures
-from geraft.web import Visits
+from geraft.web import SiteNames, Visits
 from geraft_django import conf
 
 Object = TypeVar("Object", bound=geraft.ReplicatedObject)
 
 
 visits = Visits()
-"""Of the requests that this process deals with, one each."""
+"""The visits of the requests in progress, one for each."""
 
 
 def as_set(given: Mapping[str, Any], held: Any, cluster: Any) -> Any:
-    """The object as the settings want its calls made. cluster: what holds it."""
+    """Return the object with the call options of the settings. cluster: the node or client that holds it."""
     options = {name: given[key] for key, name in conf.OPTIONS.items() if key in given}
     if options.get("consistency") == conf.OWN_WRITES:
         held = type(held).over(visits.through(cluster))
@@ -39,7 +40,7 @@ def _open() -> Any:
 
 _opened: geraft.PerProcess[Any] = geraft.PerProcess(_open)
 _in_tests: list[Any] = []
-"""What stands in for the cluster while tests run; the last one counts."""
+"""Clusters in memory that replace the real one during tests; the last one counts."""
 
 
 @overload
@@ -47,12 +48,12 @@ def store() -> Structures: ...
 @overload
 def store(kind: type[Object]) -> Object: ...
 def store(kind: type[Any] = Structures) -> Any:
-    """What the cluster holds: store().dict("accounts"), store().lock("report") ...
+    """Return the object of the cluster: store().dict("accounts"), store().lock("report") ...
 
-    kind: the class that GERAFT names as APP, if it is one of yours, for editors and type checkers.
+    kind: the class in the setting APP, if it is one of yours; for editors and type checkers.
 
-    The first call in a process blocks until the node runs, or the process that runs it is reached. So call it where you
-    need it, and not while a module is imported. Raises ImproperlyConfigured, and as geraft.open.
+    The first call in a process blocks until the node runs, or until the process that runs it is reached. So call it
+    where you need it, not while a module is imported. Raises ImproperlyConfigured, and the errors of geraft.open.
     """
     found = _in_tests[-1] if _in_tests else _opened.get()
     if not isinstance(found, kind):
@@ -60,8 +61,24 @@ def store(kind: type[Any] = Structures) -> Any:
     return cast(Any, found)
 
 
+def own_name(name: str) -> str:
+    """Return the cluster-wide name of a structure of this site. Other sites may use the same short name.
+
+    Opens the store at the first use.
+    """
+    global _names
+    held, keys = store(), (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)
+    if _names is None or _names[0] != keys or _names[1].store is not held:
+        _names = keys, SiteNames(held, keys, conf.read_settings().get("SITE") or "")
+    return _names[1].own(name)
+
+
+_names: tuple[tuple[str, ...], SiteNames] | None = None
+"""Names of the site's structures, with the secret keys that they belong to."""
+
+
 def forget_store() -> None:
-    """End it in this process, for tests that change the setting. The next call opens it anew."""
+    """Close the store in this process, for tests that change the setting. The next call opens it again."""
     global _opened
     made, _opened = _opened.made(), geraft.PerProcess(_open)
     if made is not None:

@@ -1,4 +1,4 @@
-"""SessionStore: sessions that every node holds, for SESSION_ENGINE = "geraft_django.sessions"."""
+"""SessionStore: sessions that are stored on every node, for SESSION_ENGINE = "geraft_django.sessions"."""
 
 from __future__ import annotations
 
@@ -12,18 +12,22 @@ from geraft_django.cache import GeraftCache
 
 
 class SessionCache(GeraftCache):
-    """Where sessions stand: apart from other caches, as nobody is to be logged out because many pages were cached."""
+    """The cache of sessions. It is separate from other caches, so that cached pages do not displace sessions."""
 
     def __init__(self) -> None:
         super().__init__("sessions", {"OPTIONS": {"MAX_ENTRIES": 0}})
+
+    def _own_name(self) -> str:
+        """Return one name for all sites: signatures separate their sessions, and nothing empties this cache."""
+        return self._name
 
     def _too_large(self, key: str, error: CommandTooLarge) -> None:
         raise error
 
 
 class SessionStore(CacheSessionStore):  # type: ignore[misc]
-    """As Django's sessions in a cache. But while the cluster can't be asked, a visitor is not taken for a stranger:
-    the error comes out, and geraft_django.middleware makes an answer of it. Django would log him out."""
+    """Like Django's sessions in a cache, but raises an error while the cluster can't be reached. Django would log the
+    visitor out; geraft_django.middleware returns a response instead."""
 
     cache_key_prefix = "geraft_django.session"
 

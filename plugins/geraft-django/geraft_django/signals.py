@@ -1,13 +1,13 @@
-"""The signals of geraft, for receivers as Django has them.
+"""The signals of geraft as Django signals.
 
     from django.dispatch import receiver
     from geraft_django.signals import leader_changed
 
     @receiver(leader_changed)
-    def tell(sender, leader_id, term, **kwargs): ...
+    def report(sender, leader_id, term, **kwargs): ...
 
-Sender and arguments are those of geraft.signals. They come on a thread of geraft's own. Connections to databases that a
-receiver has used there are closed after it, as after a request.
+Sender and arguments are those of geraft.signals. Receivers run on a thread of geraft. Database connections that a
+receiver has opened there are closed after it, as after a request.
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ __all__ = [
 
 
 class BridgedSignal(Signal):  # type: ignore[misc]
-    """One of Django's that passes on one of geraft's, once somebody has connected to it: else that would cost."""
+    """A Django signal that forwards one of geraft. It connects to that one only when it has a receiver itself, to save
+    the cost."""
 
     def __init__(self, source: NamedSignal) -> None:
         super().__init__()
@@ -70,7 +71,7 @@ class BridgedSignal(Signal):  # type: ignore[misc]
     def _pass_on(self, sender: Any, **details: Any) -> None:
         close_old_connections()
         try:
-            self.send_robust(sender, **details)  # which logs what a receiver raises
+            self.send_robust(sender, **details)  # logs exceptions of receivers
         finally:
             close_old_connections()
 

@@ -1,21 +1,19 @@
-"""GeraftTasks: a backend for django.tasks (Django 6), whose tasks wait in the cluster and outlive their workers.
+"""GeraftTasks: a backend for django.tasks (Django 6), which stores tasks in the cluster.
 
 TASKS = {"default": {"BACKEND": "geraft_django.tasks.GeraftTasks"}}
-
 python manage.py geraft_worker
 """
 
 from __future__ import annotations
 
-import logging
 import os
 import socket
 from collections.abc import Mapping
-from queue import Empty
 from traceback import format_exception
 from typing import Any
 
 from django.db import close_old_connections
+from django.dispatch import Signal
 from django.tasks import TaskContext, TaskResult, TaskResultStatus
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.base import Task, TaskError
@@ -25,22 +23,26 @@ from django.utils import timezone
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
-from geraft.structures import Cache, Message, Queue, Structures
-from geraft_django.opened import store
+from geraft.common.logs import Logger
+from geraft.errors import Rejected
+from geraft.structures import Cache, Message, Queue, Structures, Worker
+from geraft_django.opened import own_name, store
 
-log = logging.getLogger(__name__)
+log = Logger(__name__)
 
 RESULT_SECONDS = 24 * 3600
-"""For so long results are kept, unless OPTIONS say something else."""
+"""How long results are kept by default."""
 ATTEMPTS_MAX = 3
-"""So many workers may die over a task."""
+"""How many workers may die during a task, by default."""
+TRACEBACK_CHARACTERS = 50_000
+"""Of a longer traceback only the end is stored."""
 
 
 class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
-    """Tasks with priorities, times before which they are not run, and results, in the cluster that GERAFT names.
+    """Stores tasks with priorities, earliest start times and results, in the cluster of the setting GERAFT.
 
-    A task is run once. If its worker dies, another one runs it again, up to ATTEMPTS_MAX times; then it is FAILED, as
-    what raises is at once. OPTIONS: RESULT_SECONDS, ATTEMPTS_MAX.
+    A task runs once. If its worker dies, another one runs it again, up to ATTEMPTS_MAX times; then it is FAILED. A task
+    that raises is FAILED at once, also after SystemExit. OPTIONS: RESULT_SECONDS, ATTEMPTS_MAX.
     """
 
     supports_defer = True
@@ -53,7 +55,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         self._result_seconds = self.options.get("RESULT_SECONDS", RESULT_SECONDS)
         self._attempts_max = self.options.get("ATTEMPTS_MAX", ATTEMPTS_MAX)
         self.is_running = False
-        """Whether run_next has a task, and does not wait for one."""
+        """Whether run_next runs a task, rather than waits for one."""
 
     def enqueue(self, task: Task, args: Any, kwargs: Any) -> TaskResult:
         """Blocks until a majority has the task on disk."""
@@ -94,60 +96,69 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         object.__setattr__(found, "_return_value", held["return_value"])
         return found
 
+    def worker(self, queue_name: str) -> Worker[str]:
+        """Return a worker that runs the tasks of this queue in this process, one after the other."""
+        return Worker([self._queue(queue_name)], self._deal_with)
+
     def run_next(self, queue_name: str, timeout_seconds: float | None = None) -> TaskResult | None:
-        """Run the next task of the queue here, and give its result; None if there was none in time. For workers."""
-        try:
-            message = self._queue(queue_name).take(timeout=timeout_seconds)
-        except Empty:
+        """Run the next task of the queue in this process, and return its result; None if there was none within the
+        timeout."""
+        message = self.worker(queue_name).run_next(timeout_seconds)
+        if message is None:
             return None
+        try:
+            return self.get_result(message.value)
+        except TaskResultDoesNotExist:
+            return None
+
+    def _deal_with(self, message: Message[str]) -> None:
         self.is_running = True
         try:
-            with message:
-                return self._deal_with(message)
-        finally:
-            self.is_running = False
-
-    def _deal_with(self, message: Message[str]) -> TaskResult | None:
-        try:
             found = self.get_result(message.value)
+            if message.attempt > self._attempts_max:
+                self._fail(found, RuntimeError(f"{self._attempts_max} workers ended before they were done with it"))
+            else:
+                self._run(found)
         except TaskResultDoesNotExist:
             log.error("task %s is gone: it waited for longer than its result is kept", message.value)
-            return None
-        if message.attempt > self._attempts_max:
-            self._fail(found, RuntimeError(f"{self._attempts_max} workers ended before they were done with it"))
-        else:
-            self._run(found)
-        return found
+        finally:
+            self.is_running = False
 
     def _run(self, found: TaskResult) -> None:
         task, now = found.task, timezone.now()
         found.worker_ids.append(f"{socket.gethostname()}-{os.getpid()}")
         _set(found, status=TaskResultStatus.RUNNING, started_at=found.started_at or now, last_attempted_at=now)
         self._keep(found)
-        task_started.send(type(self), task_result=found)
+        _tell(task_started, type(self), found)
         close_old_connections()
         try:
             context = (TaskContext(task_result=found),) if task.takes_context else ()
             value = normalize_json(task.call(*context, *found.args, **found.kwargs))
-        except Exception as error:
-            self._fail(found, error)  # here, as receivers want to see the exception
+        except BaseException as error:  # sys.exit() ends the task, not the worker
+            if Worker.is_ended_by(error):
+                raise
+            self._fail(found, error)  # within the except block, as receivers may look at the exception
         else:
-            self._finish(found, TaskResultStatus.SUCCESSFUL, value)
+            try:
+                self._finish(found, TaskResultStatus.SUCCESSFUL, value)
+            except Rejected as error:  # the value is too large, or can't be stored
+                self._fail(found, error)
         finally:
             close_old_connections()
 
-    def _fail(self, found: TaskResult, error: Exception) -> None:
+    def _fail(self, found: TaskResult, error: BaseException) -> None:
         kind = type(error)
-        text = "".join(format_exception(error))
-        found.errors.append(TaskError(exception_class_path=f"{kind.__module__}.{kind.__qualname__}", traceback=text))
+        found.errors.append(
+            TaskError(exception_class_path=f"{kind.__module__}.{kind.__qualname__}", traceback=_traceback_of(error))
+        )
         self._finish(found, TaskResultStatus.FAILED, None)
 
     def _finish(self, found: TaskResult, status: TaskResultStatus, value: Any) -> None:
         _set(found, status=status, finished_at=timezone.now(), _return_value=value)
         self._keep(found)
-        task_finished.send(type(self), task_result=found)
+        _tell(task_finished, type(self), found)
 
-    # What the cluster has
+    # State in the cluster
 
     @property
     def _store(self) -> Structures:
@@ -155,11 +166,11 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
 
     @property
     def _results(self) -> Cache[Any]:
-        return self._store.cache(f"django task results {self.alias}")
+        return self._store.cache(own_name(f"django task results {self.alias}"))
 
     def _queue(self, name: str) -> Queue[str]:
-        # Whoever takes it once more tells that it has failed.
-        return self._store.queue(f"django tasks {self.alias} {name}", attempts_max=self._attempts_max + 1)
+        # The worker that takes it once more records the failure.
+        return self._store.queue(own_name(f"django tasks {self.alias} {name}"), attempts_max=self._attempts_max + 1)
 
     def _keep(self, found: TaskResult) -> None:
         task = found.task
@@ -175,10 +186,28 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
 
 
 PLAIN = ("enqueued_at", "started_at", "finished_at", "last_attempted_at", "args", "kwargs", "worker_ids")
-"""Fields of a result that the cluster holds as they are."""
+"""Fields of a result that are stored unchanged."""
 
 
 def _set(found: TaskResult, **fields: Any) -> None:
-    """A result is frozen for those who ask for it."""
+    """Set fields of a result, which is a frozen dataclass."""
     for name, value in fields.items():
         object.__setattr__(found, name, value)
+
+
+def _tell(signal: Signal, sender: type, found: TaskResult) -> None:
+    """Send a signal of django.tasks. An exception of a receiver ends neither the task nor the worker."""
+    try:
+        signal.send_robust(sender, task_result=found)  # logs exceptions of receivers
+    except BaseException as error:
+        if Worker.is_ended_by(error):
+            raise
+        log.exception("a receiver of a signal about task %s raised", found.id)
+
+
+def _traceback_of(error: BaseException) -> str:
+    try:
+        text = "".join(format_exception(error))
+    except BaseException:  # the user's code may raise anything while its error is described
+        text = f"{type(error).__name__}, which can't be shown\n"
+    return text[-TRACEBACK_CHARACTERS:].encode(errors="backslashreplace").decode()

@@ -1,4 +1,4 @@
-"""GeraftTestMixin: tests of a site without nodes, each of which begins with the state that the last one found."""
+"""GeraftTestMixin: tests of a site without nodes. Each test begins with the same state."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ class GeraftTestMixin:
                 self.cluster.pass_time(60)
                 ...
 
-    What a test writes is gone after it; what setUpTestData has written is there for all. No time passes by itself.
+    The writes of a test are undone at its end; those of setUpTestData stay for all tests of the class. Time passes only
+    by pass_time.
     """
 
     cluster: MemoryCluster[Any]
@@ -27,7 +28,7 @@ class GeraftTestMixin:
     @staticmethod
     @contextmanager
     def cluster_in_memory() -> Iterator[MemoryCluster[Any]]:
-        """The same for a block, as in a fixture of pytest."""
+        """Provide the same cluster for a block, for example in a fixture of pytest."""
         given = conf.read_settings()
         cluster = MemoryCluster(conf.app_of(given))
         opened._in_tests.append(opened.as_set(given, cluster.object(), cluster))

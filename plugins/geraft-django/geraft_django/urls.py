@@ -1,4 +1,4 @@
-"""path("health/", include("geraft_django.urls")): whether this node can serve, for a load balancer."""
+"""path("health/", include("geraft_django.urls")): a health check of this node for load balancers."""
 
 from __future__ import annotations
 
@@ -7,13 +7,17 @@ from django.urls import path
 from django.views.decorators.cache import never_cache
 
 from geraft import ReplicatedObject, web
+from geraft.common.logs import Logger
 from geraft_django.opened import store
+
+log = Logger(__name__)
 
 
 @never_cache  # type: ignore[untyped-decorator]
 def ready(request: HttpRequest) -> JsonResponse:
-    """200 if requests can be served here, else 503. Blocks some seconds at most, the first time until the node runs."""
-    status, why = web.readiness(lambda: store(ReplicatedObject).node)
+    """Respond with 200 if this node can serve requests, else 503. The first call blocks some seconds, until the node
+    runs."""
+    status, why = web.readiness(lambda: store(ReplicatedObject).node, log.warning)
     return JsonResponse(why, status=status)
 
 

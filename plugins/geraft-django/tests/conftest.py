@@ -1,4 +1,4 @@
-"""The site of these tests: Django's settings belong to a process, so all of them share these."""
+"""Settings of the site that all these tests share, as Django allows one set of settings in a process."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ try:
     import django
     import geraft_django  # noqa: F401
     from django.conf import settings
-except ImportError:  # each file says that it is skipped
+except ImportError:  # each test file reports that it is skipped
     pass
 else:
     if not settings.configured:
@@ -39,7 +39,7 @@ else:
 
 @pytest.fixture
 def cluster() -> Iterator[Any]:
-    """What the site works on: a cluster in memory."""
+    """The cluster in memory that the site uses."""
     from geraft_django.test import GeraftTestMixin
 
     from geraft.testing.memory import MemoryCluster

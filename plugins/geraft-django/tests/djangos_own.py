@@ -1,10 +1,10 @@
-"""Runs Django's own tests of caches and sessions with those of geraft_django, on the clock of this machine.
+"""Run Django's own tests of caches and sessions on geraft_django, with the clock of this machine.
 
     pip download --no-deps --no-binary :all: django==5.2.20 && tar xf django-5.2.20.tar.gz
     python plugins/geraft-django/tests/djangos_own.py django-5.2.20
 
-The version should be the installed one. It takes about a minute. With --node at the end they run on a real node, whose
-files are new and temporary. This module is the settings of that run as well.
+The version should be the installed one. It takes about a minute. With --node at the end the tests run on a real node
+with new, temporary files. This module also contains the settings of that run.
 """
 
 from __future__ import annotations

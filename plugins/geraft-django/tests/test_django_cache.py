@@ -1,4 +1,4 @@
-"""The cache backend, over a cluster in memory. Django's own tests are run against it by hand: see the README."""
+"""The cache backend, on a cluster in memory. Run Django's own tests of it by hand: see the README."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from django.test import override_settings
 from geraft.errors import NoLeader
 
 
-def test_items_are_gone_when_their_time_has_passed(cluster: Any) -> None:
+def test_items_expire(cluster: Any) -> None:
     cache.set("a", "default")
     cache.set("b", "short", 10)
     cache.set("c", "for ever", None)
@@ -35,6 +35,7 @@ def test_items_are_gone_when_their_time_has_passed(cluster: Any) -> None:
 
 
 def test_many_keys_are_one_write(cluster: Any) -> None:
+    cache.get("a")  # the first call also records to which site the cache belongs
     before = cluster.index
     cache.set_many({"a": 1, "b": [2, None], "c": (3,)})
     cache.set_many({"a": 4}, version=2)
@@ -48,13 +49,13 @@ def test_many_keys_are_one_write(cluster: Any) -> None:
     assert (cache.get("a"), caches["small"].get("a")) == (None, "apart")
 
 
-def test_the_oldest_make_way_where_the_cache_is_full(cluster: Any) -> None:
+def test_full_cache_removes_its_oldest_items(cluster: Any) -> None:
     for key in "abcde":
         caches["small"].set(key, key)
     assert caches["small"].get_many("abcde") == {key: key for key in "cde"}
 
 
-def test_what_is_counted_side_by_side_is_not_lost(cluster: Any) -> None:
+def test_concurrent_increments_are_not_lost(cluster: Any) -> None:
     cache.set("visits", 0, None)
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(lambda _: cache.incr("visits"), range(100)))
@@ -66,7 +67,7 @@ def test_what_is_counted_side_by_side_is_not_lost(cluster: Any) -> None:
         cache.incr("text")
 
 
-def test_asynchronous_calls_do_the_same(cluster: Any) -> None:
+def test_asynchronous_calls_work(cluster: Any) -> None:
     async def story() -> dict[str, Any]:
         await cache.aset_many({"a": 1, "b": "text", "c": 3})
         await cache.aincr("a", 4)
@@ -78,7 +79,7 @@ def test_asynchronous_calls_do_the_same(cluster: Any) -> None:
     assert asyncio.run(story()) == {"a": 5, "b": "text", "d": "made"}
 
 
-def test_a_value_that_is_too_large_leaves_no_older_one_behind(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_large_value_deletes_the_older_one(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     from geraft.errors import CommandTooLarge
 
     def apply(command: bytes, **others: Any) -> bytes:
@@ -95,7 +96,7 @@ def test_a_value_that_is_too_large_leaves_no_older_one_behind(cluster: Any, monk
 
 
 class Trap:
-    """Whoever makes one of its bytes has been had."""
+    """Sets a mark when it is unpickled, which must never happen."""
 
     sprung = False
 
@@ -103,7 +104,7 @@ class Trap:
         return setattr, (Trap, "sprung", True)
 
 
-def test_bytes_that_no_worker_has_written_are_not_made_into_anything(cluster: Any) -> None:
+def test_bytes_without_a_valid_signature_are_not_unpickled(cluster: Any) -> None:
     cache.set("a", "ours")
     with override_settings(SECRET_KEY="a newer key"):
         assert cache.get("a") is None
@@ -116,7 +117,49 @@ def test_bytes_that_no_worker_has_written_are_not_made_into_anything(cluster: An
     assert not Trap.sprung
 
 
-def test_a_value_that_a_stranger_moves_to_another_key_counts_as_missing(cluster: Any) -> None:
+def test_site_does_not_clear_the_cache_of_another_site(cluster: Any) -> None:
+    cache.set("page", "of the first site")
+    with override_settings(SECRET_KEY="of another site"):
+        assert cache.get("page") is None
+        cache.set("page", "of the other site")
+        with cache.lock("report"), override_settings(SECRET_KEY="a key for tests"):
+            assert cache.lock("report").acquire(blocking=False)
+        with override_settings(SECRET_KEY="a new key", SECRET_KEY_FALLBACKS=["of another site"]):
+            assert cache.get("page") == "of the other site"
+        cache.clear()
+        assert cache.get("page") is None
+    assert cache.get("page") == "of the first site"
+
+
+def test_sites_with_one_secret_key_can_have_separate_caches(cluster: Any, settings_of: Any) -> None:
+    with settings_of(SITE="shop"):
+        cache.set("page", "of the shop")
+    with settings_of(SITE="blog"):
+        assert cache.get("page") is None
+        cache.clear()
+    with settings_of(SITE="shop"):
+        assert cache.get("page") == "of the shop"
+
+
+@pytest.fixture
+def settings_of(monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Return a function that changes settings of geraft for the site, over the same cluster."""
+    from contextlib import contextmanager
+
+    from geraft_django import opened
+
+    @contextmanager
+    def site(**changes: Any) -> Any:
+        read = opened.conf.read_settings
+        with monkeypatch.context() as patched:
+            patched.setattr(opened.conf, "read_settings", lambda: {**read(), **changes})
+            patched.setattr(opened, "_names", None)
+            yield
+
+    return site
+
+
+def test_value_moved_to_another_key_counts_as_missing(cluster: Any) -> None:
     cache.set("session-of-ann", "may do everything")
     (moved,) = cluster.object().cache("django cache").get_many([":1:session-of-ann"]).values()
     cluster.object().cache("django cache").set(":1:session-of-bob", moved)
@@ -133,8 +176,8 @@ def test_a_lock_has_one_holder(cluster: Any) -> None:
     assert not cache.lock("report").locked()
 
 
-def test_who_wants_a_lock_is_told_that_the_cluster_is_away(cluster: Any) -> None:
-    """A view would wait for its return, and soon all threads of the site."""
+def test_lock_raises_an_error_while_the_cluster_is_unreachable(cluster: Any) -> None:
+    """A lock that waited for the cluster would soon block all threads of the site."""
     cluster.unreachable = NoLeader("cut off")
     with pytest.raises(NoLeader), cache.lock("report"):
         pass

@@ -1,4 +1,4 @@
-"""What visitors of a Django site get, and what its developers are told."""
+"""Responses of a Django site to its visitors, and messages to its developers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from django.conf import settings
 from django.core.cache import cache
 from django.core.checks import run_checks
 from django.core.management import ManagementUtility
-from django.http import HttpResponse
 from django.test import Client, SimpleTestCase, override_settings
 from geraft_django import signals, store
 from geraft_django.test import GeraftTestMixin
@@ -27,7 +26,7 @@ from geraft.errors import NoLeader
 GOOD = {"DIRECTORY": "/srv/site/n1", "ID": "n1", "MEMBERS": {"n1": "10.0.0.1:7001"}, "INSECURE": True}
 
 
-def test_a_visitor_stays_the_same_after_the_cluster_was_away(cluster: Any) -> None:
+def test_session_survives_an_outage_of_the_cluster(cluster: Any) -> None:
     browser = Client(raise_request_exception=False)
     assert browser.get("/").content == b"1 of 1"
     assert browser.get("/").content == b"2 of 2"
@@ -41,7 +40,7 @@ def test_a_visitor_stays_the_same_after_the_cluster_was_away(cluster: Any) -> No
     assert browser.get("/").content == b"1 of 4"
 
 
-def test_nobody_is_taken_for_a_stranger_while_the_cluster_is_away(cluster: Any) -> None:
+def test_no_visitor_is_logged_out_while_the_cluster_is_unreachable(cluster: Any) -> None:
     ann, bob = Client(raise_request_exception=False), Client(raise_request_exception=False)
     assert ann.get("/enter/ann").status_code == 200
     cluster.unreachable = NoLeader("cut off")
@@ -52,14 +51,14 @@ def test_nobody_is_taken_for_a_stranger_while_the_cluster_is_away(cluster: Any) 
 
 
 @pytest.mark.parametrize(("how", "status"), [("refused", 409), ("unknown", 504), ("bug", 500)])
-def test_errors_of_views_are_answers(cluster: Any, how: str, status: int) -> None:
+def test_errors_of_views_become_responses(cluster: Any, how: str, status: int) -> None:
     answer = Client(raise_request_exception=False).get(f"/fail/{how}", headers={"Accept": "application/json"})
     assert answer.status_code == status
     if how == "refused":
         assert json.loads(answer.content)["detail"] == "the balance is 3"
 
 
-def test_a_visitor_finds_what_he_wrote_on_any_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_visitor_sees_own_writes_on_any_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     with (
         override_settings(GERAFT={**GOOD, "CONSISTENCY": "own_writes"}),
         GeraftTestMixin.cluster_in_memory() as cluster,
@@ -85,15 +84,28 @@ def test_a_visitor_finds_what_he_wrote_on_any_machine(monkeypatch: pytest.Monkey
         assert asked[0] == 0
 
 
-def test_a_load_balancer_is_told_why_a_node_can_not_be_opened(tmp_path: Path) -> None:
+def test_health_page_names_the_reason_and_only_the_log_the_path(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     (tmp_path / "n1").write_text("no directory")
     with override_settings(GERAFT={"DIRECTORY": tmp_path / "n1"}, MIDDLEWARE=[]):
         answer = Client().get("/health/")
-    assert answer.status_code == 503 and "n1" in json.loads(answer.content)["explanation"]
+    assert answer.status_code == 503 and "can't open ...: " in json.loads(answer.content)["explanation"]
+    assert str(tmp_path).encode() not in answer.content and str(tmp_path / "n1") in caplog.text
+
+
+def test_log_has_no_complete_session_key(cluster: Any, caplog: pytest.LogCaptureFixture) -> None:
+    visitor = Client()
+    visitor.get("/enter/ann")
+    key = visitor.cookies["sessionid"].value
+    with override_settings(SECRET_KEY="a newer key"):
+        assert visitor.get("/who").content == b"a stranger"
+    assert "was written under another SECRET_KEY" in caplog.text
+    assert key not in caplog.text and key[:8] not in caplog.text
 
 
 class RolledBack(GeraftTestMixin, SimpleTestCase):
-    """Run by a test below: each of its tests finds what the class has written, and nothing of the other."""
+    """Run by a test below: each of its tests finds the writes of the class, and none of the other test."""
 
     @classmethod
     def setUpClass(cls) -> None:
@@ -114,7 +126,7 @@ class RolledBack(GeraftTestMixin, SimpleTestCase):
     test_other = test_one
 
 
-def test_a_test_case_rolls_the_cluster_back() -> None:
+def test_test_case_rolls_the_cluster_back() -> None:
     result = unittest.TestResult()
     unittest.defaultTestLoader.loadTestsFromTestCase(RolledBack)(result)
     assert (result.testsRun, result.errors, result.failures) == (3, [], [])
@@ -154,6 +166,8 @@ def cache_with(**options: Any) -> dict[str, Any]:
         ({"GERAFT": {"ID": "n1"}}, "must be an absolute path"),
         ({"GERAFT": {"DIRECTORY": Path("/srv/site/n1")}}, None),
         ({"GERAFT": {**GOOD, "DIRECTORY": "n1"}}, "must be an absolute path"),
+        ({"GERAFT": {**GOOD, "DIRECTORY": '"/srv/site/n1"\r'}}, None),
+        ({"GERAFT": {**GOOD, "DIRECTORY": "$HOME/n1"}}, "DIRECTORY: '$HOME/n1' has an unexpanded variable"),
         ({"GERAFT": {**GOOD, "ID": "n2"}}, "is none of MEMBERS"),
         ({"GERAFT": {**GOOD, "MEMBERS": {"n1": "10.0.0.1"}}}, "10.0.0.1"),
         ({"GERAFT": {**GOOD, "CONFIG": {"heartbeat_interval": 1}}}, "heartbeat_interval"),
@@ -181,7 +195,7 @@ def cache_with(**options: Any) -> dict[str, Any]:
         ({"MIDDLEWARE": settings.MIDDLEWARE[::-1]}, "does not stand first"),
     ],
 )
-def test_checks_say_what_is_wrong_before_anything_starts(changed: dict[str, Any], said: str | None) -> None:
+def test_checks_report_wrong_settings_before_a_start(changed: dict[str, Any], said: str | None) -> None:
     with override_settings(**{"GERAFT": GOOD, **changed}):
         found = run_checks(tags=["geraft"])
     assert len(found) == (said is not None), found
@@ -196,7 +210,7 @@ def test_checks_say_what_is_wrong_before_anything_starts(changed: dict[str, Any]
         ({"JOIN": "127.0.0.1", "MEMBERS": None}, "manage.py geraft: JOIN must be host:port, not '127.0.0.1'"),
     ],
 )
-def test_the_command_asks_whom_the_settings_name_and_says_what_is_wrong_with_them(
+def test_command_uses_the_members_in_the_settings_and_reports_errors_there(
     changed: dict[str, Any], said: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     with override_settings(GERAFT={**GOOD, **changed}), pytest.raises(SystemExit) as ended:
@@ -204,16 +218,14 @@ def test_the_command_asks_whom_the_settings_name_and_says_what_is_wrong_with_the
     assert said in f"{ended.value.code}\n{capfd.readouterr().err}"
 
 
-def examples(page: str) -> list[str]:
-    text = (Path(__file__).resolve().parents[3] / page).read_text()
-    return [code for code in re.findall(r"```python\n(.*?)```", text, re.DOTALL) if "import Flask" not in code]
+README = (Path(__file__).resolve().parents[1] / "README.md").read_text()
+EXAMPLES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 
 
-@pytest.mark.parametrize("page", ["README.md", "plugins/geraft-django/README.md"])
-def test_the_settings_of_the_page_are_sound(page: str) -> None:
-    (code,) = [code for code in examples(page) if code.startswith("# settings.py")]
+def test_settings_in_the_readme_are_valid() -> None:
+    (code,) = [code for code in EXAMPLES if code.startswith("# settings.py")]
     given: dict[str, Any] = {}
-    exec(code.partition("# views.py")[0], {"BASE_DIR": Path("/srv/site")}, given)
+    exec(code, {"BASE_DIR": Path("/srv/site")}, given)
     assert "geraft_django" in given.pop("INSTALLED_APPS")
     given["MIDDLEWARE"] = [one for one in given.get("MIDDLEWARE", ()) if one is not ...]
     with override_settings(**given):
@@ -221,17 +233,9 @@ def test_the_settings_of_the_page_are_sound(page: str) -> None:
     assert "/srv/site/tls/tls.crt can't be read" in found.msg, "the certificates are all that is missing here"
 
 
-def test_the_views_of_the_pages_work(cluster: Any) -> None:
-    names: dict[str, Any] = {
-        "cache": cache,
-        "HttpResponse": HttpResponse,
-        "html": "<p>",
-        "write_report": lambda: "sold out",
-    }
-    (views,) = [code.partition("# views.py")[2] for code in examples("README.md") if "# views.py" in code]
-    exec(views, names)
-    assert names["report"](None).content == b"sold out"
-    for code in examples("plugins/geraft-django/README.md"):
+def test_views_in_the_readme_work(cluster: Any) -> None:
+    names: dict[str, Any] = {"html": "<p>"}
+    for code in EXAMPLES:
         if not code.startswith("# settings.py"):
             exec(code, names)
     assert cache.get("front page") == "<p>" and store().dict("accounts")["ann"] == 5

@@ -15,11 +15,20 @@ pytest.importorskip("django.tasks", reason="Django has tasks from version 6 on")
 
 from django.core.management import call_command
 from django.tasks import TaskResultStatus, task
+from django.tasks.signals import task_finished
 from django.test import override_settings
 from django.utils import timezone
 
+from geraft.testing.cluster import wait_until
+
 TASKS = {"default": {"BACKEND": "geraft_django.tasks.GeraftTasks"}}
 ran: list[str] = []
+
+
+class Unshowable(Exception):
+    def __str__(self) -> str:
+        raise SystemExit("not even its text")
+
 
 with override_settings(TASKS=TASKS):
 
@@ -32,12 +41,24 @@ with override_settings(TASKS=TASKS):
             raise ValueError(text)
         return len(ran)
 
+    @task
+    def leave(how: str) -> Any:
+        if how == "value that is no text":
+            return "\ud800"
+        raise {"SystemExit": SystemExit, "KeyboardInterrupt": KeyboardInterrupt, "GeneratorExit": GeneratorExit}.get(
+            how, Unshowable
+        )
+
+    @task
+    async def leave_the_loop() -> None:
+        raise SystemExit("from a coroutine")
+
     @task(takes_context=True)
     async def attempt(context: Any) -> int:
         return int(context.attempt)
 
 
-def test_tasks_run_in_their_order_and_tell_what_came_of_them(cluster: Any) -> None:
+def test_tasks_run_in_order_and_have_results(cluster: Any) -> None:
     ran.clear()
     with override_settings(TASKS=TASKS, USE_TZ=True):
         later = note.using(run_after=timezone.now() + timedelta(seconds=60)).enqueue("later")
@@ -57,7 +78,7 @@ def test_tasks_run_in_their_order_and_tell_what_came_of_them(cluster: Any) -> No
         assert note.get_result(later.id).return_value == 4
 
 
-def test_a_worker_that_is_ended_is_done_with_its_task_first(cluster: Any) -> None:
+def test_terminated_worker_completes_its_task(cluster: Any) -> None:
     ran.clear()
     with override_settings(TASKS=TASKS):
         last, next_one = note.enqueue("the last"), note.enqueue("of another worker")
@@ -66,20 +87,50 @@ def test_a_worker_that_is_ended_is_done_with_its_task_first(cluster: Any) -> Non
             result.refresh()
         assert (last.status, next_one.status) == (TaskResultStatus.SUCCESSFUL, TaskResultStatus.READY)
         call_command("geraft_worker", "--until-empty")
-        with pytest.raises(SystemExit):
-            threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGTERM)).start()
-            call_command("geraft_worker")  # has nothing to do
+        usual = signal.getsignal(signal.SIGTERM)
+
+        def end() -> None:
+            wait_until("the worker hears signals", lambda: signal.getsignal(signal.SIGTERM) is not usual)
+            os.kill(os.getpid(), signal.SIGTERM)
+
+        threading.Thread(target=end).start()
+        call_command("geraft_worker")  # no task is waiting
     assert ran == ["the last", "of another worker"]
 
 
-def test_a_task_whose_worker_died_is_run_by_another_one(cluster: Any) -> None:
+def test_task_that_exits_fails_and_its_worker_continues(cluster: Any) -> None:
+    ran.clear()
+
+    def raising(**_: Any) -> None:
+        raise SystemExit("a receiver")
+
+    with override_settings(TASKS=TASKS):
+        ways = ["SystemExit", "KeyboardInterrupt", "GeneratorExit", "Unshowable", "value that is no text"]
+        left = [*[leave.enqueue(how) for how in ways], leave_the_loop.enqueue()]
+        last = note.enqueue("and goes on")
+        task_finished.connect(raising)
+        try:
+            call_command("geraft_worker", "--until-empty")
+        finally:
+            task_finished.disconnect(raising)
+        for result in (*left, last):
+            result.refresh()
+        assert [result.status for result in left] == [TaskResultStatus.FAILED] * len(left)
+        assert [result.errors[0].exception_class.__name__ for result in left] == [
+            *["SystemExit", "KeyboardInterrupt", "GeneratorExit", "Unshowable", "ArgumentRefused", "SystemExit"]
+        ]
+        assert "from a coroutine" in left[-1].errors[0].traceback
+        assert (last.status, ran) == (TaskResultStatus.SUCCESSFUL, ["and goes on"])
+
+
+def test_task_of_a_dead_worker_is_run_by_another_one(cluster: Any) -> None:
     from django.tasks import task_backends
 
     ran.clear()
     with override_settings(TASKS=TASKS):
         result = note.enqueue("once more")
         tasks: Any = task_backends["default"]
-        lost = cluster.object().queue("django tasks default default", lease_seconds=5).take()  # by one who says no more
+        lost = cluster.object().queue("django tasks default default", lease_seconds=5).take()  # by a dead worker
         assert lost.value == result.id
         assert tasks.run_next("default", 0) is None
         cluster.pass_time(5)
@@ -87,7 +138,7 @@ def test_a_task_whose_worker_died_is_run_by_another_one(cluster: Any) -> None:
         assert ran == ["once more"]
 
 
-def test_a_task_over_which_workers_die_again_and_again_has_failed(cluster: Any) -> None:
+def test_task_that_kills_its_workers_fails(cluster: Any) -> None:
     from django.tasks import task_backends
 
     ran.clear()

@@ -1,4 +1,4 @@
-"""The settings of the first page, on three machines: cache, sessions and locks outlive each of them."""
+"""The settings in the plugin's README, on three machines: cache, sessions and locks survive the loss of each."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ import pytest
 
 pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 
-from geraft.testing.cluster import free_addresses
+from geraft.testing.cluster import free_addresses, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # three processes, each of which is killed
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # starts three processes and kills each of them
 
-README = Path(__file__).resolve().parents[3] / "README.md"
+README = Path(__file__).resolve().parents[1] / "README.md"
 IDS = ("n1", "n2", "n3")
 BEFORE = """
 import os
@@ -29,6 +29,7 @@ GERAFT |= {"TIMEOUT_SECONDS": 60, "CONFIG": {"acceptable_pause_seconds": 3}}
 """
 MACHINE = """
 import sys
+import threading
 from importlib import import_module
 
 import django
@@ -36,6 +37,7 @@ from django.conf import settings
 
 django.setup()
 from django.core.cache import cache
+from geraft_django import store
 
 Session = import_module(settings.SESSION_ENGINE).SessionStore
 lock = cache.lock("report", lease_seconds=60.0)
@@ -46,6 +48,16 @@ def log_in(name):
     session.save()
     return session.session_key
 
+turns, errors = [], []
+
+def take_turns():
+    while True:
+        try:
+            with cache.lock("page", lease_seconds=60.0) as held:
+                turns.append(held.token)
+        except Exception as error:
+            errors.append(error)
+
 cache.get("whether it is up")
 print("up", flush=True)
 for line in sys.stdin:
@@ -54,7 +66,7 @@ for line in sys.stdin:
 
 
 class Machine:
-    """A process of the site, which does what it is asked."""
+    """A process of the site that carries out requests of the test."""
 
     def __init__(self, directory: Path, id: str) -> None:
         self._process = subprocess.Popen(
@@ -82,12 +94,13 @@ class Machine:
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Path]:
-    """The directory of a site with the settings that stand in the README; only the addresses are others."""
+    """Directory of a site with the settings in the README; only the addresses differ."""
     (settings,) = [code for code in README.read_text().split("```") if code.startswith("python\n# settings.py")]
-    settings = settings.partition("# settings.py\n")[2].partition("# views.py")[0].replace("..., ", "")
+    settings = settings.partition("# settings.py\n")[2].replace("..., ", "")
     assert len(settings.strip().splitlines()) <= 5 and 'BASE_DIR / "n1"' in settings
     settings = settings.replace('BASE_DIR / "n1"', 'BASE_DIR / os.environ["NODE"]')
-    settings = settings.replace('"TLS_DIR": BASE_DIR / "tls", ', "")  # all are on this machine
+    settings = settings.replace('"ID": "n1"', '"ID": os.environ["NODE"]')
+    settings = settings.replace('"TLS_DIR": BASE_DIR / "tls", ', "")  # needs no certificates
     for number, address in enumerate(free_addresses(3), 1):
         assert f"10.0.0.{number}:7001" in settings
         settings = settings.replace(f"10.0.0.{number}:7001", address)
@@ -96,7 +109,7 @@ def site(tmp_path: Path) -> Iterator[Path]:
     yield tmp_path
 
 
-def test_cache_sessions_and_locks_outlive_the_death_of_each_node(site: Path) -> None:
+def test_cache_sessions_and_locks_survive_the_loss_of_each_node(site: Path) -> None:
     machines = {id: Machine(site, id) for id in IDS}
     try:
         assert [machine.answer() for machine in machines.values()] == ["up"] * 3
@@ -115,6 +128,31 @@ def test_cache_sessions_and_locks_outlive_the_death_of_each_node(site: Path) -> 
             if killed != IDS[-1]:
                 machines[killed] = Machine(site, killed)
                 assert machines[killed].answer() == "up"
+    finally:
+        for machine in machines.values():
+            machine.kill()
+
+
+def test_waiting_for_a_lock_continues_under_the_next_leader(site: Path) -> None:
+    machines = {id: Machine(site, id) for id in IDS}
+
+    def leader() -> str | None:
+        return next((id for id in machines if machines[id].ask("store().node.status().role") == "'leader'"), None)
+
+    def have_turns() -> bool:
+        return all(int(machine.ask("len(turns)")) >= 10 for machine in machines.values())
+
+    try:
+        assert [machine.answer() for machine in machines.values()] == ["up"] * 3
+        killed = wait_until("a node leads", leader)
+        for id in IDS:
+            if id != killed:
+                machines[id].ask("[threading.Thread(target=take_turns, daemon=True).start() for _ in range(3)]")
+        machines.pop(killed).kill()
+        for machine in machines.values():
+            machine.ask("turns.clear()")
+        wait_until("both others have the lock in turn", have_turns, 120)
+        assert [machine.ask("errors") for machine in machines.values()] == ["[]"] * 2
     finally:
         for machine in machines.values():
             machine.kill()

@@ -13,11 +13,11 @@
 
 extension     Geraft, current_geraft
 settings      GERAFT_DIRECTORY and the others
-own_writes    the cookie by which visitors see what they have written
-answers       errors of geraft as answers of the site
+own_writes    the cookie that lets visitors see their own writes
+answers       HTTP responses for errors of geraft
 pages         health, readiness, status and metrics
-commands      flask geraft VERB
-cache         for Flask-Caching, Flask-Session and whatever else takes a cachelib cache
+commands      flask geraft COMMAND
+cache         for Flask-Caching, Flask-Session and other users of cachelib caches
 rate_limits   for Flask-Limiter
 """
 

@@ -1,43 +1,60 @@
-"""A cachelib cache that all processes of the cluster share: for Flask-Caching, Flask-Session and others.
+"""A cachelib cache that all processes of the cluster share, for Flask-Caching, Flask-Session and others.
 
-app.config["CACHE_TYPE"] = "geraft_flask.cache.flask_caching"     # Flask-Caching
+    app.config["CACHE_TYPE"] = "geraft_flask.cache.flask_caching"     # Flask-Caching
 
-app.config["SESSION_TYPE"] = "cachelib"                           # Flask-Session
-app.config["SESSION_CACHELIB"] = GeraftCache("sessions")
+    app.config["SESSION_TYPE"] = "cachelib"                            # Flask-Session
+    app.config["SESSION_CACHELIB"] = GeraftCache("sessions")
+
+Nothing is pickled.
 """
 
 from __future__ import annotations
 
 import math
-from datetime import timedelta
+from collections import Counter, OrderedDict, deque, namedtuple
+from datetime import date, datetime, timedelta
+from functools import lru_cache
 from typing import Any
 
 from cachelib import BaseCache
-from flask import Flask
+from flask import Flask, current_app, has_app_context
 from markupsafe import Markup
 from werkzeug.exceptions import HTTPException, default_exceptions
-from werkzeug.local import LocalProxy
 from werkzeug.wrappers import Response
 
+from geraft.objects.registry import by_kind
+from geraft.objects.values import Unserializable, pack
 from geraft.structures import Cache, Structures
-from geraft_flask.extension import current_geraft, object_of
+from geraft.structures.state import SECONDS_MAX
+from geraft_flask.extension import current_geraft, object_of, own_name
 
 RESPONSE, ABORT, MARKUP = "flask response", "flask abort", "flask markup"
-"""Begin the tuples that stand for a response, for what abort() raised, and for text that is safe HTML or has such in
-it: flash(Markup(...)) puts that into a session."""
+"""First items of the tuples that stand for a response, for an exception of abort(), and for values that are or contain
+safe HTML, as flash(Markup(...)) puts into a session."""
+NAMED = "flask named tuple"
+"""First item of the tuple that stands for a named tuple, within a value marked by MARKUP."""
+
+SCALARS = (type(None), bool, int, float, str, bytes)
+DICTS = (dict, OrderedDict, Counter)
+SEQUENCES = (list, tuple, set, frozenset, deque)
+
+RENEWAL = 0.1
+"""An unchanged session is written again once this share of its lifetime has passed."""
 
 PREFIX = "flask_cache_"
-"""What Flask-Caching says for who says nothing."""
+"""Default prefix of Flask-Caching."""
 
 Timeout = int | float | timedelta | None
 
 
 class GeraftCache(BaseCache):
-    """A cache in the cluster: it outlives every process and every machine, and all of them see the same.
+    """A cache in the cluster, which all processes share and which survives the loss of any of them.
 
-    name: of the cache among the structures. store: the Structures that have it, by default those of the site that
-    answers. maxsize: with so many items the oldest make way; 0: any number. Values are what replicated objects may
-    hold, responses, and what abort() raises. Nothing is pickled, or whoever reached the cluster could run code here.
+    name: of the cache; sites with other secret keys have another one under the same name. store: the Structures that
+    hold the cache, by default those of the current site; with a store of your own, all sites share the cache of a name.
+    maxsize: beyond this number the oldest items are removed; 0: no limit. Values may be those of replicated objects,
+    responses, and exceptions of abort(). Nothing is pickled: otherwise access to the cluster would be enough to run
+    code here.
     """
 
     def __init__(
@@ -57,11 +74,13 @@ class GeraftCache(BaseCache):
 
     @property
     def _cache(self) -> Cache[Any]:
-        store: Structures = current_geraft if self._store is None else self._store
-        return store.cache(self._name, self._maxsize)
+        if self._store is None:
+            store: Structures = current_geraft
+            return store.cache(own_name(self._name), self._maxsize)
+        return self._store.cache(self._name, self._maxsize)
 
     def _ttl_seconds(self, timeout: Timeout) -> float | None:
-        """None for ever, and 0 or less: the item is gone already."""
+        """Return the time to live; None: for ever, 0 or less: expired already."""
         if timeout is None:
             timeout = self.default_timeout
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
@@ -78,8 +97,30 @@ class GeraftCache(BaseCache):
         return key in self._cache
 
     def set(self, key: str, value: Any, timeout: Timeout = None) -> bool:
-        self.set_many({key: value}, timeout)
+        if not (self._holds_sessions() and self._is_fresh(key, value, timeout)):
+            self.set_many({key: value}, timeout)
         return True
+
+    def _holds_sessions(self) -> bool:
+        """Whether Flask-Session uses this cache. It saves each session at each request, to prolong it."""
+        return has_app_context() and getattr(current_app.session_interface, "cache", None) is self
+
+    def _is_fresh(self, key: str, value: Any, timeout: Timeout) -> bool:
+        """Whether the cache holds this value with nearly all of its time to live. If so, it need not be written
+        again."""
+        ttl_seconds, cache = self._ttl_seconds(timeout), self._cache
+        # A node that lags may hold the same value from before a later write.
+        cache = Cache(cache.store.with_options(consistency="linearizable"), cache.name, self._maxsize)
+        held = cache.get(key)
+        try:
+            if held is None or pack(held) != pack(_kept(value)):
+                return False
+        except Unserializable:
+            return False  # the write that follows reports the error
+        left_seconds = cache.ttl_seconds(key)
+        if left_seconds is None or ttl_seconds is None:
+            return left_seconds is None and (ttl_seconds is None or ttl_seconds > SECONDS_MAX)
+        return (1 - RENEWAL) * ttl_seconds <= left_seconds <= ttl_seconds
 
     def set_many(self, mapping: dict[str, Any], timeout: Timeout = None) -> list[str]:
         ttl_seconds = self._ttl_seconds(timeout)
@@ -114,7 +155,7 @@ class GeraftCache(BaseCache):
 
 
 def add_up(cache: Cache[Any], key: str, amount: int, ttl_seconds: float | None) -> int:
-    """Add to a number, which begins at 0 and lasts so long from then on. Gives the sum."""
+    """Add to a number, and return the sum. A missing number begins at 0, and expires after ttl_seconds."""
     while True:
         try:
             return int(cache.incr(key, amount))
@@ -124,15 +165,13 @@ def add_up(cache: Cache[Any], key: str, amount: int, ttl_seconds: float | None) 
 
 
 def _kept(value: Any) -> Any:
-    """What stands for the value in the cluster."""
+    """Return the form in which the cluster stores the value."""
     if isinstance(value, Response):
         return RESPONSE, value.status, value.headers.to_wsgi_list(), value.get_data()
     if isinstance(value, HTTPException) and value.code in default_exceptions:
         return ABORT, value.code, value.description, _kept(value.response)
-    if isinstance(value, str) and not isinstance(value, Markup):
-        return str(value)
     marked = _marked(value)
-    return value if marked is value else (MARKUP, marked, "", "")
+    return marked if marked is value or type(marked) in SCALARS else (MARKUP, marked, "", "")
 
 
 def _given(value: Any) -> Any:
@@ -147,33 +186,95 @@ def _given(value: Any) -> Any:
 
 
 def _marked(value: Any) -> Any:
-    """The value, with tuples for the Markup in it; the same object if it has none."""
-    if isinstance(value, Markup):
-        return MARKUP, str(value)
-    if type(value) is dict:
-        items = {key: _marked(one) for key, one in value.items()}
-        return items if any(items[key] is not one for key, one in value.items()) else value
-    if type(value) in (list, tuple):
-        parts = [_marked(one) for one in value]
-        return type(value)(parts) if any(part is not one for part, one in zip(parts, value, strict=True)) else value
+    """Return the value in types that the cluster can hold; the same object if it needs no change.
+
+    The conversions are those of Flask's own sessions: lazy text becomes text, a subclass of dict a dict. Tuples stand
+    for safe HTML and for named tuples. A value without such a form is returned unchanged, and the cluster refuses it
+    with an error that names it.
+    """
+    kind = type(value)
+    if kind in SCALARS or kind in by_kind:
+        return value
+    if isinstance(value, dict):
+        items = [(_marked(key), _marked(one)) for key, one in value.items()]
+        if kind not in DICTS:
+            return dict(items)
+        same = all(new[0] is old[0] and new[1] is old[1] for new, old in zip(items, value.items(), strict=True))
+        return value if same else kind(dict(items))
+    for plain in SEQUENCES:
+        if isinstance(value, plain):
+            parts = [_marked(one) for one in value]
+            if kind is plain and all(part is one for part, one in zip(parts, value, strict=True)):
+                return value
+            if fields := getattr(value, "_fields", None):
+                return NAMED, kind.__name__, tuple(fields), tuple(parts)
+            return deque(parts, value.maxlen) if isinstance(value, deque) else plain(parts)
+    if not isinstance(value, type) and callable(html := getattr(value, "__html__", None)):
+        return MARKUP, str(html())
+    return _plain(value)
+
+
+def _plain(value: Any) -> Any:
+    """Return an instance of a subclass of text, number or datetime as the plain type; any other value unchanged."""
+    if isinstance(value, str):
+        return str.__str__(value)  # str() of an enum would return its name
+    if isinstance(value, int):
+        return int(value)
+    if isinstance(value, float):
+        return float(value)
+    if isinstance(value, bytes):
+        return bytes(value)
+    if isinstance(value, date) and type(value) not in (date, datetime):
+        day = value.year, value.month, value.day
+        if not isinstance(value, datetime):
+            return date(*day)
+        clock = value.hour, value.minute, value.second, value.microsecond
+        return datetime(*day, *clock, value.tzinfo, fold=value.fold)
+    if not isinstance(value, type) and callable(getattr(value, "casefold", None)):
+        return str(value)  # types that behave like text, such as lazy translations
     return value
 
 
 def _unmarked(value: Any) -> Any:
-    if type(value) is tuple and len(value) == 2 and value[0] == MARKUP:
+    kind = type(value)
+    if kind is tuple and len(value) == 2 and value[0] == MARKUP:
         return Markup(value[1])
-    if type(value) is dict:
-        return {key: _unmarked(one) for key, one in value.items()}
-    return type(value)(map(_unmarked, value)) if type(value) in (list, tuple) else value
+    if kind is tuple and len(value) == 4 and value[0] == NAMED:
+        return _named_tuple(value[1], value[2])(*map(_unmarked, value[3]))
+    if kind in DICTS:
+        return kind({_unmarked(key): _unmarked(one) for key, one in value.items()})
+    if kind is deque:
+        return deque(map(_unmarked, value), value.maxlen)
+    return kind(map(_unmarked, value)) if kind in SEQUENCES else value
+
+
+@lru_cache(maxsize=100)
+def _named_tuple(name: str, fields: tuple[str, ...]) -> Any:
+    return namedtuple(name, fields, rename=True)
+
+
+class _CacheOfSite(GeraftCache):
+    """The cache of one site, which also works outside of requests."""
+
+    def __init__(self, app: Flask, name: str, **options: Any) -> None:
+        super().__init__(name, **options)
+        self._app = app
+
+    @property
+    def _cache(self) -> Cache[Any]:
+        if self._store is not None:
+            return super()._cache
+        store: Structures = object_of(self._app)
+        return store.cache(own_name(self._name, self._app), self._maxsize)
 
 
 def flask_caching(app: Flask, config: dict[str, Any], args: list[Any], options: dict[str, Any]) -> GeraftCache:
-    """What CACHE_TYPE names for Flask-Caching. CACHE_THRESHOLD is the maxsize, CACHE_ARGS may name the cache.
+    """Create the cache for Flask-Caching, as its CACHE_TYPE. CACHE_THRESHOLD is the maxsize, CACHE_ARGS may have the
+    name.
 
-    Sites of one cluster that have a CACHE_KEY_PREFIX each have a cache each, too.
+    Sites of one cluster with different CACHE_KEY_PREFIX have separate caches.
     """
     prefix = config["CACHE_KEY_PREFIX"]
     name = args[0] if args else "cache" if prefix in (None, "", PREFIX) else f"cache {prefix}"
-    store: Any = LocalProxy(lambda: object_of(app))  # opened at the first use, which may be outside of a request
     given = {"default_timeout": math.ceil(config["CACHE_DEFAULT_TIMEOUT"]), "maxsize": config["CACHE_THRESHOLD"]}
-    return GeraftCache(name, store, **(given | options))
+    return _CacheOfSite(app, name, **(given | options))

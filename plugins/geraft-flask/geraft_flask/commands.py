@@ -1,4 +1,4 @@
-"""flask geraft VERB: the command line of geraft, for the cluster of the site."""
+"""flask geraft COMMAND: the command line of geraft, for the cluster of the site."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from geraft_flask.settings import read_settings
 
 
 def command_for(app: Flask, prefix: str) -> click.Command:
-    """`geraft`, or the prefix of another extension: all verbs, and --seeds are the members that the settings name."""
+    """Return the command `geraft`, or one named after the prefix of another extension. Its --seeds are the members in
+    the settings."""
     name = prefix.lower()
 
     @click.command(
@@ -25,7 +26,7 @@ def command_for(app: Flask, prefix: str) -> click.Command:
 
         try:
             settings = read_settings(app.config, prefix)
-        except ConfigError as error:  # of what was set after init_app
+        except ConfigError as error:  # from a setting that was changed after init_app
             raise click.ClickException(str(error)) from None
         run_for(settings.seeds, arguments, tls_dir=settings.tls_dir, prog_name=f"flask {name}")
 

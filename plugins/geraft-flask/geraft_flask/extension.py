@@ -1,4 +1,4 @@
-"""Geraft, the extension, and current_geraft, what it holds for the site that answers just now."""
+"""Geraft, the extension, and current_geraft, its object for the current site."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import geraft
 from geraft import PerProcess, ReplicatedObject
 from geraft.errors import ConfigError
 from geraft.structures import Structures
-from geraft.web import Visits
+from geraft.web import SiteNames, Visits
 from geraft_flask.answers import answer_errors
 from geraft_flask.commands import command_for
 from geraft_flask.own_writes import watch_visits
@@ -29,11 +29,11 @@ class Geraft(Generic[Object]):
     """A replicated object inside a Flask site, opened at its first use in each process.
 
         geraft = Geraft(app)                      # dicts, locks, queues ...: geraft.structures
-        geraft = Geraft(app, Bank)                # a ReplicatedObject of yours
+        geraft = Geraft(app, Bank)                # your own ReplicatedObject
         geraft = Geraft(); geraft.init_app(app)   # later, for an application factory
 
-    make: the class, or a function that makes the object. prefix: what the names of its settings begin with; two
-    extensions of one site need two. A site that is imported and serves nothing opens nothing.
+    make: the class, or a function that creates the object. prefix: the beginning of the names of its settings; two
+    extensions of one site need different ones. Importing the site opens nothing.
     """
 
     @overload
@@ -50,9 +50,9 @@ class Geraft(Generic[Object]):
             self.init_app(app)
 
     def init_app(self, app: Flask) -> None:
-        """Add it to a site: current_geraft, answers to errors, `flask geraft`. Opens nothing.
+        """Register current_geraft, responses for errors, and `flask geraft` for the site. Opens nothing.
 
-        Raises ConfigError if a setting is wrong; those that come later are read at the first use.
+        Raises ConfigError if a setting is wrong. Settings changed later are read at the first use.
         """
         name = self._prefix.lower()
         if name in app.extensions:
@@ -66,30 +66,30 @@ class Geraft(Generic[Object]):
 
     @property
     def object(self) -> Object:
-        """The object, of the site that answers just now, or else of the only one there is. Opens it at its first use.
+        """The object of the current site, or of the only site. Opened at its first use.
 
-        Blocks until the node runs, or the process is known that runs it. Raises as geraft.open.
+        Blocks until the node runs, or until the process that runs it is found. Raises the errors of geraft.open.
         """
         return cast(Object, self._here().get())
 
     def start(self) -> None:
-        """Open it now, and not at the first request: for a hook that runs in each process that is about to serve."""
+        """Open the object before the first request. Call this in a hook that runs in each serving process."""
         self._here().get()
 
     def stop(self) -> None:
-        """End it in this process, if it was opened: another process takes the node over. For tests, and at the end."""
+        """Close the object in this process, if it is open. Another process then takes the node over."""
         opened = self._here().made()
         if opened is not None:
             opened.node.stop()
 
     @contextmanager
     def cluster_in_memory(self) -> Iterator[MemoryCluster[Object]]:
-        """For tests: within the block the site works on a cluster in memory. No node runs.
+        """Let the site use a cluster in memory within the block, for tests. No node runs.
 
             with geraft.cluster_in_memory() as cluster:
                 assert app.test_client().post("/visits").text == "1"
 
-        It is empty at first. Its time passes when the test says so.
+        The cluster is empty at first, and its time passes only by pass_time.
         """
         from geraft.testing.memory import MemoryCluster
 
@@ -144,8 +144,26 @@ class Geraft(Generic[Object]):
         )
 
 
+def own_name(name: str, app: Flask | None = None) -> str:
+    """Return the cluster-wide name of a structure of the site. Other sites may use the same short name.
+
+    app: the site, by default the current one. Opens its object at the first use.
+    """
+    app = app or cast(Any, current_app)._get_current_object()
+    store = object_of(app)
+    names: SiteNames | None = app.extensions.get(NAMES)
+    if names is None or names.store is not store:
+        keys = [key for key in (app.secret_key, *(app.config.get("SECRET_KEY_FALLBACKS") or ())) if key]
+        names = app.extensions[NAMES] = SiteNames(store, keys, read_settings(app.config).site)
+    return names.own(name)
+
+
+NAMES = "geraft names"
+"""Key in app.extensions for the names of the site's structures."""
+
+
 def object_of(app: Flask) -> Any:
-    """What the extension with the prefix GERAFT holds for the site."""
+    """Return the object of the site's extension with the prefix GERAFT."""
     here = app.extensions.get("geraft")
     if here is None:
         raise RuntimeError("this site has no Geraft: call Geraft(app), or init_app(app)")
@@ -153,4 +171,4 @@ def object_of(app: Flask) -> Any:
 
 
 current_geraft: Any = LocalProxy(lambda: object_of(current_app))
-"""The object of the site that answers just now; where a type checker shall know its class, use Geraft.object."""
+"""The object of the current site. For type checkers use Geraft.object, which has its class."""

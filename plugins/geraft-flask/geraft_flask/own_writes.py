@@ -1,4 +1,4 @@
-"""A signed cookie says how far a visitor's writes reach, so that the next node he comes to has them when he reads."""
+"""A signed cookie with the index of a visitor's last write, so that the next node includes it in reads."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
 
 def watch_visits(app: Flask, name: str) -> Visits:
-    """Let the site read and set the cookie, which is called `geraft` as the extension. Raises ConfigError.
+    """Let the site read and set the cookie, which is named `geraft` like the extension. Raises ConfigError.
 
-    It is set when the answer begins, as a session is saved after all that a view or an after_request does.
+    The cookie is set when the response begins, because sessions are saved after the view and after_request.
     """
     if not app.secret_key:
         raise ConfigError("own_writes needs a signed cookie: set SECRET_KEY, the same on all hosts, before init_app")
@@ -27,7 +27,19 @@ def watch_visits(app: Flask, name: str) -> Visits:
     serve: Callable[[WSGIEnvironment, StartResponse], Iterable[bytes]] = app.wsgi_app
 
     def signer() -> Signer:
-        return Signer(app.secret_key or "", salt="geraft own writes")
+        before = app.config.get("SECRET_KEY_FALLBACKS") or ()
+        return Signer([*reversed(before), app.secret_key or ""], salt="geraft own writes")  # the last key signs
+
+    def place() -> dict[str, Any]:
+        """Return the attributes of the cookie, which are those of the session cookie."""
+        like = app.session_interface
+        return {
+            "path": like.get_cookie_path(app),
+            "domain": like.get_cookie_domain(app),
+            "secure": like.get_cookie_secure(app),
+            "samesite": like.get_cookie_samesite(app) or "Lax",
+            "partitioned": like.get_cookie_partitioned(app),
+        }
 
     def watched(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         try:
@@ -38,14 +50,7 @@ def watch_visits(app: Flask, name: str) -> Visits:
 
             def start(status: str, headers: list[tuple[str, str]], *error: Any) -> Any:
                 if new_mark := visit.mark():
-                    cookie = dump_cookie(
-                        name,
-                        signer().sign(new_mark).decode(),
-                        path=app.config["APPLICATION_ROOT"],
-                        secure=app.config["SESSION_COOKIE_SECURE"],
-                        httponly=True,
-                        samesite="Lax",
-                    )
+                    cookie = dump_cookie(name, signer().sign(new_mark).decode(), httponly=True, **place())
                     headers = [*headers, ("Set-Cookie", cookie)]
                 return start_response(status, headers, *error)
 

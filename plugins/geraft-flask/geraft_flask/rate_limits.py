@@ -1,8 +1,10 @@
-"""A storage for `limits`, which Flask-Limiter uses: one count for all processes and machines.
+"""A storage for `limits`, which Flask-Limiter uses, with one count for all processes and machines.
 
-from geraft_flask.rate_limits import STORAGE_URI
+    from geraft_flask.rate_limits import STORAGE_URI
 
-limiter = Limiter(get_remote_address, app=app, storage_uri=STORAGE_URI)
+    limiter = Limiter(get_remote_address, app=app, storage_uri=STORAGE_URI)
+
+Only strategies that count in windows are supported.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from limits.storage.base import TimestampedSlidingWindow
 from geraft.errors import GeraftError
 from geraft.structures import Cache, Structures
 from geraft_flask.cache import add_up
-from geraft_flask.extension import current_geraft
+from geraft_flask.extension import current_geraft, own_name
 
 STORAGE_URI = "geraft://"
 
@@ -25,7 +27,7 @@ STORAGE_URI = "geraft://"
 class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWindow):
     """Counts in the cluster, for the strategies fixed-window and sliding-window-counter.
 
-    store: the Structures that have them, by default those of the site that answers. name: of the cache that holds them.
+    store: the Structures that hold the counts, by default those of the current site. name: of the cache for them.
     """
 
     STORAGE_SCHEME = ["geraft"]  # noqa: RUF012  as the base class has it
@@ -41,6 +43,8 @@ class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
         super().__init__(uri, wrap_exceptions, **options)
         self._store = store
         self._name = name
+        self.storage = f"the cache {name!r} of the cluster"
+        """Printed by `flask limiter config`; other storages have their client here."""
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -48,8 +52,10 @@ class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
 
     @property
     def _counts(self) -> Cache[int]:
-        store: Structures = current_geraft if self._store is None else self._store
-        return store.cache(self._name)
+        if self._store is None:
+            store: Structures = current_geraft
+            return store.cache(own_name(self._name))
+        return self._store.cache(self._name)
 
     def incr(self, key: str, expiry: float, amount: int = 1) -> int:
         return add_up(self._counts, key, amount, expiry)
@@ -76,7 +82,7 @@ class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
     def clear(self, key: str) -> None:
         self._counts.delete(key)
 
-    # The sliding window counter: what is left of the window before, weighted, and the present one
+    # The sliding window counter: the weighted rest of the previous window, and the present one
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         if amount > limit:
@@ -89,7 +95,7 @@ class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
         present_key = self.sliding_window_keys(key, expiry, now)[1]
         if floor(before_weight + self.incr(present_key, 2 * expiry, amount)) <= limit:
             return True
-        self.incr(present_key, 2 * expiry, -amount)  # others came in between
+        self.incr(present_key, 2 * expiry, -amount)  # other requests were counted in between
         return False
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
@@ -99,7 +105,7 @@ class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
         self._counts.delete_many(self.sliding_window_keys(key, expiry, time.time()))
 
     def _windows(self, key: str, expiry: int, now: float) -> tuple[int, float, int, float]:
-        """Count and seconds left of the window before, and of the present one."""
+        """Return count and remaining seconds of the previous window, and of the present one."""
         keys = self.sliding_window_keys(key, expiry, now)
         found = self._counts.get_many(keys)
         before, present = (found.get(one, 0) for one in keys)

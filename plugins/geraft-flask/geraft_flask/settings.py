@@ -1,4 +1,4 @@
-"""Settings of the extension: from app.config, and what stands there not from the environment."""
+"""Settings of the extension, from app.config or else from the environment."""
 
 from __future__ import annotations
 
@@ -7,15 +7,18 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from geraft import Config
+from geraft.config import typed, typed_number, typed_path
 from geraft.errors import ConfigError
 from geraft.names import checked_addresses, checked_members
 
 OWN_WRITES = "own_writes"
+AS_TYPED = ("directory", "tls_dir", "id", "site")
+"""Settings whose text must not be changed, because it is checked elsewhere or names stored data."""
 CONSISTENCIES = ("linearizable", "lease", "stale", OWN_WRITES)
 
 
 class Settings(NamedTuple):
-    """What the README lists, by the same names in lower case, in the form that geraft.open wants."""
+    """The settings in the README, with the same names in lower case and the types of geraft.open."""
 
     directory: str = ""
     id: str = ""
@@ -30,15 +33,16 @@ class Settings(NamedTuple):
     timeout_seconds: float = 5.0
     consistency: str = "linearizable"
     exactly_once: bool = False
+    site: str = ""
 
     @property
     def seeds(self) -> tuple[str, ...]:
-        """Addresses at which the cluster can be asked."""
+        """Known addresses of members."""
         return tuple((self.members or {}).values()) or self.join or ()
 
 
 def read_settings(config: Mapping[str, Any], prefix: str = "GERAFT") -> Settings:
-    """Raises ConfigError, which names the setting and says what it must be."""
+    """Read the settings. Raises ConfigError, which names the setting and the valid values."""
     for name in config:
         if name.startswith(f"{prefix}_") and name.removeprefix(f"{prefix}_").lower() not in READERS:
             known = ", ".join(f"{prefix}_{one.upper()}" for one in READERS)
@@ -47,6 +51,8 @@ def read_settings(config: Mapping[str, Any], prefix: str = "GERAFT") -> Settings
     for name, read in READERS.items():
         setting = f"{prefix}_{name.upper()}"
         value = config.get(setting, os.environ.get(setting))
+        if isinstance(value, str) and name not in AS_TYPED:
+            value = typed(value)
         if value is None or value == "":
             continue
         try:
@@ -64,8 +70,8 @@ def read_settings(config: Mapping[str, Any], prefix: str = "GERAFT") -> Settings
         raise ConfigError(f"{prefix}_JOIN needs {prefix}_LISTEN, too: the address at which the others reach this node")
     if settings.members is not None and settings.id not in settings.members:
         raise ConfigError(
-            f"the node {settings.id!r} is none of {prefix}_MEMBERS, who found the cluster: say its name in {prefix}_ID,"
-            f" or, to enter a cluster that runs, {prefix}_JOIN in their place"
+            f"the node {settings.id!r} is none of {prefix}_MEMBERS, the first members of a new cluster: correct"
+            f" {prefix}_ID, or set {prefix}_JOIN instead to join a running cluster"
         )
     return settings
 
@@ -76,16 +82,28 @@ def _text(value: Any) -> str:
     return os.fspath(value)
 
 
+def _path(value: Any) -> str:
+    return typed_path(_text(value))
+
+
+def _name(value: Any) -> str:
+    """Return an id as text. Flask converts text that looks like a number when it reads the environment itself."""
+    return str(value) if type(value) is int else _text(value).strip()
+
+
 def _pairs(value: Any) -> dict[str, Any]:
-    """A dict, or NAME=VALUE,NAME=VALUE,... as an environment has it."""
+    """Return a dict; an environment variable has the form NAME=VALUE,NAME=VALUE,..."""
     if isinstance(value, Mapping):
         return dict(value)
     if not isinstance(value, str):
         raise ValueError(f"it must be a dict, or text of the form NAME=VALUE,NAME=VALUE, not {value!r}")
     pairs = [part.strip().partition("=") for part in value.split(",") if part.strip()]
+    names = [name.strip() for name, _, _ in pairs]
     for name, equals, _ in pairs:
         if not equals:
             raise ValueError(f"{name!r} is not of the form NAME=VALUE")
+        if names.count(name.strip()) > 1:
+            raise ValueError(f"{name.strip()!r} is named twice in {value!r}")
     return {name.strip(): text.strip() for name, _, text in pairs}
 
 
@@ -98,21 +116,27 @@ def _addresses(value: Any) -> tuple[str, ...]:
 
 
 def _config(value: Any) -> Config:
-    return (
-        value if isinstance(value, Config) else Config.of({name: _number(each) for name, each in _pairs(value).items()})
-    )
-
-
-def _number(value: Any) -> Any:
-    """Of a text; what is none stays as it is, and Config says so."""
-    try:
-        return float(value)
-    except (TypeError, ValueError):
+    if isinstance(value, Config):
         return value
+    return Config.of({name: _number(name, each) for name, each in _pairs(value).items()})
+
+
+def _number(name: str, value: Any) -> Any:
+    """Convert text to a number. Other text is returned unchanged, for Config to reject."""
+    if not isinstance(value, str):
+        return value
+    try:
+        float(value)
+    except ValueError:
+        return value
+    return typed_number(name, value)
 
 
 def _seconds(value: Any) -> float:
-    seconds = float(value)
+    try:
+        seconds = float(value)
+    except (TypeError, ValueError):
+        seconds = 0.0
     if not 0 < seconds < 1e9:
         raise ValueError(f"it must be a number of seconds above 0, not {value!r}")
     return seconds
@@ -135,18 +159,19 @@ def _one_of(*choices: str) -> Callable[[Any], str]:
 
 
 READERS: dict[str, Callable[[Any], Any]] = {
-    "directory": _text,
-    "id": _text,
+    "directory": _path,
+    "id": _name,
     "members": _members,
     "join": _addresses,
     "listen": _text,
     "advertise": _text,
-    "tls_dir": _text,
+    "tls_dir": _path,
     "insecure": _yes,
     "role": _one_of("own", "attach"),
     "config": _config,
     "timeout_seconds": _seconds,
     "consistency": _one_of(*CONSISTENCIES),
     "exactly_once": _yes,
+    "site": _text,
 }
-"""What makes of each setting the value that Settings holds; raises ValueError."""
+"""Functions that convert each setting to the type in Settings. They raise ValueError."""

@@ -1,9 +1,11 @@
-"""The contracts of cachelib and limits, and the extensions of Flask that rest on them; on a cluster in memory."""
+"""The contracts of cachelib and limits, and Flask extensions that use them, on a cluster in memory."""
 
 from __future__ import annotations
 
+from collections import OrderedDict, UserString, defaultdict, deque, namedtuple
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from enum import IntEnum, StrEnum
 from typing import Any
 
 import pytest
@@ -39,14 +41,14 @@ def store(cluster: MemoryCluster[Structures]) -> Structures:
 
 @pytest.fixture
 def site(store: Structures) -> Flask:
-    """A site whose data are in that cluster."""
+    """A site that stores its data in that cluster."""
     app = Flask(__name__)
     app.secret_key = "for tests"
     app.extensions["geraft"] = PerProcess(lambda: store)
     return app
 
 
-def test_a_cache_keeps_the_contract_of_cachelib(store: Structures) -> None:
+def test_cache_fulfils_the_contract_of_cachelib(store: Structures) -> None:
     cache = GeraftCache("pages", store)
     assert cache.get("a") is None and not cache.has("a")
     assert cache.set("a", {"b": [1, "two", b"3", None]}) and cache.get("a") == {"b": [1, "two", b"3", None]}
@@ -60,7 +62,7 @@ def test_a_cache_keeps_the_contract_of_cachelib(store: Structures) -> None:
     assert cache.clear() and not cache.has("a") and not cache.has("n")
 
 
-def test_items_of_a_cache_last_as_long_as_was_said(cluster: MemoryCluster[Structures], store: Structures) -> None:
+def test_cached_items_expire_after_their_timeout(cluster: MemoryCluster[Structures], store: Structures) -> None:
     cache = GeraftCache("pages", store, default_timeout=60)
     cache.set("default", 1)
     cache.inc("counted")
@@ -101,7 +103,7 @@ def test_flask_caching_keeps_views_and_their_responses(site: Flask) -> None:
     assert next(calls) == 4
 
 
-def test_sites_with_a_prefix_each_keep_their_caches_apart(site: Flask) -> None:
+def test_sites_with_different_prefixes_have_separate_caches(site: Flask) -> None:
     flask_caching = pytest.importorskip("flask_caching")
     site.config["CACHE_TYPE"] = "geraft_flask.cache.flask_caching"
     shop, blog = (
@@ -113,9 +115,84 @@ def test_sites_with_a_prefix_each_keep_their_caches_apart(site: Flask) -> None:
         assert (shop.get("page"), blog.get("page")) == ("for sale", None)
 
 
-def test_flask_session_keeps_what_a_visitor_has(
-    cluster: MemoryCluster[Structures], site: Flask, store: Structures
-) -> None:
+def site_with_sessions(store: Structures, secret_key: str, **settings: Any) -> Flask:
+    pytest.importorskip("flask_session")
+    from flask_session import Session
+
+    app = Flask(__name__)
+    app.extensions["geraft"] = PerProcess(lambda: store)
+    app.config.update(SECRET_KEY=secret_key, **settings)
+    app.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=GeraftCache("sessions"))
+    Session(app)
+    app.add_url_rule("/login", "login", lambda: session.update(user="ann") or "in")
+    app.add_url_rule("/me", "me", lambda: session.get("user", "nobody"))
+    return app
+
+
+def user_of(site: Flask, cookie: Any) -> str:
+    """Return the user in the session of that cookie."""
+    visitor = site.test_client()
+    visitor.set_cookie("session", cookie.value)
+    return visitor.get("/me").text
+
+
+def login(site: Flask) -> Any:
+    visitor = site.test_client()
+    visitor.get("/login")
+    return visitor.get_cookie("session")
+
+
+def test_sites_with_other_secret_keys_have_other_sessions_caches_and_limits(store: Structures) -> None:
+    shop, bank = site_with_sessions(store, "of the shop"), site_with_sessions(store, "of the bank")
+    cookies = [login(site) for site in (shop, bank)]
+    assert [[user_of(site, cookie) for cookie in cookies] for site in (shop, bank)] == [
+        ["ann", "nobody"],
+        ["nobody", "ann"],
+    ]
+    for site, value in ((shop, 1), (bank, 2)):
+        with site.app_context():
+            GeraftCache().set("page", value)
+            storage_from_string(STORAGE_URI).incr("visitor", 60, value)
+    with bank.app_context():
+        GeraftCache().clear()
+        storage_from_string(STORAGE_URI).reset()
+    with shop.app_context():
+        assert GeraftCache().get("page") == 1 and storage_from_string(STORAGE_URI).get("visitor") == 1
+
+
+def test_a_site_keeps_its_sessions_when_its_secret_key_is_replaced(store: Structures) -> None:
+    login(site_with_sessions(store, "of the first site"))
+    cookie = login(site_with_sessions(store, "2026"))
+    assert user_of(site_with_sessions(store, "2027", SECRET_KEY_FALLBACKS=["2026"]), cookie) == "ann"
+    assert user_of(site_with_sessions(store, "2027"), cookie) == "ann", "the cluster knows the new key by now"
+    assert user_of(site_with_sessions(store, "2028", SECRET_KEY_FALLBACKS=["2027", "2026"]), cookie) == "ann"
+    assert user_of(site_with_sessions(store, "made up"), cookie) == "nobody"
+
+
+def test_a_name_in_the_settings_identifies_a_site_in_place_of_its_keys(store: Structures) -> None:
+    login(site_with_sessions(store, "of the first site"))
+    cookie = login(site_with_sessions(store, "a", GERAFT_SITE="shop"))
+    assert user_of(site_with_sessions(store, "b", GERAFT_SITE="shop"), cookie) == "ann"
+    assert user_of(site_with_sessions(store, "a"), cookie) == "nobody"
+
+
+def test_a_site_without_a_secret_key_shares_the_plain_names(store: Structures) -> None:
+    site = Flask(__name__)
+    site.extensions["geraft"] = PerProcess(lambda: store)
+    store.cache("cache").set("page", 1)
+    with site.app_context():
+        assert GeraftCache().get("page") == 1
+
+
+def test_the_first_site_has_the_sessions_that_earlier_releases_wrote(store: Structures) -> None:
+    """They used the same name for the sessions of all sites, with the session's id as the key."""
+    site = site_with_sessions(store, "of the shop")
+    cookie = login(site)
+    assert {name for name, kind in store.names().items() if kind == "cache"} == {"sessions"}
+    assert store.cache("sessions").get(f"session:{cookie.value}") == {"_permanent": True, "user": "ann"}
+
+
+def test_flask_session_stores_its_sessions(cluster: MemoryCluster[Structures], site: Flask, store: Structures) -> None:
     flask_session = pytest.importorskip("flask_session")
     site.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=GeraftCache("sessions"))
     flask_session.Session(site)
@@ -132,8 +209,8 @@ def test_flask_session_keeps_what_a_visitor_has(
     assert ann.get("/").text == "1"
 
 
-def test_safe_html_stays_that_in_sessions_and_caches(site: Flask, store: Structures) -> None:
-    """A template would escape what came back as plain text."""
+def test_safe_html_stays_safe_in_sessions_and_caches(site: Flask, store: Structures) -> None:
+    """If it came back as plain text, a template would escape it."""
     flask_session = pytest.importorskip("flask_session")
     site.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=GeraftCache("sessions"))
     flask_session.Session(site)
@@ -148,7 +225,112 @@ def test_safe_html_stays_that_in_sessions_and_caches(site: Flask, store: Structu
     assert [type(part) for part in (cache.get("parts")["plain"][0], cache.get("parts")["safe"][0])] == [str, Markup]
 
 
-def test_a_session_that_cannot_be_saved_is_told_as_any_other_error(site: Flask) -> None:
+class Colour(StrEnum):
+    RED = "red"
+
+
+class Size(IntEnum):
+    LARGE = 3
+
+
+class Token(dict[str, Any]):
+    """A dict subclass, like the tokens of OAuth packages."""
+
+
+class Moment(datetime):
+    """A datetime subclass, like those of packages for dates and for tests."""
+
+
+class Translation:
+    def __html__(self) -> str:
+        return "<b>saved</b>"
+
+
+Point = namedtuple("Point", ["x", "y"])
+
+
+@pytest.mark.parametrize(
+    ("value", "found"),
+    [
+        (Token(access="a", scope=["b", Colour.RED]), {"access": "a", "scope": ["b", "red"]}),
+        (defaultdict(list, cart=[1]), {"cart": [1]}),
+        (OrderedDict(b=Size.LARGE, a=1), OrderedDict(b=3, a=1)),
+        ({Colour.RED: (Markup("<i>"),)}, {"red": (Markup("<i>"),)}),
+        ([UserString("later")], ["later"]),
+        ([Translation()], [Markup("<b>saved</b>")]),
+        (deque([Markup("<i>")], 3), deque([Markup("<i>")], 3)),
+        (Moment(2026, 1, 2, 3, 4, 5, 6, UTC), datetime(2026, 1, 2, 3, 4, 5, 6, UTC)),
+        (Colour.RED, "red"),
+        (Size.LARGE, 3),
+    ],
+)
+def test_subclasses_of_plain_types_are_stored_as_plain_types(store: Structures, value: Any, found: Any) -> None:
+    """Flask's own sessions do the same."""
+    cache = GeraftCache("values", store)
+    cache.set("key", value)
+    kept = cache.get("key")
+    assert (kept, type(kept)) == (found, type(found))
+    if isinstance(kept, list):
+        assert [type(part) for part in kept] == [type(part) for part in found]
+
+
+def test_a_named_tuple_keeps_its_names(store: Structures) -> None:
+    cache = GeraftCache("values", store)
+    cache.set("key", {"at": Point(1, Markup("<i>"))})
+    kept = cache.get("key")["at"]
+    assert (kept.x, kept.y, type(kept.y), tuple(kept)) == (1, "<i>", Markup, (1, "<i>"))
+
+
+def test_unchanged_session_is_written_only_to_prolong_it(cluster: MemoryCluster[Structures], store: Structures) -> None:
+    site = site_with_sessions(store, "of the shop")
+    site.add_url_rule("/add", "add", lambda: session.setdefault("cart", []).append(1) or "added")
+    visitor = site.test_client()
+    visitor.get("/login")
+    written = cluster.index
+    assert [visitor.get("/me").text for _ in range(3)] == ["ann"] * 3
+    assert cluster.index == written
+    visitor.get("/add")
+    visitor.get("/add")  # changes the list in the session, which Flask does not notice
+    assert cluster.index == written + 2
+    month_seconds = site.permanent_session_lifetime.total_seconds()
+    for _ in range(5):
+        cluster.pass_time(0.6 * month_seconds)
+        assert visitor.get("/me").text == "ann"
+
+
+def test_unwritten_session_was_compared_with_the_latest_one(
+    cluster: MemoryCluster[Structures], store: Structures, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node that lags may hold the same value from before a later write."""
+    site = site_with_sessions(store.with_options(consistency="stale"), "of the shop")
+    visitor = site.test_client()
+    visitor.get("/login")
+    read, asked, written = cluster.read, [], cluster.index
+
+    def noted(request: bytes, consistency: str = "", timeout_seconds: float = 0.0, **others: Any) -> bytes:
+        asked.append(consistency)
+        return read(request, consistency, timeout_seconds, **others)
+
+    monkeypatch.setattr(cluster, "read", noted)
+    assert visitor.get("/me").text == "ann"
+    assert cluster.index == written
+    assert "linearizable" in asked
+
+
+def test_timeout_of_centuries_is_accepted(cluster: MemoryCluster[Structures], store: Structures) -> None:
+    century = timedelta(days=36525)
+    GeraftCache("pages", store).set("page", 1, century)
+    site = site_with_sessions(store, "of the shop", PERMANENT_SESSION_LIFETIME=century)
+    cookie, written = login(site), cluster.index
+    assert user_of(site, cookie) == "ann" and cluster.index == written
+    limiter, limit = FixedWindowRateLimiter(GeraftStorage(store=store)), parse("1 per 100 years")
+    assert [limiter.hit(limit, "ann") for _ in range(2)] == [True, False]
+    cluster.pass_time(1e9)
+    cluster.pass_time(1e9)
+    assert GeraftCache("pages", store).get("page") == 1 and user_of(site, cookie) == "ann"
+
+
+def test_session_that_cannot_be_saved_gets_an_error_response(site: Flask) -> None:
     flask_session = pytest.importorskip("flask_session")
 
     def nobody_leads() -> Structures:
@@ -159,12 +341,12 @@ def test_a_session_that_cannot_be_saved_is_told_as_any_other_error(site: Flask) 
     flask_session.Session(site)
     answer_errors(site)
     site.add_url_rule("/", view_func=lambda: session.setdefault("name", "ann"))
-    for cookies in ({}, {"Cookie": "session=abc"}):  # the second one can't be read either
+    for cookies in ({}, {"Cookie": "session=abc"}):  # the second session can't be read either
         answer = site.test_client().get("/", headers=cookies)
         assert (answer.status_code, answer.headers["Retry-After"]) == (503, "1")
 
 
-def test_a_fixed_window_counts_for_all(cluster: MemoryCluster[Structures], store: Structures) -> None:
+def test_fixed_window_counts_requests_of_all_processes(cluster: MemoryCluster[Structures], store: Structures) -> None:
     storage = storage_from_string(STORAGE_URI, store=store)  # type: ignore[arg-type]
     limiter, limit = FixedWindowRateLimiter(storage), parse("2/minute")
     assert [limiter.hit(limit, "ann") for _ in range(3)] == [True, True, False]
@@ -184,7 +366,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[float]]:
     yield now
 
 
-def test_a_sliding_window_weighs_the_one_before(store: Structures, clock: list[float]) -> None:
+def test_sliding_window_includes_a_part_of_the_previous_one(store: Structures, clock: list[float]) -> None:
     limiter, limit = SlidingWindowCounterRateLimiter(GeraftStorage(store=store)), parse("4/minute")
     assert [limiter.hit(limit, "ann") for _ in range(5)] == [True] * 4 + [False]
     clock[0] += 60  # to the middle of the next window: half of the old one still counts
@@ -193,8 +375,10 @@ def test_a_sliding_window_weighs_the_one_before(store: Structures, clock: list[f
     assert limiter.test(limit, "ann")
 
 
-def test_flask_limiter_refuses_what_is_too_much(site: Flask) -> None:
+def test_flask_limiter_enforces_its_limit(site: Flask) -> None:
     flask_limiter = pytest.importorskip("flask_limiter")
+    from flask_limiter import commands
+
     limiter = flask_limiter.Limiter(lambda: "ann", app=site, storage_uri=STORAGE_URI)
 
     @site.get("/")
@@ -203,3 +387,5 @@ def test_flask_limiter_refuses_what_is_too_much(site: Flask) -> None:
         return "here"
 
     assert [site.test_client().get("/").status_code for _ in range(3)] == [200, 200, 429]
+    shown = site.test_cli_runner().invoke(commands.cli, ["config"])
+    assert shown.exit_code == 0 and "GeraftStorage" in shown.output, shown.output

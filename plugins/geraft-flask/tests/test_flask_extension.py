@@ -1,4 +1,4 @@
-"""The extension in a site: opened at the first use, errors as answers, pages and commands. One node for all."""
+"""The extension in a site: first use, responses for errors, pages and commands. One node for all tests."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
 
 from flask import Flask, request
 from geraft_flask import Geraft, current_geraft, pages
+from geraft_flask.own_writes import watch_visits
 from geraft_flask.settings import read_settings
 
 import geraft
 from geraft.cli.cluster import free_addresses
 from geraft.errors import ArgumentRefused, ConfigError, NoLeader, OutcomeUnknown, Refused, StorageFailed
 from geraft.structures import Structures
+from geraft.testing.memory import MemoryCluster
 
 
 def new_site(directory: Path, **settings: Any) -> Flask:
@@ -46,12 +48,12 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Flask]:
     extension.stop()
 
 
-def test_a_site_that_serves_nothing_opens_nothing(site: Flask) -> None:
+def test_import_of_a_site_opens_nothing(site: Flask) -> None:
     assert site.test_client().get("/geraft/health").json == {"healthy": True}
     assert not Path(site.config["GERAFT_DIRECTORY"]).exists()
 
 
-def test_a_view_writes_and_the_pages_tell_of_the_node(site: Flask) -> None:
+def test_view_writes_and_pages_show_the_node(site: Flask) -> None:
     visitor = site.test_client()
     assert visitor.post("/visits").text == "1"
     assert visitor.post("/visits").text == "2"
@@ -75,7 +77,7 @@ def test_a_cache_pickles_nothing(site: Flask) -> None:
             cache.set("page", object())
 
 
-def test_the_command_line_asks_the_cluster_of_the_site(site: Flask) -> None:
+def test_command_line_uses_the_cluster_of_the_site(site: Flask) -> None:
     assert site.test_client().post("/visits").status_code == 200
     told = site.test_cli_runner().invoke(args=["geraft", "status", "--json"])
     assert json.loads(told.output)["nodes"][0]["role"] == "leader"
@@ -86,7 +88,7 @@ def test_the_command_line_asks_the_cluster_of_the_site(site: Flask) -> None:
     ("error", "status", "retry"),
     [(NoLeader("n1 at 10.0.0.1"), 503, "1"), (OutcomeUnknown("late"), 504, None), (Refused("too much"), 409, None)],
 )
-def test_errors_become_answers_for_browsers_and_for_programs(
+def test_errors_become_responses_for_browsers_and_programs(
     tmp_path: Path, error: Exception, status: int, retry: str | None
 ) -> None:
     app = new_site(tmp_path)
@@ -103,7 +105,7 @@ def test_errors_become_answers_for_browsers_and_for_programs(
     assert browser.content_type.startswith("text/html") and "<h1>" in browser.text
 
 
-def test_a_site_may_have_pages_of_its_own_for_errors(tmp_path: Path) -> None:
+def test_site_can_have_its_own_error_pages(tmp_path: Path) -> None:
     app = new_site(tmp_path)
     Geraft(app)
     app.add_url_rule("/", view_func=lambda: (_ for _ in ()).throw(NoLeader("nobody")))
@@ -112,16 +114,20 @@ def test_a_site_may_have_pages_of_its_own_for_errors(tmp_path: Path) -> None:
     assert (answer.text, answer.headers["Retry-After"]) == ("we are moving", "1")
 
 
-def test_a_load_balancer_is_told_why_a_node_can_not_be_opened(tmp_path: Path) -> None:
+def test_health_page_names_the_reason_and_only_the_log_the_path(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     (tmp_path / "n1").write_text("no directory")
     app = new_site(tmp_path)
     Geraft(app)
     app.register_blueprint(pages)
     answer = app.test_client().get("/geraft/ready")
-    assert (answer.status_code, answer.json["ready"]) == (503, False) and "n1" in answer.json["explanation"]
+    assert (answer.status_code, answer.json["ready"]) == (503, False)
+    assert "can't open ...: [Errno 20] Not a directory" in answer.json["explanation"]
+    assert str(tmp_path) not in answer.text and str(tmp_path / "n1") in caplog.text
 
 
-def test_what_must_be_mended_is_logged_and_mistakes_go_to_flask(tmp_path: Path, caplog: Any) -> None:
+def test_faults_are_logged_and_program_errors_raised(tmp_path: Path, caplog: Any) -> None:
     app = new_site(tmp_path)
     Geraft(app)
     app.add_url_rule("/full", "full", view_func=lambda: (_ for _ in ()).throw(StorageFailed("disk full")))
@@ -131,7 +137,7 @@ def test_what_must_be_mended_is_logged_and_mistakes_go_to_flask(tmp_path: Path, 
     assert app.test_client().get("/wrong").status_code == 500
 
 
-def test_settings_come_from_the_site_and_else_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_settings_are_read_from_the_site_or_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GERAFT_DIRECTORY", "/data/n2")
     monkeypatch.setenv("GERAFT_MEMBERS", "n1=10.0.0.1:7001, n2=10.0.0.2:7001")
     monkeypatch.setenv("GERAFT_CONFIG", "election_timeout_seconds=2")
@@ -142,9 +148,30 @@ def test_settings_come_from_the_site_and_else_from_the_environment(monkeypatch: 
     assert read_settings({"GERAFT_DIRECTORY": "/data/n1"}).id == "n1"
 
 
+@pytest.mark.parametrize("typed", ['"{}/n1"', "'{}/n1'", "{}/n1\r", " {}/n1 ", "~/n1", "\ufeff{}/n1"])
+def test_directory_may_have_quotes_and_a_tilde(typed: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("GERAFT_DIRECTORY", typed.format(tmp_path))
+    monkeypatch.setenv("GERAFT_EXACTLY_ONCE", "true\r")
+    settings = read_settings({})
+    assert (settings.directory, settings.id, settings.exactly_once) == (f"{tmp_path}/n1", "n1", True)
+
+
+def test_existing_directory_with_the_literal_name_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    Path("~/n1").mkdir(parents=True)
+    assert read_settings({"GERAFT_DIRECTORY": "~/n1"}).directory == "~/n1"
+
+
 @pytest.mark.parametrize(
     ("name", "value", "why"),
     [
+        ("GERAFT_DIRECTORY", "$HOME/n1", "GERAFT_DIRECTORY: '$HOME/n1' has an unexpanded variable"),
+        ("GERAFT_DIRECTORY", '"/srv/n1', "or a quote at one end"),
+        ("GERAFT_MEMBERS", "n1=10.0.0.1:7001,n1=10.0.0.2:7001", "GERAFT_MEMBERS: 'n1' is named twice"),
+        ("GERAFT_CONFIG", "trailing_entries=10.000", "trailing_entries must be a whole number, not '10.000'"),
+        ("GERAFT_TIMEOUT_SECONDS", "5s", "it must be a number of seconds above 0, not '5s'"),
         ("GERAFT_DIRECTROY", "n1", "there is no setting GERAFT_DIRECTROY; there are GERAFT_DIRECTORY"),
         ("GERAFT_MEMBERS", "n1", "GERAFT_MEMBERS: 'n1' is not of the form"),
         ("GERAFT_MEMBERS", ["10.0.0.1:7001"], "GERAFT_MEMBERS: it must be a dict, or text"),
@@ -159,7 +186,7 @@ def test_settings_come_from_the_site_and_else_from_the_environment(monkeypatch: 
         ("GERAFT_EXACTLY_ONCE", "maybe", "GERAFT_EXACTLY_ONCE: it must be true or false"),
     ],
 )
-def test_a_wrong_setting_is_told_when_the_site_is_made(name: str, value: object, why: str) -> None:
+def test_wrong_setting_is_reported_when_the_site_is_created(name: str, value: object, why: str) -> None:
     app = Flask(__name__)
     app.config["GERAFT_DIRECTORY"] = "n1"
     app.config[name] = value
@@ -183,7 +210,7 @@ def test_a_site_is_tested_on_a_cluster_in_memory(tmp_path: Path) -> None:
     assert not Path(app.config["GERAFT_DIRECTORY"]).exists()
 
 
-def test_an_object_of_ones_own_stands_beside_the_structures(tmp_path: Path) -> None:
+def test_site_can_have_an_object_beside_the_structures(tmp_path: Path) -> None:
     class Bank(geraft.ReplicatedObject):
         def __init__(self) -> None:
             self.cents = 0
@@ -206,7 +233,7 @@ def test_an_object_of_ones_own_stands_beside_the_structures(tmp_path: Path) -> N
         data.object.names()
 
 
-def test_a_visitor_brings_back_how_far_his_writes_reach(tmp_path: Path) -> None:
+def test_cookie_has_the_index_of_the_last_write(tmp_path: Path) -> None:
     app = new_site(tmp_path, GERAFT_CONSISTENCY="own_writes")
     with pytest.raises(ConfigError, match="SECRET_KEY"):
         Geraft(app)
@@ -229,6 +256,34 @@ def test_a_visitor_brings_back_how_far_his_writes_reach(tmp_path: Path) -> None:
         assert other.get("/").text == "1"
     finally:
         extension.stop()
+
+
+def test_cookie_has_the_attributes_of_the_session_cookie() -> None:
+    site, cluster = Flask(__name__), MemoryCluster(Structures)
+    site.config.update(
+        SECRET_KEY="old",
+        SESSION_COOKIE_PATH="/shop",
+        SESSION_COOKIE_DOMAIN="example.org",
+        SESSION_COOKIE_SECURE=True,
+        SESSION_COOKIE_SAMESITE="None",
+        SESSION_COOKIE_PARTITIONED=True,
+    )
+    store = Structures.over(watch_visits(site, "geraft").through(cluster))
+    site.add_url_rule("/shop", "shop", lambda: str(store.dict("visits").incr("all")))
+    site.add_url_rule(
+        "/shop/read", "read", lambda: str(store.with_options(consistency="stale").dict("visits").get("all"))
+    )
+    (told,) = site.test_client().get("/shop").headers.getlist("Set-Cookie")
+    cookie, *where = told.split("; ")
+    assert {*where} == {"Path=/shop", "Domain=example.org", "Secure", "HttpOnly", "SameSite=None", "Partitioned"}
+    site.config.update(SECRET_KEY="new", SECRET_KEY_FALLBACKS=["old"])
+    asked = []
+    read = cluster.read
+    cluster.read = lambda *args, min_index=0, **more: (
+        asked.append(min_index) or read(*args, min_index=min_index, **more)
+    )
+    assert site.test_client(use_cookies=False).get("/shop/read", headers={"Cookie": cookie}).text == "1"
+    assert asked == [cluster.index], "the mark that the old key has signed counts"
 
 
 def test_the_examples_of_the_readme_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

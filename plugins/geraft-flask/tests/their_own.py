@@ -1,11 +1,11 @@
-"""Runs the tests that cachelib, Flask-Caching and limits have for their own backends with those of geraft_flask.
+"""Run the backend tests of cachelib, Flask-Caching and limits on the backends of geraft_flask.
 
     pip download --no-deps --no-binary :all: cachelib flask-caching limits          # and unpack them
     python plugins/geraft-flask/tests/their_own.py cachelib-0.17.2 flask_caching-2.5.1 limits-5.8.0
 
-The versions should be the installed ones. It takes about two minutes. Each of the three has a backend for one process,
-in memory; ours takes the place of that one, on a cluster in memory whose time is that of this machine. LEFT_OUT says
-which tests do not count. This module is also the plugin of pytest that puts ours there.
+The versions should be the installed ones. It takes about two minutes. Each package has a backend in memory for one
+process; this replaces it by ours, on a cluster in memory with the clock of this machine. LEFT_OUT lists the tests that
+do not apply. This module is also the pytest plugin that replaces the backends.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ TESTS = {
 }
 LEFT_OUT = {
     "cachelib": ["threshold_zero", "prune_old_entries"],
-    # Other backends, what class a cache is of, and what pickles its items: ours are not pickled.
+    # Tests of other backends, of the class of a cache, and of pickled items: ours are not pickled.
     "flask_caching": ["redis", "memcache", "test_init", "dict_config", "serializer", "purge", "deprecated"],
-    "limits": ["MovingWindow"],  # a strategy that ours does not have
+    "limits": ["MovingWindow"],  # a strategy that our storage does not support
 }
 NOT_NEEDED = {"cachelib": ["xprocess"], "flask_caching": ["xprocess"], "limits": ["redis", "pytest_lazy_fixtures"]}
-"""What their tests import for the sake of other backends."""
+"""Modules that the tests import only for other backends."""
 
 
 def new_store(clock: Callable[[], float] = time.monotonic) -> Structures:
@@ -51,7 +51,7 @@ def stand_in_for_cachelib() -> None:
     import cachelib
 
     class OnCluster(cache.GeraftCache):
-        serializer = None  # which some of the tests wrap; nothing is serialized by it here
+        serializer = None  # some tests wrap it; this cache serializes nothing with it
 
         def __init__(self, threshold: int = 500, **options: Any) -> None:
             super().__init__(store=new_store(), maxsize=threshold, **options)
@@ -64,7 +64,7 @@ def stand_in_for_flask_caching() -> None:
     from flask_caching import backends
 
     def own_store() -> Structures:
-        return new_store(lambda: cachelib.simple.time())  # where the tests put a clock of their own
+        return new_store(lambda: cachelib.simple.time())  # the tests replace this clock
 
     class OnCluster(cache.GeraftCache, backends.BaseCache):
         def __init__(self, threshold: int = 500, **options: Any) -> None:

@@ -27,24 +27,25 @@ from geraft.errors import ConfigError, GeraftError
 from geraft_jobs.stores import Given, store_of
 
 PATIENCE_SECONDS = 30.0
-"""For so long a run waits for a cluster that has no leader."""
+"""How long a run waits for a cluster without a leader."""
 DATES_SECONDS = 3600.0
-"""For so long the cluster remembers that a job with a date of its own has run: no process is so late."""
+"""How long the cluster stores that a job with a single date has run. Schedulers of other processes ask much earlier."""
 DAY_SECONDS = 86400.0
 CLOCK_CHANGE_SECONDS = 2 * 3600.0
-"""By so much a day may be shorter than others."""
+"""By how much a day can be shorter than 24 hours, with a margin."""
 
 
 class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
-    """Runs jobs in threads, each run in the first process of all whose scheduler asks for it.
+    """Runs jobs in threads. Of all processes that schedule a run, the first one executes it.
 
-    Every process has its scheduler and adds the same jobs, as if it were alone. store: what geraft.open gives for
-    Structures, a function that gives it, or "package.module:name" for either. name: begins the names of what the
-    cluster holds of these jobs; two applications need two. max_workers, pool_kwargs: as for ThreadPoolExecutor.
+    Every process has a scheduler of its own, to which it adds the same jobs. store: the Structures that geraft.open
+    returned, a function that returns them, or "package.module:name" of either. name: prefix of the names of the
+    structures that this executor uses; each application of a cluster needs its own. max_workers, pool_kwargs: as for
+    ThreadPoolExecutor.
 
-    A job is known by its id. One without an id is known by its function, trigger and arguments; with a date for a
-    trigger it belongs to the process that added it. max_instances holds for all processes together. While the cluster
-    has no leader a run waits, for PATIENCE_SECONDS, and is missed then.
+    Processes identify a job by its id; without one, by its function, trigger and arguments. A job without an id whose
+    trigger is a date belongs to the process that added it. max_instances counts the runs of all processes together.
+    While the cluster has no leader, a run waits up to PATIENCE_SECONDS, and then counts as missed.
     """
 
     def __init__(
@@ -66,18 +67,18 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
         def check(event: Any) -> None:
             job = scheduler.get_job(event.job_id, event.jobstore)
             if job is not None and job.executor == alias:
-                name_of(job)  # the scheduler logs what this raises, and not only when the job is due
+                name_of(job)  # raises for a job without a common name, which the scheduler logs at once
 
         scheduler.add_listener(check, EVENT_JOB_ADDED)
 
     def shutdown(self, wait: bool = True) -> None:
         for one in [*self._coroutines]:
             one.cancel()
-        super().shutdown(wait and self._event_loop is None)  # or the loop would wait for threads that wait for it
+        super().shutdown(wait and self._event_loop is None)  # else the loop waits for threads that wait for it
 
     @property
     def _event_loop(self) -> asyncio.AbstractEventLoop | None:
-        """That of an AsyncIOScheduler, in which coroutines run."""
+        """Event loop of an AsyncIOScheduler, which runs coroutines; None for other schedulers."""
         return getattr(self._scheduler, "_eventloop", None)
 
     def _do_submit_job(self, job: Any, run_times: Sequence[datetime]) -> None:
@@ -92,11 +93,11 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
             self._run_job_success(job.id, events)
 
     def _run(self, job: Any, name: str, run_time: datetime) -> Any:
-        """Run the job if its turn is here, and give the events that tell of it."""
+        """Run the job unless another process does; return the events of the run."""
         about = job._jobstore_alias, [run_time], self._logger.name
         late_seconds = (datetime.now(UTC) - run_time).total_seconds()
         if job.misfire_grace_time is not None and late_seconds > job.misfire_grace_time:
-            return run_job(job, *about)  # which runs nothing, and tells that
+            return run_job(job, *about)  # only returns the event of a missed run
         try:
             with self._turn(job, name, run_time) as is_here:
                 if not is_here:
@@ -110,13 +111,13 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
 
     @contextmanager
     def _turn(self, job: Any, name: str, run_time: datetime) -> Iterator[bool]:
-        """Whether this run is ours; for as long as the block takes the cluster knows that the job runs."""
+        """Yield whether this process executes the run. The run counts towards max_instances until the block ends."""
         if is_of_one_process(job):
             yield True
             return
         store = self._store.get()
         if isinstance(job.trigger, DateTrigger):
-            # Sites add any number of these, so nothing may stay of them.
+            # A site may add any number of these jobs, so their records must expire.
             dates = store.with_options(timeout_seconds=PATIENCE_SECONDS).cache(f"{self._name} dates")
             yield dates.add(f"{name} {run_time.timestamp()}", True, ttl_seconds=DATES_SECONDS)
             return
@@ -140,7 +141,7 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
 
 
 class InTime:
-    """A job that was in time, and is not given up if the cluster took long to say whose it is."""
+    """A job that was started in time. APScheduler does not skip it if the cluster took long to assign the run."""
 
     misfire_grace_time = None
 
@@ -155,17 +156,17 @@ class InTime:
 
 
 def has_an_id(job: Any) -> bool:
-    """Whether its user has given it one. Otherwise APScheduler made one up, another one in each process."""
+    """Whether the user chose the id. Otherwise it is a random one of APScheduler, different in each process."""
     return re.fullmatch("[0-9a-f]{32}", job.id) is None
 
 
 def is_of_one_process(job: Any) -> bool:
-    """Whether no other process has it: a view that wants something done later says so."""
+    """Whether only this process has the job, as when a view schedules a single run."""
     return isinstance(job.trigger, DateTrigger) and not has_an_id(job)
 
 
 def name_of(job: Any) -> str:
-    """What the job is called in every process that has it. Raises ConfigError if it has no such name."""
+    """Return the name of the job that is equal in all processes. Raises ConfigError if there is none."""
     if has_an_id(job) or is_of_one_process(job):
         return str(job.id)
     try:
@@ -178,9 +179,10 @@ def name_of(job: Any) -> str:
 
 
 def apart_seconds(trigger: Any) -> float:
-    """By how much a run must follow the last one, not to be the same one as another process has it.
+    """Return the shortest time between two runs. A scheduled time closer to the last run is the same run in another
+    process.
 
-    Intervals begin when a process starts, so each has times of its own. Jitter is another one in each.
+    The run times of processes differ: intervals begin at the start of each process, and jitter is random.
     """
     if isinstance(trigger, IntervalTrigger):
         return max(float(trigger.interval_length) - 0.001, 0.0)

@@ -1,4 +1,4 @@
-"""GeraftScheduler: beats of Celery of which one is active at a time, and another one goes on when it dies.
+"""GeraftScheduler: runs several beats of Celery, of which one is active. If it dies, another one takes over.
 
 app.conf.geraft_store = "mysite.cluster:store"
 
@@ -13,6 +13,7 @@ from typing import Any
 
 from celery.beat import ScheduleEntry, Scheduler
 from celery.utils.log import get_logger
+from kombu.transport import TRANSPORT_ALIASES
 
 from geraft.errors import ConfigError, Conflict, NothingHappened, OutcomeUnknown
 from geraft.structures import Dict, Election
@@ -20,29 +21,31 @@ from geraft_jobs.stores import store_of
 
 log = get_logger(__name__)
 
+TRANSPORT_ALIASES["geraft"] = "geraft_jobs.transport:Transport"
+
 NAME = "celery beat"
 LEASE_SECONDS = 1.0
-"""How long a beat that died stays the active one."""
+"""Time after the death of the active beat until another one can take over."""
 LOOK_SECONDS = 0.1
-"""How often the others look whether there is one."""
+"""Interval at which the other beats check whether there is an active one."""
 PAUSE_SECONDS = 1.0
-"""For so long a beat waits after something has failed."""
+"""Pause after an error."""
 RESIGN_SECONDS = 2.0
-"""For so long a beat that ends tries to tell the others."""
+"""Time limit for handing over at the end of a beat."""
 
 Runs = list[float]
-"""When a task was sent last, in Unix time, and how often in all."""
+"""When a task was sent last, in Unix time, and how often it was sent."""
 
 
 class GeraftScheduler(Scheduler):  # type: ignore[misc]
-    """Sends the tasks of beat_schedule, if no other beat of the cluster does. Run one on each machine.
+    """Sends the tasks of beat_schedule while this beat is the active one of the cluster. Run one on each machine.
 
-    When each task was sent last, and how often, is in the cluster, so whoever goes on knows what is due. A run is
-    written there before it is sent, and no two beats can write the same one: it is sent once, or not at all if the beat
-    dies between the two.
+    The cluster stores when each task was sent last, so the next active beat continues there. A run is stored before it
+    is sent, and only one beat can store it: each run is sent once, or not at all if the beat dies between the two
+    steps.
 
-    Settings of the Celery app: geraft_store, what geraft.open gave for Structures, a function that gives it, or
-    "package.module:name" for either; geraft_name, for more than one app in a cluster; geraft_lease_seconds.
+    Settings of the Celery app: geraft_store, the Structures that geraft.open returned, a function that returns them, or
+    "package.module:name" of either; geraft_name, different for each app of a cluster; geraft_lease_seconds.
     """
 
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
@@ -53,9 +56,9 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
         self._name = app.conf.get("geraft_name") or NAME
         self._lease_seconds = float(app.conf.get("geraft_lease_seconds") or LEASE_SECONDS)
         self._held: Election | None = None
-        """Won by this beat, and not given back."""
+        """The election that this beat has won; None while another beat may be active."""
         self._known: dict[str, Runs] | None = None
-        """What the cluster has of each task. None: to be read before anything is sent."""
+        """Stored runs of each task; None if they must be read before the next task is sent."""
         super().__init__(app, *args, **kwargs)
 
     @property
@@ -63,7 +66,7 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
         return f"    . cluster -> {self._given}"
 
     def tick(self, *args: Any, **kwargs: Any) -> float:
-        """Send one task that is due, if this beat is the active one. Gives the seconds until it wants to be called."""
+        """Send a due task if this beat is the active one. Returns the seconds until the next call."""
         try:
             if self._is_active() or self._take_over():
                 if self._known is None:
@@ -80,7 +83,7 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
         return PAUSE_SECONDS
 
     def reserve(self, entry: ScheduleEntry) -> ScheduleEntry:
-        """Write that the task runs now. Raises Conflict if another beat has."""
+        """Store that the task runs now. Raises Conflict if another beat has stored this run."""
         assert self._known is not None
         following = next(entry)
         runs = runs_of(following)
@@ -91,10 +94,10 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
         return following
 
     def close(self) -> None:
-        """Let another beat go on at once."""
+        """End the beat and let another one take over at once."""
         super().close()
         if self._held is not None:
-            # The signal that ends a beat may have come in the midst of a call, so this one must not wait for that.
+            # A signal handler may have interrupted a call of this thread, so another thread hands over.
             resigning = Thread(target=self._stand_down, daemon=True)
             resigning.start()
             resigning.join(RESIGN_SECONDS)
@@ -125,16 +128,17 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
             try:
                 held.resign()
             except RuntimeError:
-                pass  # it is lost already
+                pass  # the election was lost already
 
-    # What has been sent
+    # Stored runs
 
     @property
     def _runs(self) -> Dict[str, Runs]:
         return self._store.get().dict(f"{self._name} runs")
 
     def _read_runs(self) -> dict[str, Runs]:
-        """Go on where the last beat stopped. A task that is new begins now, and one that is gone is forgotten."""
+        """Return the runs stored by the last active beat. Adds tasks that are new in the schedule, and deletes removed
+        ones."""
         held = self._runs
         known = held.copy()
         for name in known.keys() - self.schedule.keys():
@@ -146,7 +150,7 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
         for name, (sent_at, count) in known.items():
             self.schedule[name].last_run_at = datetime.fromtimestamp(sent_at, self.app.timezone)
             self.schedule[name].total_run_count = int(count)
-        self._heap = None  # made anew of these
+        self._heap = None  # Celery builds it again from the schedule
         return known | new
 
 

@@ -1,4 +1,4 @@
-"""Where a scheduler finds the cluster: a store, what makes one, or the name under which either stands."""
+"""Finds the store that the settings of a scheduler name."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ Given = Structures | Callable[[], Structures] | str
 
 
 def store_of(given: Given) -> PerProcess[Structures]:
-    """The store, looked up or made at its first use in each process.
+    """Return the store, which is looked up or created at its first use in each process.
 
-    given: what geraft.open gave for Structures, a function that gives it, or "package.module:name" for one of these.
-    What a scheduler writes is written once, though its outcome had been unknown. So a Client must be one with
-    exactly_once=True; ConfigError says so.
+    given: the Structures that geraft.open returned, a function that returns them, or "package.module:name" of either.
+    Writes are repeated until their outcome is known, so a Client must have exactly_once=True; otherwise ConfigError is
+    raised.
     """
     if isinstance(given, Structures):
         given = for_schedulers(given)
@@ -39,5 +39,5 @@ def store_of(given: Given) -> PerProcess[Structures]:
 
 
 def for_schedulers(store: Structures) -> Structures:
-    """The store, whatever its site is content with: stale reads would tell a scheduler of runs that are over."""
+    """Return the store with the options that schedulers need: stale reads would return runs that have ended."""
     return store.with_options(exactly_once=True, consistency="linearizable")

@@ -15,7 +15,7 @@ import pytest
 pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
 pytest.importorskip("apscheduler")
 
-from apscheduler.events import EVENT_JOB_EXECUTED, EVENT_JOB_MISSED
+from apscheduler.events import EVENT_JOB_ERROR, EVENT_JOB_EXECUTED, EVENT_JOB_MISSED
 from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
 from geraft_jobs import apscheduler as jobs
@@ -28,7 +28,7 @@ from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
 
 ran: list[Any] = []
-"""Whatever the jobs below were called with."""
+"""Arguments of all calls of the jobs below."""
 
 
 def note(*given: Any, **_: Any) -> None:
@@ -53,7 +53,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryCluster[Structure
 
 @pytest.fixture
 def schedulers(cluster: MemoryCluster[Structures]) -> Iterator[list[Any]]:
-    """Four, as four workers of a site have them."""
+    """Four schedulers, as on a site with four workers."""
     made = [BackgroundScheduler(executors={"default": GeraftExecutor(cluster.object())}) for _ in range(4)]
     yield made
     for one in made:
@@ -127,7 +127,7 @@ def test_a_run_waits_for_a_cluster_without_a_leader_and_is_missed_at_last(
     cluster.unreachable = NoLeader("nobody leads")
     scheduler.start()
     scheduler.add_job(note, "interval", hours=1, id="waits", next_run_time=datetime.now(UTC), misfire_grace_time=1)
-    time.sleep(1.2)  # longer than it may be late
+    time.sleep(1.2)  # longer than misfire_grace_time
     assert ran == [] and events == []
     cluster.unreachable = None
     wait_until("it ran", lambda: [one.code for one in events] == [EVENT_JOB_EXECUTED])
@@ -137,6 +137,33 @@ def test_a_run_waits_for_a_cluster_without_a_leader_and_is_missed_at_last(
     scheduler.add_job(note, "interval", hours=1, id="in vain", next_run_time=datetime.now(UTC), misfire_grace_time=60)
     wait_until("it is missed", lambda: [one.code for one in events[1:]] == [EVENT_JOB_MISSED])
     assert ran == [()]
+
+
+def test_a_job_that_exits_ends_neither_its_scheduler_nor_its_schedule(
+    cluster: MemoryCluster[Structures], schedulers: list[Any]
+) -> None:
+    def leave() -> None:
+        ran.append("left")
+        raise SystemExit if len(ran) % 2 else KeyboardInterrupt
+
+    async def leave_the_loop() -> None:
+        ran.append("left")
+        raise SystemExit
+
+    events: list[Any] = []
+    scheduler = schedulers[0]
+    scheduler.add_listener(events.append, EVENT_JOB_ERROR)
+    for job in (leave, leave_the_loop):
+        ran.clear()
+        events.clear()
+        scheduler.add_job(job, "interval", seconds=0.05, id=job.__name__, misfire_grace_time=60)
+        if not scheduler.running:
+            scheduler.start()
+        wait_until("it runs again and again", lambda: len(ran) >= 3 and len(events) >= 3)
+        scheduler.remove_job(job.__name__)
+        once = cluster.object().once(f"apscheduler {job.__name__}")
+        wait_until("no run is left", lambda once=once: not once.slots().running)
+        assert once.slots().unfinished == []
 
 
 def test_coroutines_run_in_the_loop_of_their_scheduler(cluster: MemoryCluster[Structures]) -> None:
@@ -153,7 +180,7 @@ def test_coroutines_run_in_the_loop_of_their_scheduler(cluster: MemoryCluster[St
             await asyncio.sleep(0.01)
         await asyncio.sleep(0.2)
         for one in schedulers:
-            one.shutdown()  # though a job still runs
+            one.shutdown()  # while a job still runs
 
     asyncio.run(asyncio.wait_for(site(), 60))
     assert ran == [("a", True)]
@@ -180,7 +207,7 @@ def test_a_job_is_known_by_what_all_processes_know_of_it(
     scheduler.add_job(lambda: None, "cron", hour=3)
     scheduler.start()
     scheduler.shutdown()
-    assert "an id" in caplog.text  # at once, and not at three in the night
+    assert "an id" in caplog.text  # reported when the job is added, not when it is due
 
 
 def test_the_example_of_the_readme_works(

@@ -61,7 +61,7 @@ def test_another_beat_goes_on_when_the_active_one_is_killed(tmp_path: Path) -> N
             (other,) = [one for one in beats if one.pid != killed]
             other.terminate()
             assert other.wait(60) == 0
-            # Each run was sent once; the one that was killed may have written one that it did not send.
+            # Each run was sent once. The killed beat may have stored one run that it did not send.
             assert runs["clean up"][1] - sent() in (0, 1)
     finally:
         for one in beats:

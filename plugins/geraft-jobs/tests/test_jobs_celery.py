@@ -91,14 +91,14 @@ def test_one_beat_is_active_and_the_next_one_goes_on_where_it_stopped(
         assert second.tick() > 0
     assert sent == ["site.often"] * 3
 
-    ways[0].is_cut = True  # as if it had died
+    ways[0].is_cut = True  # as if the process had died
     cluster.pass_time(61)
     wait_until_it_sends(second, sent)
     assert second.schedule["often"].total_run_count == 4
     assert second.schedule["daily"].last_run_at == first.schedule["daily"].last_run_at
     assert first.tick() > 0 and sent == ["site.often"] * 4
 
-    second.close()  # who ends in order hands over at once
+    second.close()  # a beat that is closed hands over at once
     ways[0].is_cut = False
     wait_until_it_sends(first, sent)
     first.close()

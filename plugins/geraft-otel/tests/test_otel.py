@@ -1,4 +1,4 @@
-"""A call is one trace, whoever takes part in it, and nothing is left of it afterwards."""
+"""A call makes one trace over all nodes, and leaves no state behind."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from geraft.kv import KeyValueApp, get, put  # noqa: E402
 from geraft.simple import MemoryRepository, to_raft_app  # noqa: E402
 from geraft.testing.cluster import free_addresses, wait_until  # noqa: E402
 
-PATIENT = Config(acceptable_pause_seconds=3.0)  # nobody is to campaign because a busy machine has let a thread stall
+PATIENT = Config(acceptable_pause_seconds=3.0)  # no elections because a busy machine delays a thread
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +42,7 @@ def three() -> Iterator[dict[str, RaftNode]]:
 
 @pytest.fixture
 def spans(request: pytest.FixtureRequest) -> Iterator[InMemorySpanExporter]:
-    """What is recorded while the plugin is connected. The parameter is its sampler."""
+    """Spans recorded while the plugin is connected. The parameter is its sampler."""
     provider, exporter = TracerProvider(sampler=getattr(request, "param", ALWAYS_ON)), InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     tracer = geraft_otel.OtelTracer(provider)
@@ -52,7 +52,7 @@ def spans(request: pytest.FixtureRequest) -> Iterator[InMemorySpanExporter]:
 
 
 def steps_of(spans: InMemorySpanExporter) -> dict[str, set[Any]]:
-    """By name of the step: the nodes that told of it."""
+    """Return the nodes that recorded each step."""
     found: dict[str, set[Any]] = {}
     for span in spans.get_finished_spans():
         if span.attributes:
@@ -95,25 +95,25 @@ def test_a_read_and_an_error_are_spans_of_the_caller(three: dict[str, RaftNode],
 
 
 @pytest.mark.parametrize("spans", [ALWAYS_OFF], indirect=True)
-def test_what_is_not_sampled_does_not_travel(three: dict[str, RaftNode], spans: InMemorySpanExporter) -> None:
+def test_unsampled_calls_carry_no_context(three: dict[str, RaftNode], spans: InMemorySpanExporter) -> None:
     leader = three[three["n1"].wait_for_leader(30)]
     index = leader.commit(put("a", b"2"), 30.0)
-    # Others may have had it on disk before the leader itself.
+    # Followers may have stored it before the leader.
     (batch,) = wait_until("it is stored", lambda: leader._runtime.parts.storage.read(index, index, 1))
     assert batch.trace == b"" and spans.get_finished_spans() == ()
 
 
-def test_without_a_tracer_nothing_is_followed(three: dict[str, RaftNode]) -> None:
+def test_without_a_tracer_nothing_is_traced(three: dict[str, RaftNode]) -> None:
     leader = three[three["n1"].wait_for_leader(30)]
     index = leader.commit(put("a", b"3"), 30.0)
-    # Others may have had it on disk before the leader itself.
+    # Followers may have stored it before the leader.
     (batch,) = wait_until("it is stored", lambda: leader._runtime.parts.storage.read(index, index, 1))
     assert batch.trace == b"" and tracing.tracer is None
 
 
 def test_a_program_without_a_provider_has_no_spans(three: dict[str, RaftNode], monkeypatch: pytest.MonkeyPatch) -> None:
     tracer = geraft_otel.OtelTracer()
-    monkeypatch.setattr(tracer, "follow", None)  # which nobody may call
+    monkeypatch.setattr(tracer, "follow", None)  # a call of it would raise
     tracer.connect()
     try:
         three["n1"].apply(put("a", b"4"), 30.0)
@@ -121,5 +121,5 @@ def test_a_program_without_a_provider_has_no_spans(three: dict[str, RaftNode], m
         tracer.disconnect()
 
 
-def test_a_context_of_another_tracer_is_left_alone() -> None:
+def test_context_of_another_tracer_is_ignored() -> None:
     assert geraft_otel.unpacked(b"something else") is None

@@ -31,13 +31,13 @@ PLUGIN = Path(__file__).resolve().parent.parent
 PATIENT = Config(
     heartbeat_interval_seconds=0.05,
     election_timeout_seconds=0.5,
-    acceptable_pause_seconds=2.0,  # nobody is to campaign because a busy machine has let a thread stall
+    acceptable_pause_seconds=2.0,  # no elections because a busy machine delays a thread
     apply_retry_seconds=0.02,
 )
 
 
 class Refusing(KeyValueApp):
-    """Raises as long as `broken` is set."""
+    """An app that raises while `broken` is set."""
 
     broken = False
 
@@ -73,7 +73,7 @@ def three(registry: CollectorRegistry) -> Iterator[dict[str, RaftNode]]:
 
 def scraper(registry: CollectorRegistry) -> Callable[..., float | None]:
     def value(name: str, **labels: str) -> float | None:
-        """Of the one sample with that name and these labels, out of the text that a scrape gets; None for none."""
+        """Return the value of the only sample with that name and these labels in a scrape; None if there is none."""
         for family in text_string_to_metric_families(generate_latest(registry).decode()):
             for sample in family.samples:
                 if sample.name == name and labels.items() <= sample.labels.items():
@@ -84,7 +84,7 @@ def scraper(registry: CollectorRegistry) -> Callable[..., float | None]:
 
 
 @pytest.mark.slow
-def test_the_figures_are_those_of_the_nodes(registry: CollectorRegistry, three: dict[str, RaftNode]) -> None:
+def test_metrics_equal_the_status_of_the_nodes(registry: CollectorRegistry, three: dict[str, RaftNode]) -> None:
     leader = three[three["n1"].wait_for_leader(20)]
     for number in range(20):
         leader.apply(put(f"k{number}", b"v"), timeout_seconds=20)
@@ -101,10 +101,13 @@ def test_the_figures_are_those_of_the_nodes(registry: CollectorRegistry, three: 
     wait_until("no lag", lambda: value("geraft_peer_lag_entries", node=leader.id, peer=other) == 0)
     assert value("geraft_peer_connected", node=leader.id, peer=other) == 1
     assert value("geraft_peer_lag_entries", node=other, peer=leader.id) is None, "a follower does not know"
+    for name in ("geraft_role", "geraft_committed_entries_total", "geraft_commit_seconds_count"):
+        chosen = generate_latest(registry.restricted_registry([name])).decode()  # as /metrics?name[]=... does
+        assert set(re.findall(r"^(\w+)\{", chosen, re.MULTILINE)) == {name}
 
 
 def shows_status(value: Callable[..., float | None], node: RaftNode) -> bool:
-    """Asked again if it is not so: an entry may have been committed in between."""
+    """Whether the value becomes equal to the status. Retried, because an entry may be committed in between."""
     status = node.status()
     return (
         value("geraft_commit_index", node=node.id, cluster=status.cluster_id) == status.commit_index >= 21
@@ -113,12 +116,11 @@ def shows_status(value: Callable[..., float | None], node: RaftNode) -> bool:
     )
 
 
-def test_an_app_that_fails_and_a_peer_that_lags_are_seen(
-    registry: CollectorRegistry, three: dict[str, RaftNode]
-) -> None:
+def test_failing_app_and_lagging_peer_are_visible(registry: CollectorRegistry, three: dict[str, RaftNode]) -> None:
     leader = three[three["n1"].wait_for_leader(20)]
     value = scraper(registry)
     gone, stays = (id for id in three if id != leader.id)
+    wait_until("it has told what it holds", lambda: value("geraft_peer_lag_entries", node=leader.id, peer=gone) == 0)
     three[gone].stop(5.0)
     assert value("geraft_term", node=gone) is None, "a node that stopped has no figures"
     assert leader.status().role == "leader"
@@ -126,7 +128,7 @@ def test_an_app_that_fails_and_a_peer_that_lags_are_seen(
     app.broken = True
     leader.apply(put("a", b"v"), timeout_seconds=20)
     wait_until("the failure is seen", lambda: value("geraft_app_failing", node=stays) == 1)
-    wait_until("and counted", lambda: value("geraft_apply_failures_total", node=stays) >= 2)
+    wait_until("and counted", lambda: (value("geraft_apply_failures_total", node=stays) or 0) >= 2)
     wait_until("the lag is seen", lambda: value("geraft_peer_lag_entries", node=leader.id, peer=gone) >= 1)
     app.broken = False
     wait_until("it recovers", lambda: value("geraft_app_failing", node=stays) == 0)
@@ -150,7 +152,7 @@ def test_latencies_are_histograms(registry: CollectorRegistry, three: dict[str, 
 
 
 def names_that_exist(registry: CollectorRegistry) -> set[str]:
-    """Of all samples that a scrape may have."""
+    """Return the names of all samples that a scrape can have."""
     names = {*geraft_prometheus.GAUGES, f"{geraft_prometheus.FAILED_CALLS}_total"}
     names |= {f"{name}_total" for name in geraft_prometheus.COUNTERS}
     names |= {f"{name}_{part}" for name in geraft_prometheus.HISTOGRAMS for part in ("bucket", "count", "sum")}
@@ -164,9 +166,7 @@ def names_that_exist(registry: CollectorRegistry) -> set[str]:
     return names
 
 
-def test_what_the_dashboard_the_alerts_and_the_readme_ask_for_exists(
-    registry: CollectorRegistry, three: dict[str, RaftNode]
-) -> None:
+def test_metrics_in_dashboard_alerts_and_readme_exist(registry: CollectorRegistry, three: dict[str, RaftNode]) -> None:
     three["n1"].wait_for_leader(20)
     wait_until("all count", lambda: scraper(registry)("geraft_snapshots_total", node="n3") is not None)
     wait_until("the peers are known", lambda: scraper(registry)("geraft_peer_silent_seconds") is not None)
@@ -198,8 +198,8 @@ def test_what_the_dashboard_the_alerts_and_the_readme_ask_for_exists(
 
 
 @pytest.mark.slow
-def test_the_port_is_served_where_the_node_runs_as_soon_as_it_is_free(caplog: pytest.LogCaptureFixture) -> None:
-    """As the next worker of a site that runs the node finds it, while the last one ends."""
+def test_next_owner_of_the_node_takes_the_port_over(caplog: pytest.LogCaptureFixture) -> None:
+    """A worker that takes the node over finds the port still held by its predecessor."""
     listen, metrics = free_addresses(2)
     host, number = metrics.split(":")
     port = geraft_prometheus.Port(int(number), host)
@@ -225,7 +225,7 @@ def answers(address: str) -> bool:
 
 
 @pytest.mark.slow
-def test_geraft_serve_has_a_port_for_them(tmp_path: Path) -> None:
+def test_geraft_serve_serves_the_metrics(tmp_path: Path) -> None:
     listen, metrics = free_addresses(2)
     environment = {**os.environ, "GERAFT_PLUGINS_OFF": "", "GERAFT_PROMETHEUS_PORT": metrics.rpartition(":")[2]}
     arguments = ["--id", "n1", "--data-dir", str(tmp_path), "--bootstrap", f"n1={listen}", "--until-stdin-closes"]
@@ -247,7 +247,7 @@ def test_geraft_serve_has_a_port_for_them(tmp_path: Path) -> None:
 
 
 def fetch_soon(address: str) -> str:
-    """What is there, or "" as long as the port is not."""
+    """Return the response, or "" while the port is closed."""
     try:
         return fetch(address)
     except OSError:
@@ -257,3 +257,20 @@ def fetch_soon(address: str) -> str:
 def fetch(address: str) -> str:
     with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as answer:
         return str(answer.read().decode())
+
+
+def test_a_registry_with_several_exporters_has_each_metric_once(registry: CollectorRegistry) -> None:
+    def names() -> list[str]:
+        return [family.name for family in registry.collect()]
+
+    first, second = geraft_prometheus.Exporter(registry), geraft_prometheus.Exporter(registry)
+    first.connect()
+    once = names()
+    assert once
+    second.connect()
+    first.connect()
+    assert names() == once
+    first.disconnect()
+    assert names() == once
+    second.disconnect()
+    assert names() == []

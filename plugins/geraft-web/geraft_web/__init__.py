@@ -1,16 +1,16 @@
-"""The operators' page of a cluster, and its JSON API.
+"""The web page of a cluster for operators, and its JSON API.
 
-On the port of every node it is there by itself, once this package is installed. Elsewhere `site` gives a WSGI
-application to mount, and `geraft web` serves it on the operator's own machine.
+Every node serves them on its port once this package is installed. `site` returns a WSGI application to mount elsewhere,
+and `geraft web` serves it on the operator's own machine.
 
-site        Site: the WSGI application, which finds the route and tells errors
-routes      ROUTES: what can be asked, and by whom
-openapi     the same for programs, as a document
-guard       which requests come from a browser that somebody else has sent
-data        the key-value store, structures, and the log
-changes     members, leaders, settings, snapshots and backups
-command     geraft web
-page/       what the browser gets: plain HTML, CSS and one ES module
+site       Site: the WSGI application, which finds the route and turns exceptions into responses
+routes     ROUTES: the requests of the API, with the role that each needs
+openapi    the description of the API for programs
+guard      rejects requests that another site makes a browser send
+data       the key-value store, structures, and the log
+changes    members, leaders, settings, snapshots and backups
+command    geraft web
+page/      files for the browser: plain HTML, CSS and one ES module
 """
 
 from geraft_web.site import Site, page, site

@@ -1,11 +1,15 @@
-"""What an operator may change: members, the leader, settings; and what he may have made: snapshots and backups."""
+"""Changes of members, leader and settings, and requests for snapshots and backups."""
 
 from __future__ import annotations
 
+import ast
 import time
+from functools import cache
+from inspect import getsource
+from itertools import pairwise
 from typing import Any
 
-from geraft import Client
+from geraft import Client, Config
 from geraft.cli.monitoring.picture import Figures
 from geraft.errors import ConfigError, GeraftError, TransferFailed
 from geraft_web.data import Missing
@@ -13,7 +17,7 @@ from geraft_web.data import Missing
 CHANGE_SECONDS = 30.0
 SNAPSHOT_SECONDS = 60.0
 KNOWN_SECONDS = 5.0
-"""For so long at most a new leader is waited for."""
+"""How long a transfer waits until all members know the new leader."""
 
 
 def members_of(client: Client) -> Figures:
@@ -31,7 +35,7 @@ def members_of(client: Client) -> Figures:
 
 
 def address_of(client: Client, id: str) -> str:
-    """Where a member is reached. Raises Missing for who is none."""
+    """Return the address of a member. Raises Missing for an unknown id."""
     addresses = {member.id: member.address for member in client.cluster_info().members}
     if id not in addresses:
         raise Missing(f"{id} is no member: the members are {', '.join(sorted(addresses))}")
@@ -39,7 +43,8 @@ def address_of(client: Client, id: str) -> str:
 
 
 def transfer(client: Client, target: str) -> Figures:
-    """target: "" for the best one. Raises ConfigError for who is no voter, as there is no use in trying again."""
+    """Transfer leadership. target: "" for the best voter. Raises ConfigError if the target is no voter, as a retry
+    would not help."""
     try:
         client.transfer_leadership(target, timeout_seconds=CHANGE_SECONDS)
     except TransferFailed as error:
@@ -49,17 +54,37 @@ def transfer(client: Client, target: str) -> Figures:
         raise
     deadline = time.monotonic() + KNOWN_SECONDS
     while not (members := members_of(client))["leader_id"] and time.monotonic() < deadline:
-        time.sleep(0.05)  # another term has begun, and not everybody knows yet who leads it
+        time.sleep(0.05)  # the new term has begun, but not all members know its leader
     return members
 
 
 def snapshot(client: Client, id: str) -> Figures:
-    """Have a member make one. Raises Missing for who is none."""
+    """Let a member make a snapshot. Raises Missing for an unknown id."""
     return {"id": id, "snapshot_index": client.take_snapshot(address_of(client, id), SNAPSHOT_SECONDS)}
 
 
+@cache
+def meanings() -> dict[str, str]:
+    """Return the description of each setting from the source of Config; an empty dict if there is no source."""
+    try:
+        (config,) = ast.parse(getsource(Config)).body
+    except (OSError, SyntaxError):
+        return {}
+    assert isinstance(config, ast.ClassDef)
+    found = {}
+    for setting, said in pairwise(config.body):
+        if isinstance(setting, ast.AnnAssign) and isinstance(said, ast.Expr) and isinstance(said.value, ast.Constant):
+            found[ast.unparse(setting.target)] = " ".join(str(said.value.value).split())
+    return found
+
+
+def unit_of(setting: str) -> str:
+    """Return the unit in the name of a setting; "" for a plain number."""
+    return next((unit for unit in ("seconds", "bytes", "entries") if unit in setting.split("_")), "")
+
+
 def settings_of(client: Client, addresses: dict[str, str]) -> Figures:
-    """What is in force on each member that answers. addresses: by id."""
+    """Return the current settings of each member that responds. addresses: by id."""
     values: dict[str, dict[str, float]] = {}
     known: dict[str, Any] = {}
     for id, address in addresses.items():
@@ -76,6 +101,8 @@ def settings_of(client: Client, addresses: dict[str, str]) -> Figures:
                 "values": {id: each.get(setting.name) for id, each in values.items()},
                 "tunable": setting.tunable,
                 "equal_on_all": setting.cluster,
+                "unit": unit_of(setting.name),
+                "means": meanings().get(setting.name, ""),
             }
             for setting in known.values()
         ],

@@ -1,12 +1,14 @@
-"""geraft web: the page of a cluster, served to the browser of this machine."""
+"""geraft web: serves the page of a cluster to the browser of this machine."""
 
 from __future__ import annotations
 
 import secrets
 import signal
 import webbrowser
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from hmac import compare_digest
+from html import escape
 from pathlib import Path
 from socketserver import ThreadingMixIn
 from tempfile import TemporaryDirectory
@@ -20,20 +22,30 @@ from geraft.cli.cluster import LocalCluster, directory_on_disk
 from geraft.cli.command import Failed, client_of, cluster_options
 
 ASKED_SECONDS = 5.0
-"""What an answer of the cluster may take."""
+"""Time limit of a request to the cluster."""
 
 
 class Server(ThreadingMixIn, WSGIServer):
-    """A thread for each request, as some of them last."""
+    """Serves each request in its own thread, as some requests last."""
 
     daemon_threads = True
 
 
 class Quiet(WSGIRequestHandler):
-    """Writes no line for each request."""
+    """Does not log requests."""
 
     def log_message(self, format: str, *args: Any) -> None:
         pass
+
+
+def without_bodies_for_head(page: Callable[..., Iterable[bytes]]) -> Callable[..., Iterable[bytes]]:
+    """Wrap the application so that responses to HEAD have no body, which wsgiref would send."""
+
+    def answer(environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
+        body = page(environ, start_response)
+        return [] if environ["REQUEST_METHOD"] == "HEAD" else body
+
+    return answer
 
 
 @click.command()
@@ -44,19 +56,20 @@ class Quiet(WSGIRequestHandler):
 def web(seeds: tuple[str, ...], group: str, port: int, tries: bool, opens: bool) -> None:
     """Serve the page of a cluster to the browsers of this machine, until Ctrl-C.
 
-    Every node has the same page on its own port. This one is for clusters with TLS: it shows your certificate, so that
-    your browser needs none, and what you may do is what that allows. Only who knows the address that it prints gets in.
+    Every node has the same page on its own port. This command is for clusters with TLS: it uses your certificate, so
+    your browser needs none, and you have the rights of its role. The printed address has a key, without which requests
+    are rejected.
 
     \b
     Example
       geraft web --seeds 10.0.0.1:7001 --tls-dir certs/ann
     \b
-    Example: a cluster to play with
+    Example: three temporary nodes
       geraft web --try --open
     """
     with ExitStack() as stack:
         if tries:
-            signal.signal(signal.SIGTERM, signal.default_int_handler)  # or the nodes' data would stay behind
+            signal.signal(signal.SIGTERM, signal.default_int_handler)  # stops the nodes and deletes their data
             directory = stack.enter_context(TemporaryDirectory(prefix="geraft-", dir=directory_on_disk()))
             cluster = stack.enter_context(LocalCluster(3, Path(directory)))
             seeds = tuple(cluster.addresses)
@@ -64,27 +77,37 @@ def web(seeds: tuple[str, ...], group: str, port: int, tries: bool, opens: bool)
         serve(seeds, group, port, opens)
 
 
+def open_browser(url: str, directory: Path) -> None:
+    """Open the browser with a file that has the address: all users of the machine can see the arguments of a
+    process."""
+    file = directory / "open.html"
+    file.write_text(f'<!doctype html>\n<meta http-equiv="refresh" content="0; url={escape(url)}">\n')
+    webbrowser.open(file.as_uri())
+
+
 def serve(seeds: tuple[str, ...], group: str, port: int, opens: bool) -> None:
-    """Until Ctrl-C."""
+    """Serve the page until Ctrl-C."""
     from geraft_web import site
 
     key = secrets.token_urlsafe(24)
 
     def role(environ: dict[str, Any]) -> str:
         shown = environ.get("HTTP_AUTHORIZATION", "").removeprefix("Bearer ")
-        return "admin" if compare_digest(shown.encode(), key.encode()) else ""  # the cluster knows what he may do
+        return "admin" if compare_digest(shown.encode(), key.encode()) else ""  # the nodes check the role
 
     with client_of(seeds, ASKED_SECONDS, group) as client:
         try:
-            server = make_server("127.0.0.1", port, site(client, role=role), Server, Quiet)
+            page = without_bodies_for_head(site(client, role=role))
+            server = make_server("127.0.0.1", port, page, Server, Quiet)
         except OSError as error:
             raise Failed(f"127.0.0.1:{port} can't be had: {error.strerror}") from None
         url = f"http://127.0.0.1:{server.server_port}/#token={quote(key)}"
         click.echo(f"{url}\nCtrl-C ends it")
-        if opens:
-            webbrowser.open(url)
         try:
-            server.serve_forever()
+            with TemporaryDirectory(prefix="geraft-") as directory:  # readable by its owner only
+                if opens:
+                    open_browser(url, Path(directory))
+                server.serve_forever()
         except KeyboardInterrupt:
             pass
         finally:

@@ -1,9 +1,10 @@
-"""What a cluster holds: its key-value store, its structures, and its log."""
+"""Contents of a cluster: key-value store, structures, and log."""
 
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import math
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -12,8 +13,9 @@ from geraft import Client
 from geraft.cli.monitoring.picture import Figures
 from geraft.errors import ConfigError, GeraftError, ReadFailed, Refused, WrongKind
 from geraft.feeds import FeedItem
-from geraft.feeds.items import Ask
+from geraft.feeds.items import FeedRequest
 from geraft.kv import commands
+from geraft.kv.listing import read_page
 from geraft.words import in_words
 
 if TYPE_CHECKING:
@@ -21,26 +23,24 @@ if TYPE_CHECKING:
 
 PAGE = 100
 SHOWN_CHARACTERS = 2000
-"""Of a command in words, or of a value that JSON has no form for."""
+"""Limit for a command as text, and for a value without a form in JSON."""
 PAGE_BYTES = 1024 * 1024
-"""Of commands, or values, after which no more are fetched for a page."""
-KEYS_AT_ONCE = 25
-"""Each value may be some megabytes."""
+"""Size of commands after which a page ends."""
 
 
 class Missing(Exception):
-    """There is nothing of that name; the message says so."""
+    """The requested name does not exist; the message names it."""
 
 
 class Unexpected(Exception):
-    """Something is not as the caller expects it; the message says so."""
+    """The state differs from what the caller expects; the message says how."""
 
 
 # Key-value store ------------------------------------------------------------------------------------------------------
 
 
 def as_json(value: bytes) -> Figures:
-    """As text if it is that, else in base64; as geraft kv list --json."""
+    """Return the value as text if it is text, else as base64, in the form of geraft kv list --json."""
     try:
         return {"value": value.decode()}
     except UnicodeDecodeError:
@@ -49,7 +49,7 @@ def as_json(value: bytes) -> Figures:
 
 @contextmanager
 def _keys_of(client: Client) -> Iterator[Client]:
-    """The client, for commands of the key-value store. Raises Missing if the cluster holds an object in its place."""
+    """Provide the client for commands of the key-value store. Raises Missing if the cluster holds another app."""
     try:
         yield client
     except (Refused, ReadFailed):
@@ -60,22 +60,14 @@ def _keys_of(client: Client) -> Iterator[Client]:
 
 
 def list_keys(client: Client, prefix: str, after: str | None, limit: int) -> Figures:
-    """A page of them: as many as the limit says, or fewer if they are large."""
-    pairs: list[tuple[str, bytes]] = []
-    is_more = True
-    while is_more and len(pairs) < limit and sum(len(value) for _, value in pairs) < PAGE_BYTES:
-        wanted = min(limit - len(pairs), KEYS_AT_ONCE)
-        with _keys_of(client) as keys:
-            found = commands.decode_pairs(keys.read(commands.list_pairs(prefix, wanted + 1, after)))
-        is_more = len(found) > wanted
-        pairs += found[:wanted]
-        after = pairs[-1][0] if pairs else after
-    shown = [{"key": key, **as_json(value)} for key, value in pairs]
-    return {"pairs": shown, "next": after if is_more else None}
+    """Return one page of keys: up to `limit`, or fewer if their values are large."""
+    with _keys_of(client) as keys:
+        pairs, next = read_page(keys.read, prefix, after, limit)
+    return {"pairs": [{"key": key, **as_json(value)} for key, value in pairs], "next": next}
 
 
 def get_key(client: Client, key: str) -> bytes:
-    """Raises Missing."""
+    """Return the value. Raises Missing."""
     with _keys_of(client) as keys:
         value = commands.decode_value(keys.read(commands.get(key)))
     if value is None:
@@ -84,7 +76,7 @@ def get_key(client: Client, key: str) -> bytes:
 
 
 def write_key(client: Client, command: bytes) -> bool:
-    """Whether it was done, as the command means it. Raises Refused."""
+    """Send the command, and return whether it changed the key. Raises Refused."""
     with _keys_of(client) as keys:
         reply = commands.decode_command_reply(keys.apply(command))
     if reply.refused:
@@ -96,14 +88,14 @@ def write_key(client: Client, command: bytes) -> bool:
 
 
 def structures_of(client: Client, app: str) -> Structures:
-    """The structures that the cluster holds. app: as NodeStatus has it; a subclass of Structures has a name of its own.
+    """Return the structures of the cluster. app: as in NodeStatus; a subclass of Structures has its own name.
 
     Raises Missing if the app is no replicated object.
     """
     word, _, name = app.partition(" ")
     if word != "object":
         raise Missing(f"the cluster holds a {app}, and no structures")
-    from geraft.structures import Structures  # here, as most clusters that are looked at have none
+    from geraft.structures import Structures  # imported here, as many clusters have no structures
 
     kind: type[Structures] = Structures
     if name != Structures.__name__:
@@ -118,17 +110,17 @@ def list_structures(store: Structures, prefix: str, after: str, limit: int) -> F
 
 
 def show_structure(store: Structures, name: str, position: int, limit: int) -> Figures:
-    """What it holds, from a position on. Raises Missing."""
+    """Return the content of a structure from a position on. Raises Missing."""
     kind = next((kind for each, kind in store.names(name).items() if each == name), None)
     if kind is None:
         raise Missing(f"there is no structure {name!r}")
     found: Figures = {"name": name, "kind": kind, "next": None}
     if kind in PAGED:
         columns, read = PAGED[kind]
-        items = list(islice(read(store, name, position), limit + 1))
+        items, is_end = read(store, name, position)
         found |= {"columns": columns, "items": [[plain(part) for part in item] for item in items[:limit]]}
-        if len(items) > limit:
-            found["next"] = position + limit
+        if not is_end or len(items) > limit:
+            found["next"] = position + min(len(items), limit)
     elif kind in WHOLE:
         found["facts"] = {fact: plain(value) for fact, value in WHOLE[kind](store, name).items()}
     return found
@@ -143,12 +135,13 @@ DOES: dict[str, tuple[str, dict[str, str]]] = {
     "queue": ("queue", {"put": "put"}),
     "event": ("event", {"set": "set", "clear": "clear"}),
 }
-"""What can be done to a structure, by kind: how the store gives it, and the method for each word. Locks are not
-among them, nor what else is held by somebody who lives: he must renew what he has."""
+"""Possible changes by kind of structure: the method of the store that returns it, and the method for each operation.
+Locks and other leases are missing, because their holder must be a process that renews them."""
 
 
 def change_structure(store: Structures, name: str, kind: str, does: str, arguments: Sequence[Any]) -> Any:
-    """Do it, and give what the method returns. Raises ConfigError, and Missing for a key that is not there."""
+    """Carry out the operation, and return the result of the method. Raises ConfigError, and Missing for an unknown
+    key."""
     if kind not in DOES or does not in DOES[kind][1]:
         words = "; ".join(f"{each}: {', '.join(methods)}" for each, (_, methods) in DOES.items())
         raise ConfigError(f"kind and do must be of these: {words}")
@@ -163,30 +156,53 @@ def change_structure(store: Structures, name: str, kind: str, does: str, argumen
         raise ConfigError(f"with is no argument list for {does} of a {kind}: {error}") from None
 
 
-def _unpacked(page: Sequence[Any]) -> list[Any]:
+Page = tuple[list[Any], bool]
+"""Items, and whether they are the last ones."""
+
+
+def _unpacked(packed: list[bytes]) -> Page:
     from geraft.objects.values import unpack
+    from geraft.structures.pages import is_last
 
-    return [unpack(item) for item in page[2]]
-
-
-def _pairs(store: Structures, name: str, position: int) -> Iterable[Sequence[Any]]:
-    return _unpacked(store.dict_page(name, position, 0, True))
+    return [unpack(item) for item in packed], is_last(packed)
 
 
-def _values(read: Callable[..., Any], name: str, position: int, *removed: int) -> Iterable[Sequence[Any]]:
-    return ([value] for value in _unpacked(read(name, position, *removed)))
+def _dict_page(store: Structures, name: str, position: int) -> Page:
+    _, removed, _ = store.dict_page(name, AFTER_THE_END, 0, False)
+    return _unpacked(store.dict_page(name, position, removed, True)[2])
 
 
-PAGED: dict[str, tuple[list[str], Callable[[Structures, str, int], Iterable[Sequence[Any]]]]] = {
-    "dict": (["key", "value"], _pairs),
-    "set": (["value"], lambda store, name, position: _values(store.set_page, name, position, 0)),
-    "list": (["value"], lambda store, name, position: _values(store.list_page, name, position)),
-    "sorted set": (
-        ["member", "score"],
-        lambda store, name, position: store.sorted_slice(name, position, position + PAGE + 1),
-    ),
+def _set_page(store: Structures, name: str, position: int) -> Page:
+    _, removed, _ = store.set_page(name, AFTER_THE_END, 0)
+    values, is_end = _unpacked(store.set_page(name, position, removed)[2])
+    return [[value] for value in values], is_end
+
+
+def _list_page(store: Structures, name: str, position: int) -> Page:
+    values, is_end = _unpacked(store.list_page(name, position)[2])
+    return [[value] for value in values], is_end
+
+
+def _sorted_page(store: Structures, name: str, position: int) -> Page:
+    before = store.sorted_slice(name, position - 1, position) if position else []
+    if position and not before:
+        return [], True
+    try:
+        return _unpacked(store.sorted_page(name, [part for item in before for part in item]))
+    except ReadFailed:  # a member of an earlier release
+        items = store.sorted_slice(name, position, position + PAGE)
+        return items, len(items) < PAGE
+
+
+AFTER_THE_END = 2**62
+"""A position beyond every structure. Its page has no items, but reports how many were ever removed."""
+PAGED: dict[str, tuple[list[str], Callable[[Structures, str, int], Page]]] = {
+    "dict": (["key", "value"], _dict_page),
+    "set": (["value"], _set_page),
+    "list": (["value"], _list_page),
+    "sorted set": (["member", "score"], _sorted_page),
 }
-"""What can be long, by kind: what its columns are, and the items from a position on."""
+"""Kinds that may be long: the columns, and a function for a page of items from a position on."""
 
 
 def _queue(store: Structures, name: str) -> Figures:
@@ -194,7 +210,7 @@ def _queue(store: Structures, name: str) -> Figures:
 
 
 def _claims(kind: str) -> Callable[[Structures, str], Figures]:
-    """Who has it, and who waits, as they told of themselves."""
+    """Return a function that lists holders and waiting processes, by the names that they have given."""
     return lambda store, name: {
         "held by": [holder[0] for holder in store.claim_holders(kind, name)],
         "waiting": store.claim_waiting(kind, name),
@@ -217,15 +233,24 @@ WHOLE: dict[str, Callable[[Structures, str], Figures]] = {
         for kind in ("lock", "rwlock", "semaphore", "election", "party", "barrier", "double barrier")
     },
 }
-"""What is short, by kind."""
+"""Kinds that are short: a function for the whole content."""
+
+
+def finite(value: Any) -> Any:
+    """Replace infinite numbers and NaN, which JSON does not have, by the texts "NaN", "Infinity" and "-Infinity"."""
+    if isinstance(value, float) and not math.isfinite(value):
+        return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
+    if isinstance(value, dict):
+        return {key: finite(part) for key, part in value.items()}
+    return [finite(part) for part in value] if isinstance(value, list | tuple) else value
 
 
 def plain(value: Any) -> Any:
-    """As JSON can have it: what it has no form for is told as Python would write it."""
+    """Return the value in types of JSON. Values of other types become text, as Python would write them."""
     if value is None or isinstance(value, bool | float | str):
-        return value
+        return finite(value)
     if isinstance(value, int):
-        return value if abs(value) < 2**53 else str(value)  # or a browser would round it
+        return value if abs(value) < 2**53 else str(value)  # browsers round larger integers
     if isinstance(value, list | tuple):
         return [plain(part) for part in value]
     if isinstance(value, dict) and all(isinstance(key, str) for key in value):
@@ -237,9 +262,9 @@ def plain(value: Any) -> Any:
 
 
 def read_log(client: Client, before: int, limit: int) -> Figures:
-    """The commands of the entries [before - limit, before), the newest first; before 0 from the newest one on.
+    """Return the commands of the entries [before - limit, before), the newest first. before: 0 for the end of the log.
 
-    Entries of geraft's own stand between them, and are left out.
+    Entries of geraft itself are left out.
     """
     newest = client.read_index()
     end = min(before or newest + 1, newest + 1)
@@ -247,7 +272,7 @@ def read_log(client: Client, before: int, limit: int) -> Figures:
     entries: list[Figures] = []
     gone, upto = 0, start - 1
     while upto < end - 1:
-        page = client.ask_feed(Ask(after=upto, bytes_max=PAGE_BYTES))
+        page = client.ask_feed(FeedRequest(after=upto, bytes_max=PAGE_BYTES))
         if page.compacted is not None:
             gone = upto = page.compacted.index
             continue

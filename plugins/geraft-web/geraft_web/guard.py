@@ -1,7 +1,8 @@
-"""Whether a request was meant: a page elsewhere must not be able to change a cluster through somebody's browser.
+"""Rejects requests that another site makes a browser send.
 
-A browser sends requests for any site to any address, that of a node on this machine included. It says so: by Host,
-Origin and Sec-Fetch-Site, which no page can forge, and it asks before it sends what no form could.
+Any page can make a browser send requests to any address, also to a node on this machine. Browsers mark such requests by
+the headers Host, Origin and Sec-Fetch-Site, which pages cannot forge, and ask for permission before they send requests
+that a form could not send.
 """
 
 from __future__ import annotations
@@ -15,18 +16,19 @@ SAFE = ("GET", "HEAD")
 
 
 class Refusal(NamedTuple):
-    """status: of HTTP."""
+    """Why a request is rejected. status: of HTTP."""
 
     status: str
     sentence: str
 
 
 def refusal_of(environ: dict[str, Any], knows: Callable[[str], bool]) -> Refusal | None:
-    """Why a request is not answered; None if it is. knows: whether we go by a host name."""
+    """Return why the request is rejected; None if it is accepted. knows: whether the page accepts a host name."""
     host = environ.get("HTTP_HOST", "")
     name = host_name(host)
     if name and not (is_own_name(name) or knows(name)):
-        # A name of somebody else's that leads here (DNS rebinding) makes his page ours in the eyes of a browser.
+        # Another site's host name may resolve to this address (DNS rebinding). The browser would then treat that site's
+        # page as ours.
         todo = "name it in GERAFT_WEB_HOSTS, or pass it to site(hosts=)"
         return Refusal("421 Misdirected Request", f"this page does not go by the name {name}: {todo}")
     origin = environ.get("HTTP_ORIGIN")
@@ -43,7 +45,7 @@ def refusal_of(environ: dict[str, Any], knows: Callable[[str], bool]) -> Refusal
 
 
 def host_name(host: str) -> str:
-    """The name in a Host header, without the port."""
+    """Return the name in a Host header, without the port."""
     try:
         return (urlsplit(f"//{host}").hostname or "").rstrip(".")
     except ValueError:
@@ -51,8 +53,7 @@ def host_name(host: str) -> str:
 
 
 def is_own_name(name: str) -> bool:
-    """An address can't be made to mean another machine, localhost is this one, and the names that stand in our
-    certificates are nobody else's."""
+    """Whether no other site can have this name: an IP address, localhost, or a name from our certificates."""
     if name == "localhost" or name.endswith((".localhost", ".geraft")):
         return True
     try:
@@ -63,5 +64,5 @@ def is_own_name(name: str) -> bool:
 
 
 def names_in(addresses: Collection[str]) -> set[str]:
-    """The host names in addresses "host:port"."""
+    """Return the host names in addresses "host:port"."""
     return {host_name(address) for address in addresses}

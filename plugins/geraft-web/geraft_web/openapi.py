@@ -1,4 +1,4 @@
-"""The OpenAPI document, made of the routes: for programs that make clients."""
+"""The OpenAPI document of the API, generated from the routes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from geraft_web.routes import BACKUP, EVENTS, NAMES, ROUTES, Route
 
 
 def openapi() -> dict[str, Any]:
-    """The document for programs that make clients (OpenAPI 3.1)."""
+    """Return the document (OpenAPI 3.1), from which programs can generate clients."""
     paths: dict[str, dict[str, Any]] = {}
     for route in ROUTES:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(route)
@@ -51,7 +51,7 @@ NOT_DONE = {
 
 
 def _json_body(fields: Mapping[str, tuple[type, str]]) -> dict[str, Any]:
-    """Every POST has one, if only {}: what says so is refused from a form of another site."""
+    """Describe a body in JSON. Every POST needs one, if only {}, because a form of another site cannot send it."""
     properties = {name: {"type": NAMES[kind], "description": means} for name, (kind, means) in fields.items()}
     schema = {"type": "object", "properties": properties, "additionalProperties": False}
     return {"required": True, "content": {"application/json": {"schema": schema}}}

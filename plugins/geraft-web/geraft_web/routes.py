@@ -1,4 +1,4 @@
-"""What can be asked of the API, and by whom."""
+"""The requests of the API, with the role that each needs."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from geraft.kv import commands
 from geraft_web import changes, data
 
 ROLES = ("", "read", "write", "admin")
-"""Each may do all that the ones before it may; "" is a stranger."""
+"""Roles in ascending order: each includes the rights of those before it. "" has none."""
 LIMIT_MAX = 1000
 
 
 class Request(NamedTuple):
-    """What a route is given. path: the parts in braces. query, body: as they came, the body decoded from JSON for those
-    routes that want it so."""
+    """A request for a route. path: the values of the parts in braces. query, body: as received; the body is decoded for
+    routes that expect JSON."""
 
     client: Client
     watcher: Watcher
@@ -32,7 +32,7 @@ class Request(NamedTuple):
     body: Any
 
     def number(self, name: str, default: int, most: int = 2**63) -> int:
-        """A number in the query. Raises ConfigError."""
+        """Return a number in the query. Raises ConfigError."""
         given = self.query.get(name, "") or str(default)
         if not given.isascii() or not given.isdigit() or int(given) > most:
             raise ConfigError(f"{name} must be a number from 0 to {most}, not {given[:40]!r}")
@@ -43,7 +43,7 @@ class Request(NamedTuple):
         return max(self.number("limit", data.PAGE, LIMIT_MAX), 1)
 
     def field(self, name: str, kind: type, default: Any = None) -> Any:
-        """A field of the body. Raises ConfigError."""
+        """Return a field of the body. Raises ConfigError."""
         value = self.body.get(name, default) if isinstance(self.body, dict) else default
         if type(value) is not kind:
             raise ConfigError(f'the body must be JSON with "{name}", which is a {NAMES[kind]}')
@@ -55,10 +55,10 @@ NAMES: dict[type, str] = {str: "string", bool: "boolean", dict: "object", list: 
 
 @dataclass(frozen=True)
 class Route:
-    """One thing that can be asked. needs: the role. says: a sentence for people. run: gives what is answered in JSON.
+    """One kind of request. needs: the role. says: a description for people. run: returns the response, for JSON.
 
-    query: what each parameter means. body: its fields, with their types and what they mean; "bytes" for one that is
-    taken as it is. answer: the names of the fields that are answered, may_answer: of those that only some answers have.
+    query: the description of each parameter. body: its fields, with types and descriptions; "bytes" for an undecoded
+    body. answer: the names of the fields in each response; may_answer: of those in some responses only.
     """
 
     method: str
@@ -73,12 +73,12 @@ class Route:
 
     @property
     def pattern(self) -> re.Pattern[str]:
-        """The last part of a path may have slashes, as keys do."""
+        """Matches the path. Its last part may contain slashes, as keys may."""
         parts = re.sub(r"\\{(\w+)\\}", r"(?P<\1>[^/]+)", re.escape(self.path))
         return re.compile(re.sub(r"\[\^/\]\+\)$", ".+)", parts), re.DOTALL)
 
     def check(self, query: Mapping[str, str], body: Any) -> None:
-        """Raises ConfigError for what it would not look at: misspelt, "expect" would let a key be overwritten."""
+        """Raise ConfigError for unknown parameters and fields: a misspelt "expect" would otherwise overwrite a key."""
         if self.body != "bytes" and not isinstance(body, dict):
             raise ConfigError("the body must be a JSON object")
         fields = {} if self.body == "bytes" else body
@@ -86,7 +86,7 @@ class Route:
             for name in given:
                 if name not in known:
                     takes = f"it takes {', '.join(known)}" if known else "it takes none"
-                    raise ConfigError(f"{self.method} {self.path} knows no {name[:40]!r}: {takes}")
+                    raise ConfigError(f"{self.method} {self.path} has no {name[:40]!r}: {takes}")
 
 
 PAGED = {"limit": f"At most so many, up to {LIMIT_MAX}; {data.PAGE} by default."}
@@ -94,26 +94,26 @@ MEMBERS = ("cluster_id", "term", "leader_id", "members")
 
 
 def _status(asked: Request) -> Any:
-    """Not older than a look takes."""
+    """Return the status, which is at most as old as one refresh of the page."""
     return asked.watcher.next(asked.watcher.newest_if_fresh).picture
 
 
 def _addresses(asked: Request) -> dict[str, str]:
-    """Of all members, the leader first."""
+    """Return the addresses of all members, the leader first."""
     info = asked.client.cluster_info()
     members = sorted(info.members, key=lambda member: (member.id != info.leader_id, member.id))
     return {member.id: member.address for member in members}
 
 
 def _change(act: Callable[[Request], object], tells: Callable[[Request], str]) -> Callable[[Request], Any]:
-    """Change the members, tell all who look at the page, and answer with who is a member then."""
+    """Return a handler that changes the members, notifies all open pages, and responds with the new members."""
 
     def run(asked: Request) -> Any:
         try:
             act(asked)
         except MembershipRefused:
             if "id" in asked.path:
-                changes.address_of(asked.client, asked.path["id"])  # raises for who is no member
+                changes.address_of(asked.client, asked.path["id"])  # raises for an unknown id
             raise
         asked.watcher.tell("plain", f"{tells(asked)}, by {asked.caller}")
         return changes.members_of(asked.client)
@@ -166,7 +166,7 @@ ROUTES = (
         "GET",
         "/v1/me",
         "",
-        'The role of who asks, "" for a stranger.',
+        'The role of the visitor, "" for none.',
         lambda a: {"role": a.role, "caller": a.caller},
         ("role", "caller"),
     ),
@@ -178,9 +178,7 @@ ROUTES = (
         _status,
         ("cluster_id", "app", "state", "explanation", "leader_id", "term", "answering", "slow", "members"),
     ),
-    Route(
-        "GET", "/v1/members", "read", "Who is a member, and who leads.", lambda a: changes.members_of(a.client), MEMBERS
-    ),
+    Route("GET", "/v1/members", "read", "The members and the leader.", lambda a: changes.members_of(a.client), MEMBERS),
     Route(
         "POST",
         "/v1/members",
@@ -305,6 +303,16 @@ ROUTES = (
         may_answer=("columns", "items", "facts"),
     ),
     Route(
+        "GET",
+        "/v1/structure",
+        "read",
+        'The same, with the name as a parameter: browsers and curl change paths such as "..".',
+        lambda a: data.show_structure(_store(a), a.query.get("name", ""), a.number("from", 0), a.limit),
+        ("name", "kind", "next"),
+        {"name": "The whole name.", "from": "Begin at this position: next of a page.", **PAGED},
+        may_answer=("columns", "items", "facts"),
+    ),
+    Route(
         "POST",
         "/v1/structures/{name}",
         "write",
@@ -321,7 +329,7 @@ ROUTES = (
         "GET",
         "/v1/log",
         "write",
-        "Commands of the log in words, the newest first; also what no query gives any more, hence the role write.",
+        "Commands of the log as text, the newest first. They include deleted data, hence the role write.",
         lambda a: data.read_log(a.client, a.number("before", 0), a.limit),
         ("entries", "first", "last", "gone_upto", "next"),
         {"before": "Only entries before this one: next of a page.", **PAGED},
@@ -330,7 +338,7 @@ ROUTES = (
 
 
 class Stream(NamedTuple):
-    """What is answered as it comes, by Site itself. kind: of its content."""
+    """A response that Site sends piece by piece. kind: its content type."""
 
     method: str
     path: str
@@ -356,7 +364,8 @@ BACKUP = Stream(
 
 
 def find_route(method: str, path: str) -> tuple[Route, dict[str, str]] | list[str]:
-    """The route with the parts of its path; else the methods that the path has, [] if there is no such path."""
+    """Return the route and the values in its path. For another method: the methods of the path; [] for an unknown
+    path."""
     methods = []
     for route in ROUTES:
         match = route.pattern.fullmatch(path)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import re
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from http import HTTPStatus
@@ -16,15 +17,16 @@ from urllib.parse import parse_qsl
 from geraft import Client, OpenedNode, RaftNode
 from geraft.cli.command import Failed
 from geraft.cli.monitoring.watcher import Watcher
+from geraft.common.logs import Logger, audit, recent
 from geraft.errors import AccessDenied, ConfigError, GeraftError, ReadFailed, Refused
 from geraft.web import RETRY_SECONDS, answer_to
-from geraft_web.data import Missing, Unexpected
+from geraft_web.data import Missing, Unexpected, finite
 from geraft_web.guard import host_name, names_in, refusal_of
 from geraft_web.openapi import openapi
 from geraft_web.routes import BACKUP, EVENTS, ROLES, Request, Route, find_route
 
-log = logging.getLogger(__name__)
-audit = logging.getLogger("geraft.audit")
+log = Logger(__name__)
+audit_name = "geraft.audit"
 
 FILES = {
     "": ("index.html", "text/html; charset=utf-8"),
@@ -45,9 +47,9 @@ HEADERS = [
     ("Cache-Control", "no-cache"),
 ]
 TELLS = {401: [("WWW-Authenticate", "Bearer")], 503: [("Retry-After", str(RETRY_SECONDS))]}
-"""Headers that belong to a status."""
+"""Additional headers by status."""
 STREAM_SECONDS = 5.0
-"""So often at least something is sent to who looks, or nobody would see that he is gone."""
+"""Longest pause between two writes to an event stream. Only a write reveals that the browser has disconnected."""
 NEEDS = {
     "": "show a certificate of this cluster, or send a token of it as Authorization: Bearer",
     "read": "that takes the role {}, and yours is read",
@@ -60,20 +62,27 @@ StartResponse = Callable[..., Any]
 
 
 class Site:
-    """The page and the API of one cluster. For any number of threads; `site` makes it."""
+    """The page and the API of one cluster. Any number of threads may use it; `site` creates it."""
 
-    def __init__(self, cluster: Cluster | Callable[[], Cluster], role: Role, hosts: Iterable[str]) -> None:
+    def __init__(
+        self,
+        cluster: Cluster | Callable[[], Cluster],
+        role: Role,
+        hosts: Iterable[str],
+        earlier: Callable[[], Iterable[tuple[float, str, str]]] = tuple,
+    ) -> None:
+        """earlier: events from before the page was first opened, as for Watcher."""
         self._cluster = cluster
         self._role = role
         self._hosts = frozenset(hosts)
         self._lock = threading.Lock()
         self._client: Client | None = None
         self._is_own_client = False
-        self._watcher = Watcher(lambda: self.client)
+        self._watcher = Watcher(lambda: self.client, earlier=earlier)
 
     @property
     def client(self) -> Client:
-        """By which the cluster is asked. Made when it is first needed."""
+        """The client for requests to the cluster, created at its first use."""
         with self._lock:
             if self._client is None:
                 cluster = self._cluster() if callable(self._cluster) else self._cluster
@@ -82,7 +91,7 @@ class Site:
             return self._client
 
     def close(self) -> None:
-        """End what it has begun: a client that it made, and streams to those who look."""
+        """Close the client, if this object has created it, and end all event streams."""
         self._watcher.close()
         with self._lock:
             if self._client is not None and self._is_own_client:
@@ -91,12 +100,12 @@ class Site:
     def __call__(self, environ: dict[str, Any], start_response: StartResponse) -> Iterable[bytes]:
         try:
             path = environ.get("PATH_INFO", "").encode("latin-1").decode()
-        except UnicodeDecodeError:  # or it would mean another key
+        except UnicodeDecodeError:  # a replacement character would name another key
             return self._problem(start_response, 400, "the path is no UTF-8")
         refusal = refusal_of(environ, self._knows)
         if refusal is not None:
             return self._problem(start_response, int(refusal.status[:3]), refusal.sentence)
-        if not path:  # or what the page asks for would be looked for beside it
+        if not path:  # without the final slash, relative links of the page would point beside it
             start_response("308 Permanent Redirect", [("Location", environ.get("SCRIPT_NAME", "") + "/")])
             return []
         method = environ["REQUEST_METHOD"]
@@ -118,7 +127,7 @@ class Site:
                 if found:
                     takes = ", ".join(found)
                     return self._problem(start_response, 405, f"{path} takes {takes}", ("Allow", takes))
-                return self._problem(start_response, 404, f"there is nothing at {path}; /v1/openapi.json tells what is")
+                return self._problem(start_response, 404, f"unknown path {path}: see /v1/openapi.json")
             return self._json(start_response, self._run(*found, environ))
         except Exception as error:
             status, sentence = _told(error)
@@ -139,7 +148,7 @@ class Site:
         return route.run(Request(self._client_for(environ), self._watcher, role, caller, path, query, body))
 
     def _require(self, needed: str, environ: dict[str, Any], what: str) -> tuple[str, str]:
-        """The role of who asks, and who he is. Raises AccessDenied unless it is enough."""
+        """Return role and name of the visitor. Raises AccessDenied if the role is not sufficient."""
         role = self._role(environ) if callable(self._role) else self._role
         caller = environ.get("geraft.caller") or environ.get("REMOTE_USER") or f"somebody with the role {role}"
         if ROLES.index(role) < ROLES.index(needed):
@@ -151,16 +160,16 @@ class Site:
         return role, caller
 
     def _client_for(self, environ: dict[str, Any]) -> Client:
-        """The client, which does no more with keys than who asks may do himself, and says who wants the changes."""
+        """Return a client with the visitor's rights for keys, whose changes are logged under the visitor's name."""
         who = environ.get("geraft.caller", "")
         return self.client.acting_for(who, environ.get("geraft.client", "")) if who else self.client
 
     def _knows(self, name: str) -> bool:
-        """Whether the page goes by this host name: one that it was told of, or that of a member."""
+        """Whether the page accepts this host name: a configured one, or that of a member."""
         return name in self._hosts or name in names_in({*self._watcher.addresses, *self.client.servers})
 
     def _stream(self, start_response: StartResponse, last: str) -> Iterator[bytes]:
-        """What is new, as it comes."""
+        """Yield new events as they occur."""
         start_response("200 OK", [("Content-Type", EVENTS.kind), *HEADERS, ("X-Accel-Buffering", "no")])
         return self._news(int(last) if last.isascii() and last.isdigit() else 0)
 
@@ -169,7 +178,7 @@ class Site:
         seen = watcher.next(watcher.newest_if_fresh)
         yield _event("history", {id: list(points)[:-1] for id, points in list(watcher.points.items())})
         if told > max((event.number for event in list(watcher.events)), default=0):
-            told = 0  # by this node before it started again
+            told = 0  # the id is from before a restart of this node
         number = 0
         while not watcher.closed:
             if seen.number > number:
@@ -191,18 +200,18 @@ class Site:
         return made.pieces
 
     def _json(self, start_response: StartResponse, value: Any) -> Iterable[bytes]:
-        return _answer(start_response, 200, "application/json", json.dumps(value).encode() + b"\n")
+        return _answer(start_response, 200, "application/json", to_json(value).encode() + b"\n")
 
     def _problem(
         self, start_response: StartResponse, status: int, sentence: str, *more: tuple[str, str]
     ) -> Iterable[bytes]:
         title = HTTPStatus(status).phrase
-        body = json.dumps({"title": title, "status": status, "detail": sentence}).encode() + b"\n"
+        body = to_json({"title": title, "status": status, "detail": sentence}).encode() + b"\n"
         return _answer(start_response, status, "application/problem+json", body, [*TELLS.get(status, ()), *more])
 
 
 class Stranger(AccessDenied):
-    """Nobody knows who asks."""
+    """The visitor is not authenticated."""
 
 
 def _answer(
@@ -215,11 +224,19 @@ def _answer(
 
 def _event(name: str, value: Any, number: int = 0) -> bytes:
     id = f"id: {number}\n" if number else ""
-    return f"{id}event: {name}\ndata: {json.dumps(value)}\n\n".encode()
+    return f"{id}event: {name}\ndata: {to_json(value)}\n\n".encode()
+
+
+def to_json(value: Any) -> str:
+    """Encode the value for strict parsers: numbers without a form in JSON become text, such as "NaN"."""
+    try:
+        return json.dumps(value, allow_nan=False)
+    except ValueError:
+        return json.dumps(finite(value), allow_nan=False)
 
 
 def _body_of(environ: dict[str, Any]) -> bytes:
-    """What was sent. Raises ConfigError where its end can't be told, as nothing would be taken for an empty value."""
+    """Read the body. Raises ConfigError if its length is unknown, as it would be taken for an empty value."""
     length = environ.get("CONTENT_LENGTH") or ""
     if length.isdigit():
         return bytes(environ["wsgi.input"].read(int(length)))
@@ -231,7 +248,7 @@ def _body_of(environ: dict[str, Any]) -> bytes:
 
 
 def _told(error: Exception) -> tuple[int, str]:
-    """Status and sentence. Who looks after a cluster is told more than a visitor of a site."""
+    """Return status and message for an exception. Operators get more details than visitors of a site."""
     if isinstance(error, Stranger):
         return 401, str(error)
     if isinstance(error, AccessDenied):
@@ -245,30 +262,39 @@ def _told(error: Exception) -> tuple[int, str]:
     answer = answer_to(error)
     if answer is not None:
         return answer.status, str(error)
-    return (
-        (409, str(error)) if isinstance(error, GeraftError) else (500, "this failed: the log of the server tells why")
-    )
+    return (409, str(error)) if isinstance(error, GeraftError) else (500, "internal error: see the log of the server")
 
 
 def site(cluster: Cluster | Callable[[], Cluster], *, role: Role = "read", hosts: Iterable[str] = ()) -> Site:
-    """A WSGI application with the page and the API of the cluster, to be mounted in any other.
+    """Return a WSGI application with the page and the API of the cluster, to mount in another one.
 
         app.wsgi_app = DispatcherMiddleware(app.wsgi_app, {"/cluster": geraft_web.site(node)})
 
-    role: what those may do who reach it: "read", "write" or "admin"; or a function that says so for each request, of
-    its WSGI environment, and "" for a stranger. hosts: the names by which browsers reach it, beside localhost,
-    addresses and those of the members. Nothing is asked before the first request. cluster: or a function that gives it
-    then, for a site whose node is not opened while it is imported.
+    cluster: a node, an opened object or a client; or a function that returns it at the first request, for sites that
+    open their node later. role: of all visitors, "read", "write" or "admin"; or a function that returns it for the WSGI
+    environment of a request, "" for none. hosts: accepted host names, beside localhost, IP addresses and the names of
+    members.
     """
     if not callable(role) and role not in ROLES:
         raise ConfigError(f"role must be one of {', '.join(ROLES[1:])}, or a function, not {role!r}")
-    return Site(cluster, role, map(host_name, hosts))
+    return Site(cluster, role, (host_name(host.rpartition("://")[2]) for host in hosts))
 
 
 def page(node: RaftNode) -> Site:
-    """What every node serves on its port: who asks has the role that his certificate, or his token, gives him.
+    """Return the page that every node serves on its port. Visitors have the role of their certificate or token.
 
-    It goes by the name of this machine, too, and by those in GERAFT_WEB_HOSTS.
+    It also accepts the name of this machine and those in GERAFT_WEB_HOSTS as host names.
     """
-    others = os.environ.get("GERAFT_WEB_HOSTS", "").replace(" ", "").split(",")
-    return site(node, role=lambda environ: environ["geraft.role"], hosts=filter(None, [gethostname(), *others]))
+    others = re.split(r"[\s,;'\"]+", os.environ.get("GERAFT_WEB_HOSTS", ""))
+    names = (host_name(one.rpartition("://")[2]) for one in (gethostname(), *others) if one)
+    return Site(node, lambda environ: environ["geraft.role"], names, lambda: _events_of(node))
+
+
+def _events_of(node: RaftNode) -> Iterator[tuple[float, str, str]]:
+    """Return time, kind and text of the events that this process has logged, except for those of other groups."""
+    own = f"{node.id} of {node.group}: " if node.group else f"{node.id}: "
+    for line in list(recent):
+        about, of, group = line.sentence.partition(":")[0].partition(" of ")
+        is_other = group != node.group if of and about.isascii() and " " not in about + group else bool(node.group)
+        if not is_other and line.name != audit_name:
+            yield line.at, "bad" if line.level >= logging.WARNING else "plain", line.sentence.removeprefix(own)

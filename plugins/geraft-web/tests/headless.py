@@ -23,7 +23,7 @@ OPTIONS = (
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-sync",
-    "--disable-dev-shm-usage",  # which is small in containers
+    "--disable-dev-shm-usage",  # /dev/shm is small in containers
     "--remote-debugging-port=0",
     "--remote-allow-origins=*",
 )
@@ -31,7 +31,7 @@ KEYS = {"Tab": 9, "Enter": 13, "Escape": 27}
 
 
 def chromium() -> str:
-    """Where it is. Skips the test if there is none."""
+    """Return the path of Chromium. Skips the test if it is not installed."""
     for name in ("chromium", "chromium-browser", "google-chrome"):
         if found := shutil.which(name):
             return found
@@ -39,10 +39,10 @@ def chromium() -> str:
 
 
 class Browser:
-    """One tab. complaints: what the page has written to the console as errors, and requests that failed."""
+    """One tab. complaints: errors that the page has logged to the console, and failed requests."""
 
     def __init__(self, directory: Path) -> None:
-        """directory: empty, for what the browser writes down."""
+        """directory: an empty one, for the profile of the browser."""
         websocket = pytest.importorskip("websocket", reason="make .venv/dev installs it")
         alone = ["--no-sandbox"] if os.geteuid() == 0 else []
         command = [chromium(), *OPTIONS, *alone, f"--user-data-dir={directory}", "about:blank"]
@@ -81,7 +81,7 @@ class Browser:
             self._process.wait()
 
     def ask(self, method: str, **parameters: Any) -> dict[str, Any]:
-        """One command of the protocol, and its answer."""
+        """Send one command of the protocol, and return its result."""
         self._number += 1
         session = {"sessionId": self._session} if self._session else {}
         self._socket.send(json.dumps({"id": self._number, "method": method, "params": parameters, **session}))
@@ -104,25 +104,25 @@ class Browser:
             case "Log.entryAdded" if told["entry"]["level"] in ("error", "warning"):
                 self.complaints.append(f"{told['entry']['text']} {told['entry'].get('url', '')}")
 
-    # What a person does, and sees
+    # Actions of a user
 
     def go(self, url: str) -> None:
         self.ask("Page.navigate", url=url)
 
     def run(self, script: str) -> Any:
-        """The value of an expression in the page; waits for a promise."""
+        """Return the value of an expression in the page. Waits for a promise."""
         answer = self.ask("Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True)
         assert "exceptionDetails" not in answer, answer["exceptionDetails"]
         return answer["result"].get("value")
 
     def wait_until(self, script: str, timeout_seconds: float = 60.0) -> Any:
-        """Until the expression is true; gives its value."""
+        """Wait until the expression is true, and return its value."""
         deadline = time.monotonic() + timeout_seconds
         while True:
             try:
                 if found := self.run(script):
                     return found
-            except AssertionError:  # the page is not there yet
+            except AssertionError:  # the page has not loaded yet
                 if time.monotonic() > deadline:
                     raise
             assert time.monotonic() < deadline, f"not so in time: {script}; the page says {self.text()!r}"
@@ -132,7 +132,7 @@ class Browser:
         return str(self.run("document.body.innerText"))
 
     def press(self, *keys: str) -> None:
-        """Keys by name, or text that is typed."""
+        """Press keys by name, or type text."""
         for key in keys:
             if key not in KEYS:
                 self.ask("Input.insertText", text=key)
@@ -143,7 +143,7 @@ class Browser:
             self.ask("Input.dispatchKeyEvent", type="keyUp", **event)
 
     def look(self, width: int, height: int = 900, *, dark: bool = False) -> None:
-        """Be a screen of that width."""
+        """Set the size of the screen, and the light or dark mode."""
         self.ask(
             "Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=width < 500
         )
@@ -152,5 +152,5 @@ class Browser:
         self.ask("Emulation.setEmulatedMedia", features=[scheme, still])
 
     def picture(self, path: Path) -> None:
-        """The whole page as a PNG."""
+        """Save the whole page as a PNG."""
         path.write_bytes(b64decode(self.ask("Page.captureScreenshot", captureBeyondViewport=True)["data"]))

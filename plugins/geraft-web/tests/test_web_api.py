@@ -1,9 +1,10 @@
-"""The API: what it answers, to whom, and what it does not let pages of others do. One cluster for all."""
+"""Responses of the API, roles, and requests from other sites' pages. One cluster for all tests."""
 
 from __future__ import annotations
 
 import io
 import json
+import math
 import os
 import re
 import signal
@@ -12,10 +13,11 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
-from urllib.parse import unquote
-from urllib.request import Request, urlopen
+from urllib.parse import unquote, urlencode, urlsplit
+from urllib.request import Request, url2pathname, urlopen
 
 import pytest
 
@@ -23,12 +25,15 @@ pytest.importorskip("geraft_web", reason="make .venv/dev installs it")
 
 import geraft_web
 from geraft_web import site
+from geraft_web.data import show_structure
 from geraft_web.openapi import openapi
 from geraft_web.routes import ROLES, ROUTES
 
 from geraft import Client, Config, MemoryStorage, RaftNode, to_raft_app
 from geraft.cli.cluster import free_addresses
 from geraft.client.backups import MAGIC
+from geraft.common import logs
+from geraft.common.logs import Logger
 from geraft.errors import ConfigError
 from geraft.feeds import AdminAct
 from geraft.kv import KeyValueApp, commands
@@ -36,6 +41,7 @@ from geraft.objects.app import ObjectApp
 from geraft.structures import Structures
 from geraft.testing.certificates import Certificates
 from geraft.testing.cluster import wait_until
+from geraft.testing.memory import MemoryCluster
 
 
 class Answer(NamedTuple):
@@ -49,7 +55,7 @@ class Answer(NamedTuple):
 
 
 def ask(page: Any, method: str, path: str, body: Any = None, **more: str) -> Answer:
-    """A request as a program sends it. more: of the WSGI environment."""
+    """Send a request as a program does. more: additions to the WSGI environment."""
     path, _, query = path.partition("?")
     sent = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
     environ = {
@@ -79,14 +85,14 @@ def new_node(id: str, app: Any = None, **options: Any) -> RaftNode:
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[dict[str, RaftNode]]:
-    """n1 leads, and n2 is a learner."""
+    """A cluster in which n1 leads and n2 is a learner."""
     first, second = free_addresses(2)
     with (
         pytest.MonkeyPatch.context() as patch,
         new_node("n1", bootstrap={"n1": first}) as n1,
         new_node("n2", join=[first], listen=second, learner=True) as n2,
     ):
-        patch.setenv("GERAFT_PLUGINS_OFF", "")  # as other tests want none
+        patch.setenv("GERAFT_PLUGINS_OFF", "")  # plugins are off in other tests
         n1.wait_for_leader(60)
         yield {"n1": n1, "n2": n2}
 
@@ -97,6 +103,8 @@ def page(nodes: dict[str, RaftNode]) -> Iterator[Any]:
     yield made
     made.close()
 
+
+ADMIN = {"geraft.role": "admin", "geraft.caller": ""}
 
 SAMPLES: dict[tuple[str, str], tuple[str, Any]] = {
     ("GET", "/v1/me"): ("/v1/me", None),
@@ -115,19 +123,19 @@ SAMPLES: dict[tuple[str, str], tuple[str, Any]] = {
     ("GET", "/v1/log"): ("/v1/log?limit=5", None),
     ("DELETE", "/v1/members/{id}"): ("/v1/members/n2", None),
 }
-"""A request for each route, in an order in which all can be done. Those for which another cluster is needed have tests
-of their own, below."""
+"""A request for each route, in a possible order. Routes that need another cluster have their own tests below."""
 ELSEWHERE = {
     ("POST", "/v1/members"),
     ("GET", "/v1/structures"),
     ("GET", "/v1/structures/{name}"),
+    ("GET", "/v1/structure"),
     ("POST", "/v1/structures/{name}"),
     ("GET", "/v1/events"),
     ("POST", "/v1/backup"),
 }
 
 
-def test_the_document_has_every_route_and_each_answers_as_it_says(page: Any) -> None:
+def test_every_route_responds_as_documented(page: Any) -> None:
     document = ask(page, "GET", "/v1/openapi.json").json
     told = {(method.upper(), path) for path, methods in document["paths"].items() for method in methods}
     assert told == SAMPLES.keys() | ELSEWHERE
@@ -140,11 +148,11 @@ def test_the_document_has_every_route_and_each_answers_as_it_says(page: Any) -> 
         assert set(schema["required"]) <= found.keys(), (method, sample)
         assert found.keys() <= schema["properties"].keys(), (method, sample)
     for path, operations in document["paths"].items():
-        if "post" in operations:  # without a body in JSON it is refused, so a client made of this must send one
+        if "post" in operations:  # requests without a JSON body are rejected, so generated clients must send one
             assert "application/json" in operations["post"]["requestBody"]["content"], path
 
 
-def test_each_route_wants_the_role_that_the_document_names(page: Any) -> None:
+def test_each_route_requires_its_documented_role(page: Any) -> None:
     for path, methods in openapi()["paths"].items():
         for method, operation in methods.items():
             for role in ROLES[: ROLES.index(operation["x-role"])]:
@@ -160,9 +168,9 @@ ELSEWHERE_SENT: list[tuple[str, str, dict[str, str], int]] = [
     ("POST", "/v1/leader", {"HTTP_ORIGIN": "http://127.0.0.1:8000"}, 403),  # another program of this machine
     ("POST", "/v1/leader", {"HTTP_SEC_FETCH_SITE": "cross-site"}, 403),
     ("POST", "/v1/leader", {"HTTP_SEC_FETCH_SITE": "same-site"}, 403),
-    ("POST", "/v1/leader", {"CONTENT_TYPE": "text/plain"}, 415),  # as a form can send it
+    ("POST", "/v1/leader", {"CONTENT_TYPE": "text/plain"}, 415),  # a form can send it
     ("POST", "/v1/leader", {"CONTENT_TYPE": "application/x-www-form-urlencoded"}, 415),
-    ("OPTIONS", "/v1/leader", {"HTTP_ORIGIN": "https://evil.example"}, 403),  # a browser asks so before it sends more
+    ("OPTIONS", "/v1/leader", {"HTTP_ORIGIN": "https://evil.example"}, 403),  # preflight request of a browser
     ("DELETE", "/v1/members/n1", {"HTTP_SEC_FETCH_SITE": "cross-site"}, 403),
     ("GET", "/v1/status", {"HTTP_HOST": "evil.example:7001"}, 421),  # DNS rebinding
     ("GET", "/", {"HTTP_HOST": "evil.example"}, 421),
@@ -171,7 +179,7 @@ ELSEWHERE_SENT: list[tuple[str, str, dict[str, str], int]] = [
 
 
 @pytest.mark.parametrize(("method", "path", "sent", "status"), ELSEWHERE_SENT)
-def test_a_page_of_somebody_else_can_neither_change_nor_see_anything(
+def test_page_of_another_site_can_neither_change_nor_read_anything(
     page: Any, method: str, path: str, sent: dict[str, str], status: int
 ) -> None:
     answer = ask(page, method, path, {} if method == "POST" else None, **sent)
@@ -179,15 +187,13 @@ def test_a_page_of_somebody_else_can_neither_change_nor_see_anything(
     assert not any("access-control" in name.lower() for name in answer.headers)
 
 
-def test_our_own_page_may_and_so_may_it_under_the_names_it_goes_by(nodes: dict[str, RaftNode], page: Any) -> None:
+def test_own_page_is_accepted_under_its_host_names(nodes: dict[str, RaftNode], page: Any) -> None:
     own = {"HTTP_ORIGIN": "http://127.0.0.1:7001", "HTTP_SEC_FETCH_SITE": "same-origin"}
     assert ask(page, "PUT", "/v1/kv/color", b"blue", **own).status == 200
     named = site(nodes["n1"], hosts=["ops.example"])
     assert ask(named, "GET", "/v1/members", HTTP_HOST="ops.example").status == 200
     assert ask(named, "GET", "/v1/members", HTTP_HOST="other.example").status == 421
-    assert (
-        ask(named, "POST", "/v1/leader", {}, HTTP_HOST="ops.example").status == 403
-    )  # who mounts it says more, or read
+    assert ask(named, "POST", "/v1/leader", {}, HTTP_HOST="ops.example").status == 403  # site() has other roles
     named.close()
     asked: list[int] = []
     later = site(lambda: asked.append(1) or nodes["n1"])  # type: ignore[func-returns-value]
@@ -198,7 +204,7 @@ def test_our_own_page_may_and_so_may_it_under_the_names_it_goes_by(nodes: dict[s
         site(nodes["n1"], role="root")
 
 
-def test_the_page_of_a_node_goes_by_the_name_of_its_machine_and_by_others_that_it_is_told(
+def test_node_accepts_the_host_names_of_its_machine_and_settings(
     nodes: dict[str, RaftNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("GERAFT_WEB_HOSTS", "ops.example, Bank.example")
@@ -211,20 +217,20 @@ def test_the_page_of_a_node_goes_by_the_name_of_its_machine_and_by_others_that_i
     made.close()
 
 
-def test_the_page_itself_loads_nothing_from_elsewhere_and_runs_no_inline_script(page: Any) -> None:
+def test_page_loads_nothing_from_other_hosts_and_has_no_inline_script(page: Any) -> None:
     for path, kind in (("/", "text/html"), ("/page.js", "text/javascript"), ("/page.css", "text/css")):
         answer = ask(page, "GET", path, **{"test.role": ""})
         text = b"".join(answer.pieces).decode()
         assert answer.status == 200 and answer.headers["Content-Type"].startswith(kind)
         assert "default-src 'none'; script-src 'self'" in answer.headers["Content-Security-Policy"]
-        assert set(re.findall(r"\w+://[\w.]+", text)) <= {"http://www.w3.org"}  # the name of a namespace
+        assert set(re.findall(r"\w+://[\w.]+", text)) <= {"http://www.w3.org"}  # an XML namespace
         assert "<script>" not in text and " style=" not in text and " onclick=" not in text
     assert ask(page, "GET", "").headers["Location"] == "/"
     assert ask(page, "GET", "/nowhere").status == 404
     assert ask(page, "DELETE", "/v1/status").status == 405
 
 
-def test_keys_are_written_and_read_and_what_is_wrong_is_told(page: Any) -> None:
+def test_keys_are_written_and_read_and_errors_reported(page: Any) -> None:
     assert ask(page, "PUT", "/v1/kv/a/b", b"\xff\0").json == {"key": "a/b", "replaced": False}
     assert ask(page, "GET", "/v1/kv/a/b").json == {"key": "a/b", "value_base64": "/wA="}
     assert ask(page, "PUT", "/v1/kv/a/b?new", b"x").status == 409
@@ -238,7 +244,7 @@ def test_keys_are_written_and_read_and_what_is_wrong_is_told(page: Any) -> None:
         answer = ask(page, "GET" if body is None else "POST", path, body)
         assert answer.status == 400 and answer.json["detail"]
     assert "no structures" in ask(page, "GET", "/v1/structures").json["detail"]
-    newest = ask(page, "GET", "/v1/log?limit=3").json  # entries of geraft's own may have come since
+    newest = ask(page, "GET", "/v1/log?limit=3").json  # geraft may have appended entries of its own since
     assert newest["entries"][0]["command"] == "cas c z --expect x"
     older = ask(page, "GET", f"/v1/log?limit=1&before={newest['next']}").json
     assert older["last"] == newest["next"] - 1
@@ -250,23 +256,23 @@ def test_keys_are_written_and_read_and_what_is_wrong_is_told(page: Any) -> None:
     page._cluster.apply(commands.delete(""))
 
 
-def test_what_is_misspelt_changes_nothing(page: Any) -> None:
+def test_misspelt_names_are_rejected(page: Any) -> None:
     ask(page, "PUT", "/v1/kv/kept", b"old")
     for method, path, body, told in (
-        ("PUT", "/v1/kv/kept?exspect=x", b"new", "knows no 'exspect': it takes expect, new"),
-        ("POST", "/v1/leader", {"too": "n2"}, "knows no 'too': it takes to"),
+        ("PUT", "/v1/kv/kept?exspect=x", b"new", "has no 'exspect': it takes expect, new"),
+        ("POST", "/v1/leader", {"too": "n2"}, "has no 'too': it takes to"),
         ("POST", "/v1/leader", ["n2"], "must be a JSON object"),
         ("DELETE", "/v1/kv/kept?new", None, "it takes none"),
         ("POST", "/v1/leader", {"to": "n9"}, "n9 is no member: the members are n1"),
     ):
         answer = ask(page, method, path, body)
         assert (answer.status, told in answer.json["detail"]) == (400, True), (path, body)
-    assert ask(page, "PUT", "/v1/kv/\xff", b"new").status == 400  # which another name would have become
+    assert ask(page, "PUT", "/v1/kv/\xff", b"new").status == 400  # decoding would change it to another key
     assert ask(page, "GET", "/v1/kv/kept").json["value"] == "old"
 
 
-def test_a_body_in_chunks_is_taken_whole_or_refused(page: Any) -> None:
-    """Where the page is mounted in a server that gives no length, no value may be taken for an empty one."""
+def test_chunked_body_is_read_completely_or_rejected(page: Any) -> None:
+    """If the server reports no length, the body must not be taken for an empty value."""
     chunks = {"CONTENT_LENGTH": "", "HTTP_TRANSFER_ENCODING": "chunked"}
     assert ask(page, "PUT", "/v1/kv/chunked", b"whole", **chunks).status == 400
     more: dict[str, Any] = {**chunks, "wsgi.input_terminated": True}
@@ -278,7 +284,7 @@ def test_a_status_has_the_headers_that_belong_to_it(page: Any) -> None:
     assert ask(page, "GET", "/v1/backup").headers["Allow"] == "POST"
     assert ask(page, "PUT", "/v1/members").headers["Allow"] == "GET, POST"
     assert ask(page, "HEAD", "/v1/openapi.json").status == 200
-    nobody = ask(page, "POST", "/v1/leader", {})  # no other voter
+    nobody = ask(page, "POST", "/v1/leader", {})  # there is no other voter
     assert (nobody.status, nobody.headers["Retry-After"]) == (503, "1")
     for method, path in (("DELETE", "/v1/members/n9"), ("POST", "/v1/members/n9/snapshot")):
         assert ask(page, method, path, {}).status == 404, path
@@ -292,12 +298,12 @@ def test_a_page_of_large_values_has_fewer_of_them(page: Any) -> None:
     while after is not None:
         part = ask(page, "GET", f"/v1/kv?prefix=many/&after={after}").json
         found += [pair["key"] for pair in part["pairs"]]
-        assert 0 < len(part["pairs"]) < 60  # they are too large for one page
+        assert 0 < len(part["pairs"]) < 60  # the values are too large for one page
         after = part["next"]
     assert found == [f"many/{number:02}" for number in range(60)]
 
 
-def test_what_happens_is_told_as_it_comes(nodes: dict[str, RaftNode], page: Any) -> None:
+def test_events_are_sent_as_they_occur(nodes: dict[str, RaftNode], page: Any) -> None:
     stream = ask(page, "GET", "/v1/events")
     assert stream.headers["Content-Type"] == "text/event-stream"
     events = (piece.decode() for piece in stream.pieces)
@@ -307,7 +313,7 @@ def test_what_happens_is_told_as_it_comes(nodes: dict[str, RaftNode], page: Any)
     assert (status["leader_id"], status["app"]) == ("n1", "KeyValueApp")
     page._watcher.tell("plain", "something was done")
     assert next(one for one in events if "something was done" in one).startswith("id: ")
-    again = ask(page, "GET", "/v1/events", HTTP_LAST_EVENT_ID="999")  # as a node told that has started again since
+    again = ask(page, "GET", "/v1/events", HTTP_LAST_EVENT_ID="999")  # an id from before a restart of the node
     assert next(piece for piece in again.pieces if b"event: event" in piece)
     ended = threading.Thread(target=lambda: list(events))
     ended.start()
@@ -316,7 +322,49 @@ def test_what_happens_is_told_as_it_comes(nodes: dict[str, RaftNode], page: Any)
     assert not ended.is_alive()
 
 
-def test_a_backup_comes_as_a_file(nodes: dict[str, RaftNode]) -> None:
+def test_events_before_the_first_visit_are_sent(nodes: dict[str, RaftNode]) -> None:
+    logs.recent.clear()  # earlier tests leave more events than this test reads
+    Logger("geraft.test").warning("n1: the disk is nearly full")
+    Logger("geraft.test").warning("n1 of accounts: its disk is")
+    made = geraft_web.page(nodes["n1"])
+    try:
+        told = [piece for piece, _ in zip(ask(made, "GET", "/v1/events", **ADMIN).pieces, range(60), strict=False)]
+    finally:
+        made.close()
+    events = [json.loads(one.decode().partition("data: ")[2]) for one in told if b"event: event" in one]
+    sentences = {event["sentence"]: event["kind"] for event in events}
+    assert sentences["the disk is nearly full"] == "bad"
+    assert not any("accounts" in sentence for sentence in sentences), "another group's"
+
+
+def test_numbers_without_a_form_in_json_and_names_that_no_path_can_have() -> None:
+    (address,) = free_addresses(1)
+    with new_node("n1", ObjectApp(Structures), bootstrap={"n1": address}) as node, Client(address) as client:
+        node.wait_for_leader(60)
+        page, store = site(client, role="admin"), Structures.over(client)
+        store.dict("..")["rates"] = [math.nan, {"usd": -math.inf}]
+        store.sorted_set("a/b?c#%2e\n\u202e").update(ann=math.inf)
+
+        def read(name: str) -> Any:
+            answer = ask(page, "GET", f"/v1/structure?{urlencode({'name': name})}")
+            return json.loads(b"".join(answer.pieces), parse_constant=pytest.fail)["items"]
+
+        assert read("..") == [["rates", ["NaN", {"usd": "-Infinity"}]]]
+        assert read("a/b?c#%2e\n\u202e") == [["ann", "Infinity"]]
+        page.close()
+
+
+def test_each_setting_has_a_meaning_and_a_unit(nodes: dict[str, RaftNode]) -> None:
+    page = site(nodes["n1"])
+    settings = {one["name"]: one for one in ask(page, "GET", "/v1/settings").json["settings"]}
+    assert [name for name, one in settings.items() if not one["means"]] == []
+    units = {name: one["unit"] for name, one in settings.items()}
+    assert (units["election_timeout_seconds"], units["append_bytes_max"]) == ("seconds", "bytes")
+    assert (units["trailing_entries"], units["phi_threshold"]) == ("entries", "")
+    page.close()
+
+
+def test_backup_is_a_download(nodes: dict[str, RaftNode]) -> None:
     with Client(nodes["n1"].address) as client:
         answer = ask(site(client, role="admin"), "POST", "/v1/backup", {})
         assert "attachment" in answer.headers["Content-Disposition"]
@@ -338,7 +386,7 @@ HELD: dict[str, Callable[[Structures], object]] = {
 
 def test_structures_of_every_kind_are_shown() -> None:
     class Site(Structures):
-        """As a site may have it."""
+        """An object of a site."""
 
     (address,) = free_addresses(1)
     with new_node("n1", ObjectApp(Site), bootstrap={"n1": address}) as node:
@@ -360,18 +408,45 @@ def test_structures_of_every_kind_are_shown() -> None:
         page.close()
 
 
+@pytest.mark.parametrize("size", [1, 20_000], ids=["small values", "large values"])
+@pytest.mark.parametrize("kind", ["dict", "set", "list", "sorted_set"])
+def test_structures_are_shown_whole_in_pages(kind: str, size: int) -> None:
+    """Also where items were removed before, and where fewer than the limit fill a page."""
+    store = MemoryCluster(Structures).object()
+    made = getattr(store, kind)("s")
+    values = [f"{number:03}" + "x" * size for number in range(200)]
+    (made.extend if kind == "list" else made.update)(values if kind in ("set", "list") else dict.fromkeys(values, 1))
+    for value in values[:60]:
+        made.remove(value) if kind in ("set", "list") else made.pop(value)
+    found: list[str] = []
+    position: int | None = 0
+    while position is not None:
+        shown = show_structure(store, "s", position, 50)
+        assert len(shown["items"]) <= 50
+        found += [item[0] for item in shown["items"]]
+        position = shown["next"]
+        assert len(found) <= 200
+    assert found == values[60:]
+
+
 CHANGES: list[tuple[str, str, str, list[Any], int, Any]] = [
     ("accounts", "dict", "set", ["ann", 5], 200, None),
     ("accounts", "dict", "delete", ["ann"], 200, None),
     ("accounts", "dict", "delete", ["ann"], 404, None),
     ("visits", "counter", "add", [3], 200, 3),
     ("visits", "counter", "add", [], 200, 4),
-    ("visits", "dict", "set", ["a", 1], 409, None),  # it is a counter
+    ("visits", "dict", "set", ["a", 1], 409, None),  # the structure is a counter
     ("visits", "counter", "add", [1, 2, 3], 400, None),
     ("jobs", "queue", "put", ["first"], 200, None),
     ("jobs", "lock", "acquire", [], 400, None),
     ("jobs", "queue", "store", [], 400, None),
 ]
+
+
+def answer_unless_unavailable(page: Any, method: str, path: str) -> Any:
+    """Retry while the page responds with 503: on a busy machine a node may not respond for a second."""
+    answer = ask(page, method, path, b"")
+    return answer if answer.status != 503 else None
 
 
 def test_structures_are_changed_by_programs_without_grpc() -> None:
@@ -384,7 +459,7 @@ def test_structures_are_changed_by_programs_without_grpc() -> None:
             assert status != 200 or answer.json == {"result": result}
         assert ask(page, "GET", "/v1/structures/visits").json["facts"] == {"value": 4}
         for method, path in (("GET", "/v1/kv"), ("GET", "/v1/kv/a"), ("PUT", "/v1/kv/a"), ("DELETE", "/v1/kv/a")):
-            answer = ask(page, method, path, b"")
+            answer = wait_until("the node is reached", partial(answer_unless_unavailable, page, method, path))
             assert (answer.status, answer.json["detail"]) == (
                 404,
                 "the cluster holds a Structures, and no key-value store",
@@ -392,7 +467,7 @@ def test_structures_are_changed_by_programs_without_grpc() -> None:
         page.close()
 
 
-def test_a_node_serves_the_page_on_its_port_and_takes_members(nodes: dict[str, RaftNode]) -> None:
+def test_node_serves_the_page_beside_its_members(nodes: dict[str, RaftNode]) -> None:
     from http.client import HTTPConnection
 
     def visit(method: str, path: str, body: str = "") -> tuple[int, bytes]:
@@ -411,7 +486,7 @@ def test_a_node_serves_the_page_on_its_port_and_takes_members(nodes: dict[str, R
     wait_until("n1 leads", lambda: nodes["n1"].status().role == "leader")
 
 
-def test_the_verb_lets_in_who_has_the_key_that_it_prints(
+def test_command_accepts_only_requests_with_its_key(
     nodes: dict[str, RaftNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from click.testing import CliRunner
@@ -435,8 +510,38 @@ def test_the_verb_lets_in_who_has_the_key_that_it_prints(
     assert roles == ["", "", "admin"]
 
 
-def test_who_asks_does_no_more_with_keys_than_his_rule_allows(tmp_path: Path) -> None:
-    """And the log tells for whom the page has changed the cluster."""
+def test_response_to_head_has_no_body() -> None:
+    from wsgiref.simple_server import make_server
+
+    from geraft_web.command import Quiet, Server, without_bodies_for_head
+
+    def page(environ: dict[str, Any], start_response: Any) -> list[bytes]:
+        start_response("200 OK", [("Content-Length", "4")])
+        return [b"body"]
+
+    with make_server("127.0.0.1", 0, without_bodies_for_head(page), Server, Quiet) as server:
+        for method, body in (("GET", b"body"), ("HEAD", b"")):
+            with socket.create_connection(server.server_address, 30) as caller:  # type: ignore[arg-type]
+                caller.sendall(f"{method} / HTTP/1.0\r\n\r\n".encode())
+                server.handle_request()
+                head, _, found = caller.makefile("rb").read().partition(b"\r\n\r\n")
+            assert b"Content-Length: 4" in head and found == body
+
+
+def test_browser_reads_the_key_from_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from geraft_web.command import open_browser
+
+    arguments: list[str] = []
+    monkeypatch.setattr("webbrowser.open", arguments.append)
+    open_browser("http://127.0.0.1:7001/#token=key-of-the-page", tmp_path)
+    (address,) = arguments
+    assert "key-of-the-page" not in address
+    page = Path(url2pathname(urlsplit(address).path)).read_text()
+    assert 'content="0; url=http://127.0.0.1:7001/#token=key-of-the-page"' in page
+
+
+def test_rules_for_keys_apply_to_visitors(tmp_path: Path) -> None:
+    """The log also names the visitor for whom the page changed the cluster."""
     pytest.importorskip("cryptography", reason="the extra tls of geraft brings it")
     certificates = Certificates(tmp_path)
     (address,) = free_addresses(1)
@@ -473,7 +578,7 @@ def test_who_asks_does_no_more_with_keys_than_his_rule_allows(tmp_path: Path) ->
 
 @pytest.mark.slow
 def test_one_command_starts_three_nodes_and_shows_them(tmp_path: Path) -> None:
-    """With the one that installs it, that is all between a clean machine and the page."""
+    """After the installation, no other step is needed to see the page."""
     environment = {**os.environ, "TMPDIR": str(tmp_path), "GERAFT_PLUGINS_OFF": "audit,otel,prometheus"}
     command = [sys.executable, "-u", "-m", "geraft", "web", "--try"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as page:

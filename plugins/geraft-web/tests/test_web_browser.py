@@ -1,6 +1,6 @@
-"""The page in a browser: it complains of nothing, can be used by keyboard, and has no fault that axe finds.
+"""The page in a browser: it logs no errors, works by keyboard, and axe finds no fault.
 
-One Chromium and one cluster for all.
+One Chromium and one cluster for all tests.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ FAULTS = """
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[list[RaftNode]]:
-    chromium()  # or there is nothing to do
+    chromium()  # skips the test if there is no Chromium
     members = {f"n{number}": address for number, address in enumerate(free_addresses(3), 1)}
     config = Config(acceptable_pause_seconds=3.0)
     made = [
         RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), id=id, bootstrap=members, config=config) for id in members
     ]
     patch = pytest.MonkeyPatch()
-    patch.setenv("GERAFT_PLUGINS_OFF", "audit,otel,prometheus")  # as other tests want none at all
+    patch.setenv("GERAFT_PLUGINS_OFF", "audit,otel,prometheus")  # all plugins are off in other tests
     try:
         for node in made:
             node.start()
@@ -62,7 +62,7 @@ def browser(nodes: list[RaftNode], tmp_path_factory: pytest.TempPathFactory) -> 
 
 @pytest.fixture
 def page(browser: Browser, nodes: list[RaftNode]) -> Iterator[Browser]:
-    """The page, once it shows all members. It has written no complaint in the end."""
+    """The page, once it shows all members. At the end it must have logged no errors."""
     browser.go("about:blank")
     browser.look(1440)
     browser.go(f"http://{nodes[0].address}/")
@@ -71,8 +71,8 @@ def page(browser: Browser, nodes: list[RaftNode]) -> Iterator[Browser]:
     assert browser.complaints == []
 
 
-def test_every_view_is_sound_on_a_phone_and_on_a_screen_in_light_and_dark(page: Browser, tmp_path: Path) -> None:
-    """Nothing reaches beyond the screen, and axe finds no fault. The pictures stay in pytest's directory."""
+def test_every_view_fits_phone_and_screen_in_light_and_dark(page: Browser, tmp_path: Path) -> None:
+    """No element extends beyond the screen, and axe finds no fault. Screenshots stay in pytest's directory."""
     axe = files(pytest.importorskip("axe_core_python", reason="make .venv/dev installs it")) / "axe.min.js"
     page.run(axe.read_text() + "; true")
     for view, shown in {"members": "n3", "data": "user/2", "log": "put user/2", "settings": "phi"}.items():
@@ -87,7 +87,27 @@ def test_every_view_is_sound_on_a_phone_and_on_a_screen_in_light_and_dark(page: 
             page.picture(tmp_path / f"{view}-{width}.png")
 
 
-def test_leadership_is_handed_over_and_back_by_keyboard(page: Browser, nodes: list[RaftNode]) -> None:
+def test_invisible_characters_are_shown_as_numbers(page: Browser, nodes: list[RaftNode]) -> None:
+    with Client(nodes[0].address, 60.0) as client:
+        client.apply(commands.put("odd/\u202egnp.exe\n<b>", b"a\x1b[31m"))
+        client.apply(commands.put("odd/..", b"dots"))
+    page.run("location.hash = 'data'; document.getElementById('prefix').value = 'odd/'; true")
+    page.run("document.getElementById('search').requestSubmit()")
+    rows = "[...document.querySelectorAll('#data-list tbody tr')].map((row) => row.innerText)"
+    page.wait_until(f"{rows}.length === 2")
+    assert page.run(rows) == ["odd/..\tdots", "odd/U+202Egnp.exeU+000A<b>\taU+001B[31m"]
+
+
+def test_removal_of_a_member_shows_its_effect_first(page: Browser) -> None:
+    page.wait_until("document.querySelector('.role.leader') !== null")
+    page.run("document.querySelector('[aria-label=\"Change n3\"]').click()")
+    page.run("[...document.querySelectorAll('#dialog button')].find((one) => one.innerText === 'Remove n3').click()")
+    said = page.run("document.getElementById('dialog').innerText")
+    assert "2 voters are left, and the cluster stands still as soon as one of them fails." in said
+    page.press("Escape")
+
+
+def test_leadership_is_transferred_by_keyboard(page: Browser, nodes: list[RaftNode]) -> None:
     leader = page.wait_until("document.querySelector('.role.leader')?.closest('tr').querySelector('strong').innerText")
     other = next(node.id for node in nodes if node.id != leader)
 
@@ -110,7 +130,7 @@ def test_leadership_is_handed_over_and_back_by_keyboard(page: Browser, nodes: li
     page.press("Enter")
     if focused() != f"Make {other} the leader":
         reach(f"Make {other} the leader")
-    page.press("Enter")  # it tells what it will do
+    page.press("Enter")  # it first describes its effect
     page.wait_until(f"document.getElementById('dialog').innerText.includes('hands over to {other}')")
     page.press("Enter")
     page.wait_until(f"document.getElementById('told').innerText.includes('{other} leads now')")
@@ -123,11 +143,11 @@ def test_leadership_is_handed_over_and_back_by_keyboard(page: Browser, nodes: li
     page.wait_until(f"document.getElementById('state').innerText.startsWith('{leader} leads')")
 
 
-def test_a_page_whose_node_ends_says_so_and_names_the_others(page: Browser, nodes: list[RaftNode]) -> None:
+def test_page_of_a_stopped_node_names_the_others(page: Browser, nodes: list[RaftNode]) -> None:
     nodes[0].stop()
     page.wait_until("document.getElementById('state').innerText === 'This node does not answer'")
     links = page.run("[...document.querySelectorAll('#why a')].map((link) => link.innerText)")
     assert links == ["n2", "n3"]
-    page.complaints.clear()  # the browser tells that it is not connected
+    page.complaints.clear()  # the browser logs the lost connection
     page.go(f"http://{nodes[1].address}/")
     page.wait_until("document.querySelector('.role.unreachable') !== null")

@@ -1,6 +1,7 @@
-"""In place of nginx where there is none: each request goes to the next server, or the one after that if it is gone.
+"""Replaces nginx where it is not installed: sends each request to the next server, or to the one after it if that is
+down.
 
-Reads nginx.conf in the current directory. Arguments are those of nginx, of which only `-s stop` means something.
+Reads nginx.conf in the current directory. Arguments are those of nginx, of which only `-s stop` has an effect.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from pathlib import Path
 
 PID = Path("nginx.pid")
 OF_A_CONNECTION = ("connection", "content-length", "date", "server", "transfer-encoding")
-"""Headers of an answer that are not passed on."""
+"""Headers of a response that are not forwarded."""
 
 
 class Balancer(BaseHTTPRequestHandler):

@@ -1,9 +1,9 @@
-"""Prints what a feed gives, a line of index and call each, until its input ends.
+"""Prints the items of a feed, a line with index and call for each, until its input ends.
 
 feeder.py DIRECTORY ID MEMBERS [SETTING=VALUE...]
 
-Now and then it has its position written at once, so that nothing comes again. Where it has to begin anew, it prints a
-line of "state", the index, and every name that the state has.
+It sometimes stores its position at once, so that no item is repeated. When it has to begin anew, it prints a line with
+"state", the index, and all names in the state.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A Flask site whose views write to and read from a node in its own process. Prints the address it serves.
+"""A Flask site whose views write to and read from a node in its own process. Prints its address.
 
 python flask_site.py threaded|patched
 """

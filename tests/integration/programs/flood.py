@@ -1,7 +1,7 @@
-"""A client that sends all that the node takes, and reads no answer: flood.py ADDRESS CREDENTIALS KIND.
+"""A client that sends as much as the node accepts, and reads no answer: flood.py ADDRESS CREDENTIALS KIND.
 
-It speaks in frames made beforehand, and lets others go first where there are too few processors, as if it had a machine
-of its own. Says so once it floods.
+It sends prepared frames, at a low priority where there are too few processors, as if it had its own machine. Prints a
+line once it floods.
 """
 
 import os

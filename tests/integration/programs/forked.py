@@ -1,8 +1,8 @@
-"""Has a command run by forked_commands.py, with the output of this one.
+"""Runs a command through forked_commands.py, with the output of this process.
 
     python -IS forked.py NAME python|geraft ARGUMENT ...
 
-It starts in a tenth of the time that geraft takes to load, as it needs next to nothing.
+It starts in a tenth of the time that geraft takes to load, as it imports almost nothing.
 """
 
 import json

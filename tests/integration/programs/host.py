@@ -1,8 +1,9 @@
-"""A process that hosts a node of the key-value store beside work of its own, which it is told on stdin.
+"""A process that hosts a node of the key-value store beside other work, which it gets on stdin.
 
     python host.py [patched] ID DATA_DIR ID=ADDRESS ID=ADDRESS ...
 
-Each line is a verb with its arguments; each is answered by one line of JSON, which names the GeraftError if one came.
+Each input line is a verb with its arguments. Each answer is one line of JSON, which names the GeraftError of a failed
+call.
 """
 
 import sys
@@ -33,7 +34,7 @@ def sleep(seconds: str) -> str:
 
 
 def compute(seconds: str) -> int:
-    """In pure Python, without a pause."""
+    """Compute in pure Python, without a pause."""
     end, rounds = time.monotonic() + float(seconds), 0
     while time.monotonic() < end:
         rounds += sum(range(100)) > 0
@@ -41,7 +42,7 @@ def compute(seconds: str) -> int:
 
 
 def write_surely(key: str, value: bytes, timeout_seconds: float = 40.0) -> bytes:
-    """Again, if the outcome is unknown: the same value twice is no harm."""
+    """Write, and repeat a write with an unknown outcome, as writing the same value twice is harmless."""
     deadline = time.monotonic() + timeout_seconds
     while True:
         left = deadline - time.monotonic()
@@ -53,14 +54,14 @@ def write_surely(key: str, value: bytes, timeout_seconds: float = 40.0) -> bytes
 
 
 def write_from_greenlets(count: str) -> int:
-    """So many at once, each a write of its own; gives how many of them can be read afterwards."""
+    """Write from this number of greenlets, and return how many of the writes can be read afterwards."""
     greenlets = [gevent.spawn(write_surely, f"greenlet/{n}", b"%d" % n) for n in range(int(count))]
     gevent.joinall(greenlets, raise_error=True)
     return sum(decode_value(node.read(get(f"greenlet/{n}"))) == b"%d" % n for n in range(int(count)))
 
 
 def write_from_threads(count: str) -> int:
-    """The same from threads; in a patched process these are greenlets too."""
+    """Write from threads, which are greenlets in a patched process."""
     with ThreadPoolExecutor(int(count)) as threads:
         list(threads.map(lambda n: write_surely(f"thread/{n}", b"%d" % n), range(int(count))))
         values = threads.map(lambda n: decode_value(node.read(get(f"thread/{n}"))), range(int(count)))
@@ -73,7 +74,7 @@ def transfer(target: str) -> str:
 
 
 def use_in_fork() -> dict[str, object]:
-    """What a forked child gets when it uses the node of its parent, and after how long."""
+    """Use the node in a forked child, and return the result and its duration."""
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:
@@ -92,13 +93,14 @@ def use_in_fork() -> dict[str, object]:
             except BaseException as error:
                 answers[name] = type(error).__name__
         try:
-            node.stop()  # must not touch what is the parent's
+            node.stop()  # must not affect the parent's node
         except BaseException as error:
             answers["stop"] = type(error).__name__
         answers["seconds"] = time.monotonic() - began
         os.write(writing, json.dumps(answers).encode())
         os._exit(0)
-    # Read beside the hub, where the app works if we are patched; not to the end, as gevent closes our other end later.
+    # Read beside the hub, on which the app runs in a patched process. Not to the end, as gevent closes the other end
+    # later.
     answers = json.loads(gevent.get_hub().threadpool.apply(os.read, (reading, 4096)))
     os.waitpid(child, 0)
     os.close(reading)
@@ -141,13 +143,13 @@ node = RaftNode(
     SqliteStorage(Path(data_dir) / "log.db"),
     id=node_id,
     bootstrap=dict(member.split("=") for member in members),
-    # A slow machine may let a process stand still for two seconds.
+    # a slow machine may suspend a process for two seconds
     config=Config(acceptable_pause_seconds=3.0, reflection_streams_max=8),
 )
 node.start()
 print(json.dumps("ready"), flush=True)
 while True:
-    select.select([sys.stdin], [], [])  # blocks only this greenlet if we are patched: the app works beside it
+    select.select([sys.stdin], [], [])  # in a patched process this blocks only one greenlet, and the app continues
     line = sys.stdin.readline()
     if not line:
         break

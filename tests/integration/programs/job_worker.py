@@ -1,7 +1,8 @@
-"""Opens the directory of a node, runs the slots of a job that fall to it, and holds a lock in each.
+"""Opens the directory of a node, runs the slots of a job that it gets, and holds a lock in each.
 
-Takes directory, id and members as JSON. Prints "opened"; for each slot its time and token; and from when until when it
-surely held the lock. With its first line of input it takes no more slots, and prints "stopped"; it ends with its input.
+Takes directory, id and members as JSON. Prints "opened"; then for each slot its time and token, and the time during
+which it certainly held the lock. After its first line of input it takes no more slots and prints "stopped". It ends
+with its input.
 """
 
 import json

@@ -1,8 +1,8 @@
-"""Opens a directory as any other process does, and counts until its input ends.
+"""Opens a directory like any other process, and adds names until its input ends.
 
 opener.py DIRECTORY ID MEMBERS NAME [SETTING=VALUE...]
 
-Prints each name that was added, once that was acknowledged, and what went wrong.
+Prints each name once it was acknowledged, and each error.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from geraft.errors import GeraftError
 
 
 class Tally(geraft.ReplicatedObject):
-    """Adding a name twice is never without effect."""
+    """Counts names, so that a name that is added twice is noticed."""
 
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}

@@ -1,4 +1,4 @@
-"""A site by geraft-flask: each visitor adds numbers, and the nearest node says which ones."""
+"""A site with geraft-flask: each visitor adds numbers, and the nearest node returns them."""
 
 import logging
 
@@ -9,7 +9,7 @@ import geraft
 
 
 class Numbers(geraft.ReplicatedObject):
-    """What each visitor has added: a write that was told as unknown may come late, and then takes nothing away."""
+    """The numbers that each visitor has added. A write with an unknown outcome may be applied late, without harm."""
 
     def __init__(self) -> None:
         self.numbers: dict[str, list[int]] = {}

@@ -1,7 +1,7 @@
 """Calls all kinds of structures until its input ends: structure_caller.py DIRECTORY ID MEMBERS FILE.
 
-Writes to the file before each call what is asked, and after it what came of it, as it may be killed in between. A line
-is JSON: the number of the call, the moment, what is asked and the answer, in the words of geraft.testing.models.
+Writes each call to the file before it is made, and its result afterwards, as the process may be killed in between. A
+line is JSON: number of the call, time, input and output, as in geraft.testing.models.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def say(*words: Any) -> None:
 
 @contextmanager
 def told(kind: str, input: Any) -> Iterator[Any]:
-    """An error of geraft leaves the outcome open, unless nothing happened."""
+    """Record the call. An error of geraft leaves the outcome unknown, unless nothing happened."""
     number, call = next(numbers), SimpleNamespace(input=input, output=None)
     say(number, time.monotonic(), kind, repr(input))
     try:

@@ -1,4 +1,5 @@
-"""An app that counts, for `geraft serve --app tally:Tally`: applying a command twice is never without effect."""
+"""An app that counts names, for `geraft serve --app tally:Tally`, so that a command that is applied twice is
+noticed."""
 
 from __future__ import annotations
 
@@ -10,7 +11,7 @@ from geraft.simple import SimpleRaftApp
 
 
 class Tally(SimpleRaftApp):
-    """A command is a name; the answer how often any was given so far. A read gives all counts as JSON."""
+    """A command is a name, and its answer how often the name was given. A read returns all counts as JSON."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()

@@ -1,13 +1,12 @@
-"""Has an earlier geraft write a store: python write_store.py KIND DIRECTORY. README.md tells how to run it.
+"""Lets an earlier geraft write a store: python write_store.py KIND DIRECTORY. README.md describes how to run it.
 
-The node writes a, b, c and d, one of them in a session, makes a snapshot in between, changes a, and is killed. A geraft
-that had no nodes yet writes the same into its store by itself.
+The node writes a, b, c and d, one of them in a session, makes a snapshot in between, changes a, and is killed. With a
+geraft from before the first node, the program writes the same entries directly into the store.
 """
 
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 import types
 from pathlib import Path
@@ -38,9 +37,6 @@ def write_as_a_node(storage: Any) -> None:
     node.take_snapshot()
     node.apply(put("d", b"4"))
     session.apply(put("a", b"5"))
-    if KIND == "file":
-        backup = [sys.executable, "-m", "geraft", "backup", str(DIRECTORY / "backup"), "--seeds", node.address]
-        subprocess.run(backup, check=True)
 
 
 def write_as_a_store(storage: Any) -> None:
@@ -64,7 +60,7 @@ def write_as_a_store(storage: Any) -> None:
 def main() -> None:
     try:
         import geraft.storage
-    except ImportError:  # the first commit names what came only with the next ones
+    except ImportError:  # the first commits lack some names
         for name in [name for name in sys.modules if name.partition(".")[0] == "geraft"]:
             del sys.modules[name]
         bare = sys.modules["geraft"] = types.ModuleType("geraft")
@@ -77,7 +73,7 @@ def main() -> None:
     has_nodes = (Path(geraft.__path__[0]) / "node.py").exists()
     (write_as_a_node if has_nodes else write_as_a_store)(storage)
     sys.stdout.flush()
-    os._exit(0)  # as if it had been killed: what lies in a WAL stays there
+    os._exit(0)  # like a kill, so that the content of a WAL stays there
 
 
 main()

@@ -1,4 +1,4 @@
-// The operators' page. It asks the API beside it, and nobody else.
+// The web page for operators. It sends requests only to the API beside it.
 
 const $ = (id) => document.getElementById(id);
 const SVG = "http://www.w3.org/2000/svg";
@@ -12,7 +12,7 @@ let cluster = null; // as /v1/status gives it
 let points = {}; // by member: [writes per second, ms of a write to the disk, ms of a commit, lag]
 const rows = new Map();
 
-// Making elements -------------------------------------------------------------------------------------------------
+// Creating elements -------------------------------------------------------------------------------------------------
 
 function make(name, attributes = {}, ...children) {
   const element = document.createElement(name);
@@ -28,6 +28,20 @@ function say(element, text) { // only what changes: the rest stays selected, and
   if (element.textContent !== text) element.textContent = text;
 }
 
+// Characters that are invisible, end a line, or change the direction of text are shown as their numbers.
+const HIDDEN = /[\u0000-\u0008\u000b-\u001f\u007f-\u009f\u00ad\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff]/u;
+const HIDDEN_IN_NAMES = new RegExp(HIDDEN.source.replace("\\u0008\\u000b-", ""), "u");
+
+function visible(text, hidden = HIDDEN) {
+  return text.split(new RegExp(`(${hidden.source})`, "u")).filter(Boolean).map((part) =>
+    hidden.test(part) ? make("span", { class: "hidden" }, `U+${part.codePointAt(0).toString(16).toUpperCase().padStart(4, "0")}`) : part);
+}
+
+function nameOf(text) {
+  const isBlank = text.trim() === ""; // or there would be nothing to see, and to press
+  return make("bdi", { class: "name" }, ...(isBlank ? [make("span", { class: "hidden" }, text ? plural(text.length, "blank", "blanks") : "no characters")] : visible(text, HIDDEN_IN_NAMES)));
+}
+
 const breakable = (text) => text.split(/(?<=[._:-])/).flatMap((part) => [part, make("wbr")]); // where a phone may break it
 
 const count = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
@@ -40,7 +54,7 @@ function size(bytes) {
   return `${short.format(bytes / 1024 ** unit)} ${["B", "KiB", "MiB", "GiB", "TiB"][unit]}`;
 }
 
-// Asking the API ----------------------------------------------------------------------------------------------------
+// Requests to the API ------------------------------------------------------------------------------------------------
 
 function headers() {
   const token = sessionStorage.getItem("geraft token");
@@ -69,7 +83,7 @@ async function problem(answer) {
   }
 }
 
-// What comes by itself ----------------------------------------------------------------------------------------------
+// Events from the server ------------------------------------------------------------------------------------------
 
 async function* events(stream) { // as EventSource, which can send no token
   const reader = stream.pipeThrough(new TextDecoderStream()).getReader();
@@ -247,16 +261,19 @@ function draw(plot, values, most) {
 
 function showEvent({ at, kind, sentence }) {
   const time = new Date(at * 1000);
-  $("events").prepend(make("li", {}, make("time", { datetime: time.toISOString() }, time.toLocaleTimeString("en-GB")), make("span", { class: kind }, sentence)));
+  const isToday = time.toDateString() === new Date().toDateString();
+  const shown = isToday ? time.toLocaleTimeString("en-GB") : time.toLocaleString("en-GB", { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" });
+  $("events").prepend(make("li", {}, make("time", { datetime: time.toISOString() }, shown), make("span", { class: kind }, ...visible(sentence))));
   $("no-events").hidden = true;
   while ($("events").children.length > 200) $("events").lastChild.remove();
 }
 
-// Changes: each says what it will do, and how it is undone ----------------------------------------------------------
+// Changes: each shows its effect first, and how to undo it ----------------------------------------------------------
 
 function changeMember(id) {
   const member = cluster.members.find((one) => one.id === id);
   const leader = cluster.leader_id;
+  const cost = member.voter ? costOfLosing(id) : "";
   const path = `members/${encodeURIComponent(id)}`;
   const hand = (to, from) => ({
     title: `Make ${to} the leader`, says: `${from || "The leader"} hands over to ${to}. Writes wait for a moment, and none is lost.`,
@@ -264,18 +281,29 @@ function changeMember(id) {
   });
   const promote = { title: `Make ${id} a voter`, says: `It gets a vote once it has caught up. A majority then needs ${id} among the others.`,
     run: () => ask("POST", `${path}/promote`, {}), told: `${id} is a voter`, undo: () => demote };
-  const demote = { title: `Make ${id} a learner`, says: `It keeps a copy of everything, and does not vote any more.${id === leader ? " It hands leadership over first." : ""}`,
+  const demote = { title: `Make ${id} a learner`, says: `It keeps a copy of everything, and does not vote any more.${id === leader ? " It hands leadership over first." : ""}${cost}`,
     run: () => ask("POST", `${path}/demote`, {}), told: `${id} is a learner`, undo: () => promote };
   const choices = [
     id !== leader && member.voter ? hand(id, leader) : null,
     { title: `Make a snapshot on ${id}`, says: "It writes its state down beside its normal work. The log before it is cut off soon after.",
       run: () => ask("POST", `${path}/snapshot`, {}), told: `${id} has a snapshot` },
     member.voter ? demote : promote,
-    { title: `Remove ${id}`, grave: true, says: `It is no member any more${id === leader ? ", and hands leadership over first" : ""}. This can't be undone: to bring it back, start it over an empty store with --join.`,
+    { title: `Remove ${id}`, grave: true, says: `It is no member any more${id === leader ? ", and hands leadership over first" : ""}.${cost} The cluster has one copy of its data less. This can't be undone: to bring it back, start it over an empty store with --join.`,
       run: () => ask("DELETE", path), told: `${id} was removed` },
   ].filter(Boolean);
   open(`Change ${id}`, make("div", { class: "choices" }, ...choices.map((choice) =>
     make("button", { type: "button", onclick: () => confirm(choice) }, choice.title))), end(button("Close", close)));
+}
+
+function costOfLosing(id) { // a voter
+  const voters = cluster.members.filter((one) => one.voter && one.id !== id);
+  const silent = voters.filter((one) => one.role === "unreachable");
+  const bears = Math.floor((voters.length - 1) / 2);
+  if (!voters.length) return " It is the last voter: the cluster refuses that.";
+  if (2 * (voters.length - silent.length) <= voters.length) return ` Too few voters are left that answer: nothing could be written any more until ${silent.map((one) => one.id).join(", ")} ${silent.length === 1 ? "is" : "are"} back.`;
+  const then = bears ? `goes on as long as no more than ${bears} of them ${bears === 1 ? "fails" : "fail"}` : "stands still as soon as one of them fails";
+  const now = silent.length ? ` ${silent.map((one) => one.id).join(", ")} ${silent.length === 1 ? "does" : "do"} not answer already.` : "";
+  return ` ${plural(voters.length, "voter is", "voters are")} left, and the cluster ${then}.${now}`;
 }
 
 function confirm(change) {
@@ -330,7 +358,7 @@ const backUp = () => confirm({
   },
 });
 
-// Dialogs, and what is told at the end ------------------------------------------------------------------------------
+// Dialogs and messages ------------------------------------------------------------------------------
 
 const button = (text, onclick, kind = "") => make("button", { type: "button", class: kind || null, onclick }, text);
 const end = (...buttons) => make("div", { class: "end" }, ...buttons);
@@ -356,8 +384,8 @@ function table(kind, columns, ...made) {
 
 const cells = (...parts) => make("tr", {}, ...parts.map((part) => make("td", {}, part)));
 function code(text) {
-  const element = make("span", { class: "code" }, text.slice(0, SHOWN));
-  if (text.length > SHOWN) element.append("… ", button(`Show all ${count.format(text.length)} characters`, () => element.replaceChildren(text), "plain"));
+  const element = make("bdi", { class: "code" }, ...visible(text.slice(0, SHOWN)));
+  if (text.length > SHOWN) element.append("… ", button(`Show all ${count.format(text.length)} characters`, () => element.replaceChildren(...visible(text)), "plain"));
   return element;
 }
 
@@ -394,7 +422,7 @@ async function showData() {
     return fill(place, async (after) => {
       const { pairs, next } = await get(`kv?${query({ prefix, after })}`);
       return { kind: "data", columns: ["Key", "Value"], next, empty: prefix ? "No key begins so." : "There are no keys yet. geraft kv put color green adds one.",
-        rows: pairs.map((pair) => cells(code(pair.key), code(pair.value ?? `${pair.value_base64} (base64)`))) };
+        rows: pairs.map((pair) => cells(nameOf(pair.key), code(pair.value ?? `${pair.value_base64} (base64)`))) };
     });
   }
   if (!app.startsWith("object ")) {
@@ -403,14 +431,14 @@ async function showData() {
   return fill(place, async (after) => {
     const { structures, next } = await get(`structures?${query({ prefix, after })}`);
     return { kind: "data", columns: ["Name", "Kind"], next, empty: prefix ? "No structure begins so." : "There are no structures yet.",
-      rows: structures.map((one) => cells(button(one.name, () => showStructure(one.name), "plain"), one.kind)) };
+      rows: structures.map((one) => cells(button(nameOf(one.name), () => showStructure(one.name), "plain"), one.kind)) };
   });
 }
 
 function showStructure(name) {
-  const head = [make("p", { class: "row" }, button("All structures", showData), make("strong", {}, name))];
+  const head = [make("p", { class: "row" }, button("All structures", showData), make("strong", {}, nameOf(name)))];
   return fill($("data-list"), async (from) => {
-    const found = await get(`structures/${encodeURIComponent(name)}?${query({ from })}`);
+    const found = await get(`structure?${query({ name, from })}`); // in a path a browser would change some names
     if (found.items) {
       return { head, kind: "data", columns: found.columns, next: found.next, empty: "It is empty.", rows: found.items.map((item) => cells(...item.map((part) => code(shown(part))))) };
     }
@@ -432,15 +460,21 @@ const showSettings = () => fill($("settings-list"), async () => {
   const rows = settings.map((setting) => {
     const values = Object.values(setting.values);
     const same = values.every((value) => value === values[0]);
-    const value = same ? `${values[0]}` : Object.entries(setting.values).map(([id, one]) => `${one} on ${id}`).join(", ");
-    const change = setting.tunable ? make("button", { type: "button", "data-needs": "admin", "aria-label": `Change ${setting.name}`, onclick: () => tune(setting.name, values[0]) }, "Change") : make("small", {}, "read at the start");
-    return cells(make("span", { class: "code" }, ...breakable(setting.name)), make("span", { class: same || !setting.equal_on_all ? null : "error" }, value + (same || !setting.equal_on_all ? "" : ": must be equal")), change);
+    const value = same ? inUnit(values[0], setting.unit) : Object.entries(setting.values).map(([id, one]) => `${inUnit(one, setting.unit)} on ${id}`).join(", ");
+    const change = setting.tunable ? make("button", { type: "button", "data-needs": "admin", "aria-label": `Change ${setting.name}`, onclick: () => tune(setting, values[0]) }, "Change") : make("small", {}, "read at the start");
+    return cells(make("div", {}, make("span", { class: "code" }, ...breakable(setting.name)), make("small", { class: "means" }, setting.means)), make("span", { class: same || !setting.equal_on_all ? null : "error" }, value + (same || !setting.equal_on_all ? "" : ": must be equal")), change);
   });
   rows.forEach(allow);
   return { kind: "settings", columns: ["Setting", "Value", "Change"], next: null, rows, empty: "No member answers." };
 });
 
-function tune(name, now) {
+function inUnit(value, unit) {
+  if (value === null || value === undefined) return "not known";
+  if (unit === "bytes") return value >= 1024 ? `${size(value)} (${value})` : `${value} bytes`;
+  return unit ? `${value} ${unit === "seconds" ? "s" : unit}` : `${value}`;
+}
+
+function tune({ name, unit, means }, now) {
   const value = make("input", { type: "number", step: "any", required: true, value: now });
   const go = make("button", { class: "main" }, "Set it");
   const change = (to, from) => ({
@@ -451,7 +485,7 @@ function tune(name, now) {
     },
     undo: () => change(from, to),
   });
-  const form = make("form", {}, make("p", {}, "It holds on every member at once, until that restarts."), make("label", {}, name, value), make("p", { class: "error", role: "alert" }), end(button("Cancel", close), go));
+  const form = make("form", {}, make("p", {}, "It holds on every member at once, until that restarts."), make("p", {}, means), make("label", {}, unit ? `${name}, in ${unit}` : name, value), make("p", { class: "error", role: "alert" }), end(button("Cancel", close), go));
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     carryOut(change(value.valueAsNumber, now), go);
@@ -460,7 +494,7 @@ function tune(name, now) {
   value.select();
 }
 
-// Who looks, and at what --------------------------------------------------------------------------------------------
+// The visitor's role, and the chosen view --------------------------------------------------------------------------------------------
 
 function allow(within) { // what he may not do is not offered
   for (const element of within.querySelectorAll("[data-needs]")) element.hidden = RANK.indexOf(me.role) < RANK.indexOf(element.dataset.needs);

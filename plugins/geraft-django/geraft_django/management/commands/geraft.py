@@ -1,4 +1,4 @@
-"""manage.py geraft: the command line of geraft, for the cluster that the settings name."""
+"""manage.py geraft: the command line of geraft, for the cluster in the settings."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Command(BaseCommand):  # type: ignore[misc]
     requires_system_checks = ()
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """All that follows is for geraft, which has options of its own, and ends the process."""
+        """Pass all further arguments to geraft, which has options of its own and ends the process."""
         try:
             _geraft(argv[2:], standalone_mode=True)
         except (ImproperlyConfigured, ConfigError) as error:
@@ -28,7 +28,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         parser.add_argument("args", nargs=REMAINDER)
 
     def handle(self, *args: str, **options: Any) -> None:
-        """Called by call_command. Raises as the verb does."""
+        """Run for call_command. Raises the errors of the subcommand."""
         _geraft(list(args), standalone_mode=False)
 
 

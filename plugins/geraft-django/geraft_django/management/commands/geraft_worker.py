@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import signal
 from argparse import ArgumentParser
-from threading import current_thread, main_thread
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
@@ -29,20 +27,4 @@ class Command(BaseCommand):  # type: ignore[misc]
         tasks = task_backends[backend]
         if not isinstance(tasks, GeraftTasks):
             raise CommandError(f"TASKS[{backend!r}] has another BACKEND than geraft_django.tasks.GeraftTasks")
-        is_ending = False
-
-        def end(*_: Any) -> None:
-            """Be done with the task at hand, as another worker would run it again. Who insists ends at once."""
-            nonlocal is_ending
-            if is_ending or not tasks.is_running:
-                raise SystemExit
-            is_ending = True
-
-        ours = (signal.SIGTERM, signal.SIGINT) if current_thread() is main_thread() else ()
-        before = {number: signal.signal(number, end) for number in ours}
-        try:
-            while (tasks.run_next(queue, 0 if until_empty else None) is not None or not until_empty) and not is_ending:
-                pass
-        finally:
-            for number, handler in before.items():
-                signal.signal(number, handler)
+        tasks.worker(queue).run(until_empty=until_empty)

@@ -1,0 +1,20 @@
+import time
+
+from django.core.cache import cache
+from django.http import HttpResponse
+from django.urls import path
+
+
+def write_report():
+    time.sleep(1)
+    return f"written at {time.strftime('%H:%M:%S')}"
+
+
+def report(request):
+    request.session["visits"] = request.session.get("visits", 0) + 1
+    with cache.lock("report"):  # one holder in the whole cluster
+        text = cache.get_or_set("report", write_report, timeout=60)
+    return HttpResponse(f"Your visit {request.session['visits']}. The report was {text}.\n")
+
+
+urlpatterns = [path("", report)]

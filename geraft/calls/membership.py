@@ -1,0 +1,94 @@
+"""MembershipMethods: the membership changes that RaftNode, OpenedNode and Client offer."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping
+
+from geraft.core.membership import (
+    NO_VOTER,
+    AddServer,
+    DemoteServer,
+    Member,
+    MembershipChange,
+    PromoteServer,
+    RemoveServer,
+    ReplaceMembers,
+)
+from geraft.errors import MembershipRefused
+from geraft.names import check_id, checked_member_address
+
+
+class MembershipMethods(ABC):
+    """Checks the arguments of each change and passes it to `_change`."""
+
+    def add_server(self, id: str, address: str, *, learner: bool = False, timeout_seconds: float = 30.0) -> None:
+        """Add a server to the cluster. Blocks until it is a voter, or a learner if `learner` (dissertation 4.2.1).
+
+        The server must run at the address, "host:port", and have been started with join. It becomes a learner first,
+        and a voter when it has caught up. Adding a present member again is no error: a learner becomes a voter, but a
+        voter does not become a learner.
+
+        Raises MembershipRefused, MembershipPending, CatchUpFailed (which names the address; the members are unchanged),
+        NoLeader, and OutcomeUnknown if the leader changed meanwhile: check cluster_info() and repeat the call. A Client
+        also raises Unreachable.
+        """
+        self._change(
+            AddServer(id=check_id(id), address=checked_member_address(address), learner=learner), timeout_seconds
+        )
+
+    def remove_server(self, id: str, *, timeout_seconds: float = 30.0) -> None:
+        """Remove a member. Blocks until the change is committed.
+
+        A removed leader transfers leadership at once. The data of the member may be deleted afterwards; to add it
+        again, start it with an empty store and join.
+
+        Raises the errors of add_server. MembershipRefused for the last voter, and for a voter without which the others
+        have no quorum.
+        """
+        check_id(id)
+        self._change(RemoveServer(id=id), timeout_seconds)
+
+    def promote(self, id: str, *, timeout_seconds: float = 30.0) -> None:
+        """Make a learner a voter when it has caught up. Blocks until then. Raises the errors of add_server."""
+        check_id(id)
+        self._change(PromoteServer(id=id), timeout_seconds)
+
+    def demote(self, id: str, *, timeout_seconds: float = 30.0) -> None:
+        """Make a voter a learner. Blocks until the change is committed. Raises the errors of add_server.
+
+        If it leads, it transfers leadership.
+        """
+        check_id(id)
+        self._change(DemoteServer(id=id), timeout_seconds)
+
+    def change_membership(
+        self,
+        *,
+        voters: Mapping[str, str] | Iterable[str],
+        learners: Mapping[str, str] | Iterable[str] = (),
+        timeout_seconds: float = 30.0,
+    ) -> None:
+        """Replace the whole membership. Blocks until the change is committed.
+
+        voters, learners: addresses by id, or only ids for present members. New members first catch up as learners. Then
+        all voters change in one step, through a joint configuration that needs both majorities (dissertation 4.3).
+        Raises the errors of add_server.
+        """
+        change = ReplaceMembers(voters=named_members(voters), learners=named_members(learners))
+        if not change.voters:
+            raise MembershipRefused(NO_VOTER)
+        self._change(change, timeout_seconds)
+
+    @abstractmethod
+    def _change(self, change: MembershipChange, timeout_seconds: float) -> None:
+        """Send the change to the leader, and block until it is committed."""
+
+
+def named_members(given: Mapping[str, str] | Iterable[str]) -> tuple[Member, ...]:
+    """Return members from ids, or from addresses by id; an empty address keeps the present one. Raises ConfigError."""
+    named = dict(given) if isinstance(given, Mapping) else dict.fromkeys(given, "")
+    return tuple(
+        Member(check_id(id), checked_member_address(named[id], f"the address of {id}") if named[id] else "")
+        for id in sorted(named)
+    )

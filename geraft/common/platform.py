@@ -1,0 +1,354 @@
+"""What differs between Linux and macOS: this module alone uses names that only one of them has.
+
+Each choice is made once, at import, by the names that this Python has. docs/macos.md lists what replaces each call of
+Linux on macOS, with its source, and what it guarantees.
+"""
+
+from __future__ import annotations
+
+import _socket
+import errno
+import fcntl
+import os
+import resource
+import struct
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+
+from geraft.errors import ConfigError
+
+FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
+"""Command of fcntl that writes through the cache of the drive, as fsync does on Linux; None on Linux."""
+_ON_MACOS = FULL_SYNC is not None
+_names: Any = _socket  # for names that type checkers know on macOS only
+_fcntl_names: Any = fcntl
+_HAS_PROC = os.path.isdir("/proc/self/fd")
+"""Whether there are paths to the files and threads of this process. Some containers of Linux lack them, too."""
+
+# Clock ---------------------------------------------------------------------------------------------------------------
+
+_CLOCK: int = time.CLOCK_MONOTONIC_RAW if _ON_MACOS else getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""The CLOCK_MONOTONIC of macOS runs while the machine sleeps too, but it can go back by some microseconds.
+Source: clock_gettime(3) of macOS; https://github.com/erlang/otp/pull/5825
+"""
+
+monotonic: Callable[[], float] = partial(time.clock_gettime, _CLOCK)
+"""The clock of deadlines, elections and leases. It counts the time for which the machine is suspended, because the
+other machines' clocks run on. time.monotonic stops there: a leader that wakes up would trust a lease that has expired.
+"""
+
+# Files ---------------------------------------------------------------------------------------------------------------
+
+FSYNC_REACHES_DISK = not _ON_MACOS
+"""Whether fsync writes through the cache of the drive. Without that, what a C library has synced is durable only after
+sync_file of any file on the same drive."""
+NO_FULL_SYNC = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})
+
+
+def sync_file(descriptor: int) -> None:
+    """Make the content and the size of a file, or the names in a directory, durable. Raises OSError."""
+    if FULL_SYNC is None:
+        os.fsync(descriptor)
+        return
+    try:
+        fcntl.fcntl(descriptor, FULL_SYNC)
+    except OSError as error:
+        if error.errno not in NO_FULL_SYNC:
+            raise
+        reason = "this file system can't write through the cache of its drive (F_FULLFSYNC): use a local disk"
+        raise OSError(error.errno, reason) from error
+
+
+def sync_content(descriptor: int) -> None:
+    """Make the content of a file durable, and what is needed to read it. Raises OSError."""
+    if _HAS_FDATASYNC:
+        os.fdatasync(descriptor)
+    else:
+        sync_file(descriptor)
+
+
+_HAS_FDATASYNC = hasattr(os, "fdatasync") and not _ON_MACOS
+
+
+def lock_open_file(descriptor: int, kind: int, start: int, length: int) -> None:
+    """Lock bytes of a file, or unlock them. The lock belongs to the open file, not to the process.
+
+    kind: fcntl.F_RDLCK or F_UNLCK. Raises OSError, with EINVAL if the system has no such locks.
+    """
+    if not hasattr(fcntl, "F_OFD_SETLK"):
+        raise OSError(errno.EINVAL, "this system has no locks that belong to an open file")
+    if _ON_MACOS:
+        lock = struct.pack("qqihh", start, length, 0, kind, os.SEEK_SET)
+    else:
+        lock = struct.pack("hhqqi4x", kind, os.SEEK_SET, start, length, 0)
+    fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, lock)
+
+
+def path_of(descriptor: int) -> str:
+    """Return the path of an open file. Raises OSError."""
+    if _HAS_PROC:
+        return os.readlink(f"/proc/self/fd/{descriptor}")
+    return os.fsdecode(fcntl.fcntl(descriptor, _fcntl_names.F_GETPATH, bytes(1024)).rstrip(b"\0"))
+
+
+@contextmanager
+def unshared_file(name: str) -> Iterator[tuple[int, str]]:
+    """Create an empty file for libraries that accept only paths. Yields its descriptor and its path.
+
+    No other user can open it, and it is gone after the with block. On Linux it is in memory. A process and its
+    forked children get different paths.
+    """
+    if _HAS_PROC and hasattr(os, "memfd_create"):
+        descriptor = os.memfd_create(name, os.MFD_CLOEXEC)
+        try:
+            yield descriptor, f"/proc/{os.readlink('/proc/self')}/fd/{descriptor}"
+        finally:
+            os.close(descriptor)
+        return
+    with _short_directory() as directory:
+        path = f"{directory}/{name}"
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        try:
+            yield descriptor, path
+        finally:
+            os.close(descriptor)
+            os.unlink(path)
+
+
+def copy_file(source: str, descriptor: int) -> None:
+    """Copy the content of a file to an empty one. Raises OSError."""
+    with open(source, "rb") as file:
+        size, done = os.fstat(file.fileno()).st_size, 0
+        while done < size:
+            if _ON_MACOS:  # where sendfile writes to sockets only
+                done += os.write(descriptor, file.read(1 << 20))
+            else:
+                done += os.sendfile(descriptor, file.fileno(), done, size - done)
+
+
+@contextmanager
+def _short_directory() -> Iterator[str]:
+    """Create a directory as make_short_directory does. It must be empty at the end of the context."""
+    directory = make_short_directory()
+    try:
+        yield directory
+    finally:
+        os.rmdir(directory)
+
+
+def make_short_directory() -> str:
+    """Create a directory for temporary files, accessible to this user only, and return its path.
+
+    Where the system has no paths by descriptor, the path leaves room for the name of a socket. Raises ConfigError.
+    """
+    import tempfile
+
+    for parent in (None, "/dev/shm") if _HAS_PROC else (None, "/tmp"):
+        try:
+            directory = tempfile.mkdtemp(prefix="geraft-", dir=parent)
+        except OSError as error:
+            reason = error
+            continue
+        if _HAS_PROC or len(os.fsencode(directory)) + SOCKET_NAME_BYTES <= SOCKET_PATH_BYTES_MAX:
+            return directory
+        os.rmdir(directory)
+        reason = OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG), directory)
+    raise ConfigError(f"a node needs a directory for temporary files ({reason}): set TMPDIR to one with room")
+
+
+# Sockets -------------------------------------------------------------------------------------------------------------
+
+TCP_NOTSENT_LOWAT = 0x201 if _ON_MACOS else 25
+"""Number of this option; not every Python release names it."""
+MSG_NOSIGNAL: int = getattr(_socket, "MSG_NOSIGNAL", 0)
+"""Flag for sending without SIGPIPE. Python ignores that signal, so it matters only if the program has changed that."""
+SOCKET_PATH_BYTES_MAX = 103
+"""Longest path of a Unix socket on all systems: macOS has room for 104 bytes, and Linux for 108."""
+SOCKET_NAME_BYTES = 40
+"""Room that make_short_directory leaves for a name."""
+_TCP_USER_TIMEOUT = 18
+"""Linux's number; not every Python release names it."""
+_PERSIST_TIMEOUT, _TCP_RXT_CONNDROPTIME = 0x40, 0x80
+"""Numbers of macOS, in its netinet/tcp.h; Python does not name them."""
+
+
+def close_when_silent(sock: _socket.socket, probe_seconds: int, silent_seconds: int) -> None:
+    """Have the system close a TCP connection whose other end is silent or takes no data. Raises OSError.
+
+    probe_seconds: after this long without data the other end is probed, again and again. silent_seconds: limit.
+    """
+    sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_KEEPALIVE, 1)
+    sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_KEEPINTVL, probe_seconds)
+    if hasattr(_socket, "TCP_KEEPIDLE"):
+        sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_KEEPIDLE, probe_seconds)
+        sock.setsockopt(_socket.IPPROTO_TCP, _TCP_USER_TIMEOUT, silent_seconds * 1000)
+    elif _ON_MACOS:
+        sock.setsockopt(_socket.IPPROTO_TCP, _names.TCP_KEEPALIVE, probe_seconds)
+        sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_KEEPCNT, silent_seconds // probe_seconds)
+        sock.setsockopt(_socket.IPPROTO_TCP, _PERSIST_TIMEOUT, silent_seconds)
+        sock.setsockopt(_socket.IPPROTO_TCP, _TCP_RXT_CONNDROPTIME, silent_seconds)
+
+
+@contextmanager
+def short_path(path: str, directory: int) -> Iterator[str]:
+    """Yield another path to the same socket, valid within the context: the whole one may exceed the system's limit.
+
+    directory: descriptor of the directory of the path.
+    """
+    name = os.path.basename(path)
+    if _HAS_PROC:
+        yield f"/proc/self/fd/{directory}/{name}"
+    elif len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
+        yield path
+    else:
+        with _short_directory() as short:
+            link = f"{short}/to"
+            os.symlink(os.path.dirname(path), link)
+            try:
+                yield f"{link}/{name}"
+            finally:
+                os.unlink(link)
+
+
+class PrivateSocket:
+    """A Unix socket that other users can't reach. On Linux it has no name, so only this process can connect to it.
+
+    listen: called with a path to listen on, in a directory for this user alone. Raises what `listen` raises, and
+    ConfigError if there is no place for the directory.
+    """
+
+    def __init__(self, listen: Callable[[str], object]) -> None:
+        self._directory = make_short_directory()
+        self._descriptor: int | None = None
+        if not _HAS_PROC or not hasattr(os, "O_PATH"):
+            self.name = f"{self._directory}/grpc"
+            try:
+                listen(self.name)
+            except BaseException:
+                self.close()
+                raise
+            return
+        entered = os.open(self._directory, os.O_PATH | os.O_DIRECTORY)
+        self.name = f"/proc/self/fd/{entered}/grpc"  # short enough for a socket, wherever the temporary directory is
+        try:
+            listen(self.name)
+            self._descriptor = os.open(self.name, os.O_PATH)
+            os.unlink(self.name)
+        finally:
+            os.close(entered)
+            os.rmdir(self._directory)
+
+    def connect(self, caller: str) -> _socket.socket:
+        """Connect to the server for a caller, which gRPC then knows by the last word of this name. Raises OSError."""
+        made = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
+        made.setblocking(False)
+        try:
+            if self._descriptor is not None:
+                made.bind(f"\0{caller}")
+                made.connect(f"/proc/self/fd/{self._descriptor}")
+            else:
+                own_name = f"{self._directory}/as {caller.rpartition(' ')[2]}"
+                made.bind(own_name)
+                try:
+                    made.connect(self.name)
+                finally:
+                    os.unlink(own_name)
+        except OSError:
+            made.close()
+            raise
+        return made
+
+    def close(self) -> None:
+        """Release the socket; nothing can connect afterwards."""
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+            return
+        with suppress(FileNotFoundError):  # gRPC deletes it, too
+            os.unlink(self.name)
+        with suppress(OSError):
+            os.rmdir(self._directory)
+
+
+class WakeUp:
+    """A descriptor that an event loop can watch, and that any thread makes readable."""
+
+    def __init__(self) -> None:
+        if hasattr(os, "eventfd"):
+            self.descriptor = self._writes_to = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        else:
+            self.descriptor, self._writes_to = os.pipe()
+            for each in (self.descriptor, self._writes_to):
+                os.set_blocking(each, False)
+
+    def set(self) -> None:
+        """Make it readable. Never blocks."""
+        with suppress(BlockingIOError):  # it is readable already
+            os.write(self._writes_to, ONE)
+
+    def clear(self) -> None:
+        """Make it unreadable until the next set()."""
+        with suppress(BlockingIOError):
+            while len(os.read(self.descriptor, 4096)) == 4096:
+                pass
+
+    def close(self) -> None:
+        for each in {self.descriptor, self._writes_to}:
+            os.close(each)
+
+
+ONE = (1).to_bytes(8, sys.byteorder)
+"""Written to an eventfd, it increases the counter by one."""
+
+# Threads and processes -----------------------------------------------------------------------------------------------
+
+LISTS_THREADS = _HAS_PROC
+"""Whether thread_exists can tell."""
+
+
+def thread_exists(id: int) -> bool:
+    """Whether this process has a thread with this id of the operating system."""
+    return os.path.exists(f"/proc/self/task/{id}")
+
+
+def context_switches() -> int:
+    """Return how often the calling thread has begun to wait; 0 where the system does not count it."""
+    if not hasattr(resource, "RUSAGE_THREAD"):
+        return 0
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
+
+
+def cpu_seconds_of(process: int) -> float:
+    """Return the CPU time of a running process since its start. Raises OSError and ValueError if it has ended."""
+    if _HAS_PROC:
+        with open(f"/proc/{process}/stat", encoding="utf-8", errors="replace") as file:
+            fields = file.read().rpartition(")")[2].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    days, _, clock = _ask_ps(process, "time").rpartition("-")
+    seconds = 0.0
+    for part in clock.split(":"):  # hours:minutes:seconds, and on macOS minutes:seconds.hundredths
+        seconds = 60 * seconds + float(part)
+    return 86400 * int(days or 0) + seconds
+
+
+def stands_still(process: int) -> bool:
+    """Whether all threads of a process have stopped, after SIGSTOP, or have ended."""
+    if not _HAS_PROC:
+        return _ask_ps(process, "state")[:1] in ("T", "Z", "")
+    tasks = f"/proc/{process}/task"
+    try:
+        for thread in os.listdir(tasks):
+            with open(f"{tasks}/{thread}/stat", encoding="utf-8", errors="replace") as file:
+                if file.read().rpartition(")")[2].split()[0] not in "TtZX":
+                    return False
+    except OSError:
+        return False  # a thread has just ended
+    return True
+
+
+def _ask_ps(process: int, column: str) -> str:
+    with os.popen(f"ps -o {column}= -p {process:d}") as answer:
+        return answer.read().strip()

@@ -1,0 +1,138 @@
+"""The release, and the feature levels of clusters (docs/upgrades.md).
+
+A cluster has one feature level. It decides which kinds of entries may be appended and how entries are applied, so that
+members of different releases agree. A log entry raises it once every member supports the new level. It never falls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+__version__ = "0.2.0"
+"""The only place of the version; `make release VERSION=...` writes it."""
+
+
+class FeatureLevel(NamedTuple):
+    """One row of FEATURE_LEVELS.
+
+    release: the first that supports the level. enables: what changes from this level on. wire_version, log_version:
+    what members of this level show in their status, for tools of release 0.1.0.
+    """
+
+    number: int
+    release: str
+    enables: tuple[str, ...]
+    wire_version: int
+    log_version: int
+
+
+FEATURE_LEVELS = (
+    FeatureLevel(0, "before 0.1.0", (), 0, 0),
+    FeatureLevel(
+        1,
+        "0.1.0",
+        (
+            "sessions have names drawn by the leader",
+            "consumers of feeds store their positions in the log",
+            "acts of administrators and rules for keys stand in the log",
+        ),
+        1,
+        1,
+    ),
+    FeatureLevel(
+        2,
+        "0.2.0",
+        (
+            "SQL statements and objects refuse commands that would exhaust the memory or the time of every member",
+            "the leader executes costly SQL first, and the log accepts or refuses it for all",
+            "date and time go back once a majority of the clocks says so",
+            "no position of a feed is beyond the log",
+            "the write that stores a message assigns it to a worker that waits",
+        ),
+        2,
+        2,
+    ),
+)
+"""Any change of how entries are applied needs a new row. Released rows never change."""
+FEATURE_LEVEL = FEATURE_LEVELS[-1].number
+"""The highest level that this release supports."""
+WIRE_VERSION = FEATURE_LEVELS[-1].wire_version
+LOG_VERSION = FEATURE_LEVELS[-1].log_version
+
+
+def allowed_level(feature_level_max: int) -> int:
+    """Return the highest level that this release supports and the setting feature_level_max permits."""
+    return min(FEATURE_LEVEL, feature_level_max or FEATURE_LEVEL)
+
+
+def level_of_log_version(log_version: int) -> int:
+    """Return the highest level supported by a member whose status has a log version but no feature levels."""
+    return max(level.number for level in FEATURE_LEVELS if level.log_version <= log_version)
+
+
+class MemberLevels(NamedTuple):
+    """The feature levels of one member.
+
+    release: its geraft release, "" before 0.1.0. supported: highest level of that release. allowed: highest level that
+    its settings permit.
+    """
+
+    release: str
+    supported: int
+    allowed: int
+
+
+def describe_cluster_level(statuses: Iterable[Mapping[str, Any]]) -> str:
+    """Describe the feature level of a cluster in a sentence; "" if no member answered.
+
+    statuses: the fields of each member's NodeStatus, or its address and an error.
+    """
+    members: dict[str, MemberLevels | None] = {}
+    level = 0
+    for status in statuses:
+        id = status.get("id") or status["address"]
+        members[id] = None
+        if "error" not in status:
+            level = max(level, status.get("feature_level", 0))
+            supported = status.get("feature_level_supported") or level_of_log_version(status.get("log_version", 0))
+            allowed = status.get("feature_level_allowed") or supported
+            members[id] = MemberLevels(status.get("release", ""), supported, allowed)
+    answering = [member.supported for member in members.values() if member is not None]
+    if not answering:
+        return ""
+    if len(answering) == len(members):  # no entry raises a cluster to level 1
+        level = max(level, min(1, *answering))
+    return describe_level(level, members)
+
+
+def describe_level(level: int, members: Mapping[str, MemberLevels | None]) -> str:
+    """Describe the cluster's level, and which members prevent a higher one. members: None for silent ones."""
+    newest = max((member.supported for member in members.values() if member is not None), default=level)
+    if newest <= level:
+        return f"feature level {level}"
+    holding = [
+        f"{id}, {reason}"
+        for id, member in sorted(members.items())
+        if (reason := "which does not answer" if member is None else _why_held(member, newest))
+    ]
+    return f"feature level {level}; level {newest} " + (
+        f"waits for {'; '.join(holding)}" if holding else "follows in a moment"
+    )
+
+
+def _why_held(member: MemberLevels, level: int) -> str:
+    """Return why this member prevents the level, as the end of a sentence; "" if it does not."""
+    if member.supported < level:
+        return f"which runs {member.release or 'a release before 0.1.0'}"
+    return f"whose feature_level_max is {member.allowed}" if member.allowed < level else ""
+
+
+def describe_releases(releases: Mapping[str, str]) -> str:
+    """Describe which nodes run which release; "" if all run the same. releases: by node id, "" if unknown."""
+    nodes: dict[str, list[str]] = {}
+    for id, release in releases.items():
+        nodes.setdefault(release or "an earlier release", []).append(id)
+    if len(nodes) < 2:
+        return ""
+    return "; ".join(f"{', '.join(sorted(ids))}: {release}" for release, ids in sorted(nodes.items()))

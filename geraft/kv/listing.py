@@ -1,0 +1,67 @@
+"""Reading of many keys of the key-value store in pages that are limited in keys and bytes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, NamedTuple
+
+from geraft.kv.commands import Readable, decode_page, list_pairs
+
+PAGE_KEYS = 1000
+PAGE_BYTES = 1024 * 1024
+KEYS_FIRST = 25
+"""Number of keys in the first query. Members of earlier releases do not limit the bytes of an answer."""
+
+
+class PairPage(NamedTuple):
+    """Keys and values, and the key after which the next page begins; None: there are no more."""
+
+    pairs: list[tuple[str, bytes]]
+    next: str | None
+
+
+def read_page(
+    read: Callable[[bytes], bytes], prefix: str = "", after: str | None = None, limit: int = PAGE_KEYS
+) -> PairPage:
+    """Return the first keys with the prefix that follow `after`: at most limit, and fewer if they are large.
+
+    read: sends a query to the store, as Client.read does.
+    """
+    pairs: list[tuple[str, bytes]] = []
+    size_bytes, keys_max = 0, KEYS_FIRST
+    while True:
+        wanted = min(limit - len(pairs), keys_max)
+        found, is_more = decode_page(read(list_pairs(prefix, wanted, after, bytes_max=PAGE_BYTES - size_bytes)))
+        if is_more is None:  # from a member of an earlier release
+            is_more = len(found) >= wanted
+        else:
+            keys_max = limit
+        pairs += found
+        size_bytes += sum(len(key) + len(value) for key, value in found)
+        if not is_more:
+            return PairPage(pairs, None)
+        after = pairs[-1][0]
+        if len(pairs) >= limit or size_bytes >= PAGE_BYTES:
+            return PairPage(pairs, after)
+
+
+def read_pairs(
+    cluster: Readable, prefix: str = "", *, after: str | None = None, limit: int = 0, **options: Any
+) -> Iterator[tuple[str, bytes]]:
+    """Iterate over the keys with the prefix and their values, sorted, however many there are.
+
+        for key, value in read_pairs(client, "users/"): ...
+
+    Keys that exist throughout come exactly once; added and deleted ones may come. cluster: a node or client. after:
+    begin after this key. limit: the maximum number of keys; 0 for all. options: for each query, as of Client.read.
+    """
+    read = partial(cluster.read, **options)
+    count = 0
+    while True:
+        pairs, next = read_page(read, prefix, after, min(limit - count, PAGE_KEYS) if limit else PAGE_KEYS)
+        yield from pairs
+        count += len(pairs)
+        if next is None or count == limit:
+            return
+        after = next

@@ -1,0 +1,221 @@
+"""Decodes MessagePack from untrusted clients, at a cost that is bounded by its size.
+
+A call stands in the log, so every node decodes it, also after each restart. Without limits, a few megabytes could take
+hours or tens of gigabytes: by keys with equal hashes, integers of millions of digits, announced lengths of lists that
+do not follow, or millions of empty containers. BoundedReader refuses these, with the same result on every node.
+
+For keys with different hashes that have the same effect, see probing.py.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+from itertools import groupby
+from operator import itemgetter
+from typing import Any
+
+import msgpack
+
+from geraft.objects import probing
+from geraft.objects.values import (
+    CALL_LEVELS_MAX,
+    DECODE_ERRORS,
+    ENUM,
+    INTEGER,
+    ORDERED_DICT,
+    PLAIN,
+    SETS,
+    Malformed,
+    find_member,
+    flat_by_code,
+    make_container,
+    pack,
+    parts_of,
+    unpack_call,
+)
+from geraft.replicated.layered_dict import LayeredDict
+
+UNCHECKED_BYTES_MAX = 2048
+"""Messages up to this size are harmless, and decoded without checks."""
+INTEGER_BYTES_MAX = UNCHECKED_BYTES_MAX
+"""About 4,900 decimal digits. Comparing longer integers with Decimals takes time that grows quadratically."""
+EQUAL_HASHES_MAX = 100
+"""Maximum number of different keys with the same hash, as each new one is compared with all of them."""
+CONTAINERS_MAX = 2_000_000
+"""Maximum number of lists, dicts, sets and the like in a call: an empty one takes one byte there, and a hundred in
+memory.
+"""
+_OF_TEXT = frozenset({2, 3, 4})
+"""Extensions whose hashes are randomised like those of text: dates and times."""
+LARGE_CONTAINERS = {deque: 10}
+"""Containers that count as several, because of their size in memory."""
+
+_BEGINS_NO_CONTAINER = bytes(byte for byte in range(256) if not (0x80 <= byte < 0xA0 or 0xDC <= byte < 0xE0))
+_BEGINS_EXTENSION = bytes([*range(0xC7, 0xCA), *range(0xD4, 0xD9)])
+_BEGINS_CHOSEN_KEY = bytes([*range(0xC7, 0xD9)])
+"""First bytes of numbers and extensions: the types whose keys can be chosen to make a table slow."""
+PLAIN_INTEGERS = range(-(2**63), 2**64)
+"""The integers that MessagePack supports natively."""
+_SEEDED = (str, bytes)
+"""Types whose hashes are randomised in each process."""
+
+
+class TooCostly(Malformed):
+    """The bytes are valid, but decoding them would exceed the limits of a call."""
+
+
+def check_lengths(packed: bytes) -> None:
+    """Raises Malformed for bytes that end before the lists and dicts that they announce.
+
+    Decoding would refuse them as well, but only after allocating the memory.
+    """
+    if len(packed) > UNCHECKED_BYTES_MAX:
+        unpacker = msgpack.Unpacker(read_size=1024, max_buffer_size=0)
+        unpacker.feed(packed)
+        try:
+            unpacker.skip()
+        except (ValueError, msgpack.UnpackException) as error:
+            raise Malformed(f"no value: {type(error).__name__}") from None
+
+
+class BoundedReader:
+    """Decodes the parts of one call. Raises TooCostly, and the errors of values.unpack."""
+
+    def __init__(self) -> None:
+        self._level = 0
+        self._containers = CONTAINERS_MAX
+        self._hashed: dict[int, bytes | set[bytes]] = {}
+        """Possible keys by their hashes: their packed bytes, as a set where there are several."""
+
+    def unpack(self, packed: bytes) -> Any:
+        """Decode a part of the call, like values.unpack."""
+        if len(packed) <= UNCHECKED_BYTES_MAX:
+            return unpack_call(packed)
+        check_lengths(packed)
+        self._level = 0
+        try:
+            return self._read(packed)
+        except DECODE_ERRORS as error:
+            raise Malformed(f"no value: {type(error).__name__}") from None
+
+    def _read(self, packed: bytes) -> Any:
+        hooks: dict[str, Any] = {}
+        if len(packed) > CONTAINERS_MAX and len(packed.translate(None, _BEGINS_NO_CONTAINER)) > CONTAINERS_MAX:
+            hooks = {"list_hook": self._count, "object_hook": self._count}
+        few = probing.UNCHECKED_KEYS_MAX
+        if len(packed) > few and len(packed) - len(packed.translate(None, _BEGINS_CHOSEN_KEY)) > few:
+            hooks = {**hooks, "object_hook": None, "object_pairs_hook": self._make_dict}
+        return msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=self._read_extension, **hooks)
+
+    def _make_dict(self, pairs: list[tuple[Any, Any]]) -> Any:
+        """Return the dict of these pairs. Raises TooCostly if creating it would take too long."""
+        if len(pairs) > probing.UNCHECKED_KEYS_MAX:
+            _check_probing([key for key, _ in pairs], probing.DICT_SIZES)
+        return self._count(dict(pairs))
+
+    def _count(self, container: Any) -> Any:
+        self._containers -= LARGE_CONTAINERS.get(type(container), 1)
+        if self._containers < 0:
+            raise TooCostly(f"more than {CONTAINERS_MAX:,} lists, dicts and the like in one call")
+        return container
+
+    def _read_extension(self, code: int, packed: bytes) -> Any:
+        back = flat_by_code.get(code)
+        if back is not None:
+            if code == INTEGER and len(packed) > INTEGER_BYTES_MAX:
+                raise TooCostly(f"an integer of more than {INTEGER_BYTES_MAX:,} bytes")
+            value = back(packed)
+            if code in _OF_TEXT:
+                return value
+        elif code == ENUM:
+            return find_member(packed)
+        else:
+            if self._level == CALL_LEVELS_MAX:
+                raise Malformed("too many extensions stand within one another")
+            self._level += 1
+            parts = self._read(packed)
+            if (
+                (code in SETS or code == ORDERED_DICT)
+                and type(parts) is list
+                and len(parts) > probing.UNCHECKED_KEYS_MAX
+            ):
+                keys = parts if code in SETS else [key for key, _ in parts]
+                _check_probing(keys, probing.SET_SIZES if code in SETS else probing.DICT_SIZES)
+            value = self._count(make_container(code, parts))
+            self._level -= 1
+        try:
+            hashed = hash(value)
+        except Exception:  # an unhashable part, or an error in the __hash__ of a class
+            return value
+        same = self._hashed.setdefault(hashed, packed)
+        if same is not packed and same != packed:
+            if type(same) is not set:
+                same = self._hashed[hashed] = {same}  # type: ignore[arg-type]
+            same.add(packed)
+            if len(same) > EQUAL_HASHES_MAX:
+                raise TooCostly(f"more than {EQUAL_HASHES_MAX} different values that have one hash in Python")
+        return value
+
+
+def _check_probing(keys: list[Any], sizes: tuple[int, ...]) -> None:
+    if probing.is_slow(keys, sizes):
+        raise TooCostly("keys that are chosen so that Python finds them slowly")
+
+
+def unpack_bounded(packed: bytes) -> Any:
+    """Decode a single call, like BoundedReader.unpack."""
+    return unpack_call(packed) if len(packed) <= UNCHECKED_BYTES_MAX else BoundedReader().unpack(packed)
+
+
+def check_keys(keys: Iterable[Any]) -> None:
+    """Raises TypeError for an unhashable key, and TooCostly if too many different keys have the same hash."""
+    others = [key for key in keys if type(key) not in _SEEDED]
+    if len(others) > probing.UNCHECKED_KEYS_MAX and type(keys) is not dict:  # dicts were checked when they were decoded
+        _check_probing(others, probing.DICT_SIZES)
+    hashes = list(map(hash, others))
+    if len(others) - len(dict.fromkeys(hashes)) < EQUAL_HASHES_MAX:
+        return
+    for _, equal in groupby(sorted(zip(hashes, map(pack, others), strict=True)), itemgetter(0)):
+        if len(set(equal)) > EQUAL_HASHES_MAX:
+            raise TooCostly(f"more than {EQUAL_HASHES_MAX} different values that have one hash in Python")
+
+
+def check_parts(packed: bytes, parts: Any) -> None:
+    """Raises TooCostly for a value that nodes would refuse to decode because of its keys. packed: the same value as
+    bytes.
+    """
+    if len(packed) - len(packed.translate(None, _BEGINS_EXTENSION)) <= EQUAL_HASHES_MAX:
+        return  # all other types have distinct or randomised hashes
+    layer = [parts]
+    while layer := [part for whole in layer for part in parts_of(whole)]:
+        for part in layer:
+            if isinstance(part, dict | set | frozenset) and len(part) > EQUAL_HASHES_MAX:
+                check_keys(part)
+
+
+class _EqualHashCounter:
+    """Looked up in place of a key, it counts the keys with the same hash: it compares unequal to each."""
+
+    __slots__ = ("_hash", "count")
+
+    def __init__(self, key: Any) -> None:
+        self._hash = hash(key)
+        self.count = 0
+
+    def __hash__(self) -> int:
+        return self._hash
+
+    def __eq__(self, other: object) -> bool:
+        self.count += 1
+        return self.count > EQUAL_HASHES_MAX
+
+
+def has_room(items: Mapping[Any, Any], key: Any) -> bool:
+    """Return whether looking up and adding a key compares it with at most EQUAL_HASHES_MAX others."""
+    kind = type(key)
+    if (kind in PLAIN and kind is not int) or (kind is int and key in PLAIN_INTEGERS) or len(items) < EQUAL_HASHES_MAX:
+        return True  # few of these types have equal hashes, and checks of calls with only these are cached
+    if isinstance(items, LayeredDict):
+        return items.count_equal_hashes(key) <= EQUAL_HASHES_MAX
+    return _EqualHashCounter(key) not in items

@@ -1,0 +1,82 @@
+"""Log entries that an operator excludes on every node, because no node can apply them.
+
+What applying an entry refuses changes only with the feature level, so an entry of an earlier level may need more memory
+than any node has. Then all nodes wait at this entry. Omitting it is safe if every node does so:
+
+1. A node that is configured to omit an entry does so even if it could apply it. The caller gets a refusal.
+2. The state records the omitted entries, and so do snapshots. A node that is past such an entry without this record has
+   applied it: it applies no further entry, and reports that it needs the state of another node.
+3. A node that is not configured waits at the entry, as before. If it can apply the entry after all, its state differs
+   from that of the others, and the comparison of state hashes detects that.
+
+Nodes do not decide this by themselves, except about costly commands (replicated/costly_commands.py): a node with enough
+memory applies the entry, and may have answered reads from the resulting state. All members would first have to confirm
+that they have not applied it and never will, restarts included, and the leader could confirm no read until the decision
+is committed. An operator who stops all nodes achieves just that.
+
+So no two nodes continue with different states unnoticed. An entry is identified by its index and a checksum of the
+command: after a recovery, which assigns indexes anew, the setting has no effect.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from zlib import crc32
+
+from geraft.errors import ConfigError, Refused, StateDiverged
+
+VARIABLE = "GERAFT_LEAVE_OUT"
+_MARK = re.compile(r"(\d+)-([0-9a-f]{8})")
+
+
+def mark_of(index: int, command: bytes) -> str:
+    """Return the name of an entry in the setting."""
+    return f"{index}-{crc32(command):08x}"
+
+
+class OmittedEntries:
+    """The entries listed in GERAFT_LEAVE_OUT, separated by commas. False if there are none, so that they cost nothing.
+
+    Raises ConfigError for an invalid name.
+    """
+
+    def __init__(self) -> None:
+        self._wanted: dict[int, str] = {}
+        for mark in filter(None, re.split(r"[,\s]+", os.environ.get(VARIABLE, ""))):
+            found = _MARK.fullmatch(mark)
+            if found is None:
+                raise ConfigError(f"{VARIABLE} has {mark!r}, and each entry is named as 5-1a2b3c4d: the log says how")
+            self._wanted[int(found[1])] = mark
+
+    def __bool__(self) -> bool:
+        return bool(self._wanted)
+
+    def check(self, index: int, command: bytes, done: set[str]) -> None:
+        """Raise Refused for an entry to omit, and StateDiverged if this node has applied one.
+
+        done: the names of the omitted entries. It belongs to the state and its snapshots.
+        """
+        if self._wanted.get(index) == mark_of(index, command):
+            done.add(self._wanted[index])
+            raise Refused(f"entry {index} is left out on every node, as {VARIABLE} says")
+        for earlier, mark in self._wanted.items():
+            if earlier < index and mark not in done:
+                raise StateDiverged(
+                    f"{VARIABLE} names entry {earlier}, which this node has applied: have it take the state of a node"
+                    " that has left it out (geraft snapshot), or unset the variable everywhere if there is none"
+                )
+
+
+def explain(error: BaseException, index: int, command: bytes) -> None:
+    """Add a note to an out-of-memory error: what to do if every node has it."""
+    if isinstance(error, MemoryError | RecursionError):
+        error.add_note(way_out(index, command))
+
+
+def way_out(index: int, command: bytes) -> str:
+    """Return what an operator can do if every node fails or hangs at an entry."""
+    return (
+        f"If no node can apply this entry, stop all, and start all with {VARIABLE}={mark_of(index, command)}:"
+        " then none does, and the cluster goes on"
+    )

@@ -1,0 +1,25 @@
+"""BackgroundWork: paces long work on a thread beside the writes."""
+
+from __future__ import annotations
+
+import time
+
+STEP_SECONDS = 0.001
+PAUSE_SECONDS = 0.0001
+
+
+class BackgroundWork:
+    """Lets the threads that serve writes run every STEP_SECONDS.
+
+    A thread that computes keeps Python's interpreter lock for 5 ms when another one wants it, and each write passes
+    through several threads. A pause hands the lock over at once.
+    """
+
+    def __init__(self) -> None:
+        self._pause_at = time.perf_counter() + STEP_SECONDS
+
+    def pause_if_due(self) -> None:
+        """Pause if the last pause is STEP_SECONDS ago. Call between two small steps, without a lock."""
+        if time.perf_counter() >= self._pause_at:
+            time.sleep(PAUSE_SECONDS)  # in a process patched by gevent, other greenlets run
+            self._pause_at = time.perf_counter() + STEP_SECONDS

@@ -1,0 +1,57 @@
+"""Costly commands: the leader applies them first, and the log tells the other nodes to follow or to refuse.
+
+A command may need more time or memory than any node has, which shows only while it is applied. If each node tried, all
+of them would stop at its entry, again after each restart. So an app applies a command up to a small cost and then
+raises CostlyCommand, with which the applier does this:
+
+1. Every node waits at the entry for a verdict in the log.
+2. The leader applies the command. Before the effect counts, it appends the verdict that the command is accepted. If it
+   runs out of time or memory, it appends that the command is refused.
+3. The first verdict in the log counts, for every node and on replay.
+
+All nodes must find the same commands costly, but their counts of the cost may differ a little. Margins compensate for
+that: a leader appends a verdict from half of the limit on, and refuses only what costs more than twice the limit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+
+class LeaderFirst(Protocol):
+    """The applier's side. It sets the attribute `leader_first` of an app that has one, which is None without a node."""
+
+    @property
+    def leads(self) -> bool:
+        """Whether this node is the leader."""
+
+    def accept(self, index: int) -> bool:
+        """Append the verdict that the entry is accepted, and return the one that counts.
+
+        Called by the app of a leader that has applied the command but can still undo it. Blocks until the log has a
+        verdict; raises if the node stops.
+        """
+
+
+class CostlyCommand(Exception):
+    """Raised by process_write instead of applying a command that may exhaust the nodes. It has had no effect.
+
+    is_certain: whether it costs more than twice the limit, so that every node raises this for it. The functions return
+    the answer that process_write would return. attempt: for the leader; applies the command, calls LeaderFirst.accept,
+    and raises Exhausted if time or memory do not suffice. apply: applies it without a limit of this node. refuse: gives
+    the answer to a refused command.
+    """
+
+    def __init__(
+        self, *, is_certain: bool, attempt: Callable[[], Any], apply: Callable[[], Any], refuse: Callable[[], Any]
+    ) -> None:
+        super().__init__("the command is costly: the leader applies it first")
+        self.is_certain = is_certain
+        self.attempt = attempt
+        self.apply = apply
+        self.refuse = refuse
+
+
+class Exhausted(Exception):
+    """The leader has too little time or memory for a costly command. It has had no effect."""

@@ -1,0 +1,324 @@
+"""Rules for writes that depend on the tables in the database. They hold from feature level 2 on.
+
+SchemaRules enforces three of them for the writer:
+
+- No row gets the largest possible id. After such a row SQLite draws ids at random, different ones on each node.
+- Statements that write can't name shadow tables, in which search indexes and R-trees keep their rows. A trigger, index
+  or foreign key that fails there crashes the process, and the entry would crash every node again after each restart.
+- Each entry runs with the statistics on disk, as the query planner chooses the order of rows by them.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+import string
+from contextlib import suppress
+
+from geraft.errors import Refused
+from geraft.sql.statements import (
+    BYTE_ORDER_MARK,
+    CACHE_MAX,
+    INTERNAL_PREFIX,
+    NOT_CODE,
+    check_sqlite_reads_the_same,
+    is_read_only,
+)
+
+# Shadow tables -------------------------------------------------------------------------------------------------------
+
+SHADOW_TABLE_ERROR = "which belongs to a search index or R-tree: no statement can change it"
+_SHADOW_SUFFIXES = {
+    "fts3": ("content", "docsize", "segdir", "segments", "stat"),
+    "fts5": ("config", "content", "data", "docsize", "idx"),
+    "rtree": ("node", "parent", "rowid"),
+}
+_SHADOW_SUFFIXES |= {
+    "fts4": _SHADOW_SUFFIXES["fts3"],
+    "rtree_i32": _SHADOW_SUFFIXES["rtree"],
+    "geopoly": _SHADOW_SUFFIXES["rtree"],
+    "fts5vocab": (),
+    "fts4aux": (),
+}
+"""By module: a shadow table is named like the virtual table, with "_" and one of these suffixes."""
+_ALL_SHADOW_SUFFIXES = sorted({suffix for suffixes in _SHADOW_SUFFIXES.values() for suffix in suffixes})
+_MODULE = re.compile(r"\busing\s+(\w+)", re.I)
+_OWN_CONTENT = re.compile(r"\bcontent\s*=(?!.*\bcontentless_u)", re.I | re.S)
+"""Option of FTS4 and FTS5 that leaves out the shadow table for the texts: a table of that name is the user's."""
+_BEFORE_TABLE = (
+    r"\b(?:into|update|or\s+(?:abort|fail|ignore|replace|rollback)|delete\s+from|table|exists|on|references"
+    r"|rename\s+to)\s*(?:\bmain\s*\.\s*)?"
+)
+"""What precedes the name of a table that a statement changes or refers to, but not one that it only reads."""
+_QUOTED_WORD = re.compile(r"[\"'`\[](\w+)[\"'`\]]")
+_ASCII_LOWER = {ord(letter): letter.lower() for letter in string.ascii_uppercase}
+_ORDINARY_TABLES = "SELECT name FROM main.sqlite_master WHERE type = 'table' AND rootpage > 0"
+"""Names of the ordinary tables. Virtual ones are left out: FTS4 takes its settings from the rights of the statement
+that first connects a table, which must not be one of the node's own."""
+
+
+def shadow_tables(connection: sqlite3.Connection) -> frozenset[str]:
+    """Names of all shadow tables in lower case, including optional ones that do not exist yet."""
+    virtual = "SELECT name, sql FROM main.sqlite_master WHERE type = 'table' AND rootpage = 0"
+    names: set[str] = set()
+    for name, sql in connection.execute(virtual):
+        module, options = _module_and_options(sql)
+        has_content = module not in ("fts4", "fts5") or _OWN_CONTENT.search(options) is None
+        suffixes = _SHADOW_SUFFIXES.get(module, _ALL_SHADOW_SUFFIXES)
+        names.update(ascii_lower(f"{name}_{suffix}") for suffix in suffixes if has_content or suffix != "content")
+    return frozenset(names)
+
+
+def ascii_lower(name: str) -> str:
+    """Normalise a name as SQLite compares it: only ASCII letters are case-insensitive."""
+    return name.translate(_ASCII_LOWER)
+
+
+def module_of(sql: str) -> str:
+    """Module of the virtual table that a CREATE statement makes, in lower case; "" if it makes none."""
+    return _module_and_options(sql)[0]
+
+
+def _module_and_options(sql: str) -> tuple[str, str]:
+    """The module as module_of returns it, and the text behind it without strings and comments."""
+
+    def unquoted(found: re.Match[str]) -> str:
+        name = _QUOTED_WORD.fullmatch(found[0])
+        return f" {name[1]} " if name else " "
+
+    code = NOT_CODE.sub(unquoted, sql)
+    found = _MODULE.search(code)
+    return (found[1].lower(), code[found.end() :]) if found else ("", "")
+
+
+class ChangedTables:
+    """Finds the first of some tables that a statement changes or refers to, however its name is quoted.
+
+    Strings, comments and columns may contain the same names.
+    """
+
+    def __init__(self, tables: frozenset[str]) -> None:
+        self._tables = tables
+        names = "|".join(map(re.escape, sorted(tables)))
+        self._pattern = re.compile(rf"{_BEFORE_TABLE}(?:\0([^\0]*)\0|({names})(?![\w$]))", re.I | re.A)
+
+    def first(self, sql: str) -> str:
+        """The name as the statement has it; "" if there is none."""
+        found = self._pattern.search(NOT_CODE.sub(self._mark, sql)) if self._tables else None
+        return (found[1] or found[2]) if found else ""
+
+    def _mark(self, found: re.Match[str]) -> str:
+        quote = found[0][0]
+        if quote in "-/":
+            return " "
+        name = found[0][1:-1].replace(2 * quote, quote)
+        if ascii_lower(name) == "main":
+            return " main "
+        return f"\0{name}\0" if ascii_lower(name) in self._tables else "''"
+
+
+def _find_reference(connection: sqlite3.Connection, tables: frozenset[str]) -> str:
+    """Describe an index, trigger or foreign key on one of these shadow tables; "" if there is none."""
+    on = "SELECT name, tbl_name FROM main.sqlite_master WHERE type IN ('index', 'trigger') AND sql IS NOT NULL"
+    found = connection.execute(on).fetchall()
+    for (table,) in connection.execute(_ORDINARY_TABLES).fetchall():
+        keys = connection.execute("SELECT \"table\" FROM pragma_foreign_key_list(?, 'main')", (table,))
+        found += [(table, parent) for (parent,) in keys]
+    for name, table in found:
+        if ascii_lower(table) in tables:
+            return f"{name} refers to {table}, {SHADOW_TABLE_ERROR}"
+    return ""
+
+
+# The largest row id --------------------------------------------------------------------------------------------------
+
+ID_MAX = 2**63 - 1
+LARGEST_ID_ERROR = "a row has the largest id there is, after which SQLite draws ids at random on each node"
+ID_TRIGGER = f"{INTERNAL_PREFIX}_ids"
+"""Prefix of the names of the triggers that reject the largest id."""
+SCRATCH_TABLE = f"{INTERNAL_PREFIX}_nothing"
+"""Temporary table of the writer. When an entry begins it holds only the row with id 0; id 1 reports a largest id."""
+_LARGEST_ID_NOTED = f"SELECT 1 FROM temp.{SCRATCH_TABLE} WHERE id = 1"
+_FAIL = f"SELECT RAISE(FAIL, '{LARGEST_ID_ERROR}')"  # cheaper than ABORT, and the writer undoes the whole entry anyway
+_NOTE = f"INSERT OR IGNORE INTO {SCRATCH_TABLE} VALUES (1)"
+_ID_ALIASES = ("rowid", "oid", "_rowid_")
+_ID_TRIGGERS = "SELECT name, lower(tbl_name) FROM sqlite_temp_master WHERE type = 'trigger'"
+_USER_TABLES = f"""
+    SELECT name FROM main.sqlite_master
+    WHERE type = 'table' AND rootpage > 0 AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND name <> '{INTERNAL_PREFIX}'
+"""
+
+
+def _create_id_triggers(connection: sqlite3.Connection, shadow_tables: frozenset[str]) -> None:
+    """Create triggers that reject the largest id, for each table with row ids that has none yet.
+
+    The triggers are temporary, so no statement sees them and no snapshot contains them. Those of shadow_tables (names
+    in lower case) must not fail in the middle of a statement: they insert a row into SCRATCH_TABLE, which the writer
+    reads after the statement.
+    """
+    triggers = connection.execute(_ID_TRIGGERS).fetchall()
+    tables = {table for _, table in triggers}
+    number = max((int(name.rpartition("_")[2]) for name, _ in triggers), default=0)
+    for (table,) in connection.execute(_USER_TABLES).fetchall():
+        if ascii_lower(table) in tables:
+            continue
+        quoted = _quoted(table)
+        id, key = _id_columns(connection, table, quoted)
+        if not id:
+            continue
+        action = _NOTE if ascii_lower(table) in shadow_tables else _FAIL
+        condition = f"new.{id} = {ID_MAX}"
+        if connection.execute(f"SELECT 1 FROM main.{quoted} WHERE {id} = {ID_MAX}").fetchone() is not None:
+            # The row was written on feature level 1. As long as it exists, the table takes no other row.
+            condition = f"EXISTS (SELECT 1 FROM main.{quoted} WHERE {id} = {ID_MAX})"
+        for event in ("INSERT", f"UPDATE OF {', '.join([*_ID_ALIASES, *key])}"):
+            number += 1
+            connection.execute(
+                f"CREATE TEMP TRIGGER {ID_TRIGGER}_{number} AFTER {event} ON main.{quoted} WHEN {condition}"
+                f" BEGIN {action}; END"
+            )
+
+
+def _drop_id_triggers(connection: sqlite3.Connection) -> None:
+    for name, _ in connection.execute(_ID_TRIGGERS).fetchall():
+        with suppress(sqlite3.OperationalError):  # another connection has dropped the table, and the trigger with it
+            connection.execute(f"DROP TRIGGER temp.{name}")
+
+
+def _id_columns(connection: sqlite3.Connection, table: str, quoted: str) -> tuple[str, list[str]]:
+    """The name by which statements reach the row id, "" if the table has none; and the column that is its alias."""
+    columns = connection.execute("SELECT name, type, pk FROM pragma_table_xinfo(?, 'main')", (table,)).fetchall()
+    taken = {name.lower() for name, _, _ in columns}
+    keys = [(name, kind) for name, kind, place in columns if place]
+    key = [_quoted(name) for name, kind in keys if len(keys) == 1 and kind.lower() == "integer"]
+    id = next((name for name in _ID_ALIASES if name not in taken), "")
+    if not id:
+        return (key[0] if key else ""), key
+    try:
+        connection.execute(f"SELECT {id} FROM main.{quoted} LIMIT 0")
+    except sqlite3.OperationalError:
+        return "", []  # WITHOUT ROWID
+    return id, key
+
+
+def _quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+# The rules -----------------------------------------------------------------------------------------------------------
+
+_NAMES_ROW_ID = re.compile(r"(?<![\w$])(?:rowid|_rowid_|oid)(?![\w$])", re.I | re.A)
+_RELOAD_SCHEMA = (
+    "SAVEPOINT forget",
+    f"CREATE TABLE temp.{INTERNAL_PREFIX}_forgotten (a)",
+    "ROLLBACK TO forget",
+    "RELEASE forget",
+)
+"""Makes SQLite read the schema and the statistics from the database again, as after a restart."""
+
+
+class SchemaRules:
+    """Enforces the rules of this module on the connection of the writer.
+
+    The writer calls begin() before each entry, check() before each statement, and check_result() after it if
+    needs_result_check() says so.
+    """
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._connection = connection
+        self._is_current = False  # whether the fields below describe the present schema
+        self._has_triggers = False
+        self._schema_changed = False  # by the entry that runs
+        self._statistics_changed = False
+        self._shadow_tables: frozenset[str] = frozenset()
+        self._changed_tables = ChangedTables(self._shadow_tables)
+        self._checked: dict[str, bool] = {}  # statements that passed, and whether they change statistics
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether begin() has to read the schema, or SQLite has to do so for the next statement."""
+        return self._statistics_changed or not self._is_current
+
+    def begin(self) -> None:
+        """Put the connection into the state of a node that has just started, whatever ran before."""
+        self._schema_changed = False
+        if self._statistics_changed:
+            # The query planner chooses the order of rows by the statistics, and with it the ids of new rows.
+            for statement in _RELOAD_SCHEMA:
+                self._connection.execute(statement)
+            self._statistics_changed = False
+        if not self._is_current:
+            self._read_schema()
+
+    def check(self, sql: str, keyword: str) -> None:
+        """Raise Refused for a statement whose text breaks a rule."""
+        changes_statistics = self._checked.get(sql)
+        if changes_statistics is None:
+            changes_statistics = self._check(sql, keyword)
+            if len(sql) < CACHE_MAX:
+                if len(self._checked) >= CACHE_MAX:
+                    self._checked.clear()
+                self._checked[sql] = changes_statistics
+        if changes_statistics:
+            self._statistics_changed = True
+        if keyword == "ALTER":
+            self._schema_changed = True
+            _drop_id_triggers(self._connection)  # ALTER would parse each of them
+
+    def _check(self, sql: str, keyword: str) -> bool:
+        """Return whether the statement may change statistics."""
+        if not keyword or BYTE_ORDER_MARK in sql:
+            check_sqlite_reads_the_same(sql)
+        if self._shadow_tables and not is_read_only(sql) and (table := self._changed_tables.first(sql)):
+            raise Refused(f"{table}, {SHADOW_TABLE_ERROR}")
+        lowered = sql.lower()
+        names_statistics = "sqlite_stat" in lowered
+        if (names_statistics or "sqlite_sequence" in lowered) and not is_read_only(sql):
+            if _NAMES_ROW_ID.search(sql):
+                raise Refused("statements that write can't name the ids of rows in tables of SQLite's own")
+            if names_statistics and keyword == "CREATE" and "trigger" in lowered:
+                raise Refused("a trigger can't write the statistics of SQLite")
+        return names_statistics or keyword == "ANALYZE"
+
+    def needs_result_check(self, keyword: str) -> bool:
+        """Whether a statement that begins with this keyword may have broken a rule that its text does not show."""
+        return bool(self._shadow_tables) or keyword in ("CREATE", "ALTER", "DROP")
+
+    def check_result(self, keyword: str, *, creates_tables: bool) -> None:
+        """Raise Refused if the effect of the statement that just ran breaks a rule."""
+        if creates_tables or keyword in ("CREATE", "ALTER", "DROP"):
+            self._schema_changed = True
+            before = self._shadow_tables
+            self._read_schema()
+            new = self._shadow_tables - before
+            if new and (reference := _find_reference(self._connection, new)):
+                raise Refused(reference)
+        if self._shadow_tables and self._connection.execute(_LARGEST_ID_NOTED).fetchone() is not None:
+            raise Refused(LARGEST_ID_ERROR)
+
+    def entry_undone(self) -> None:
+        """Note that the entry was rolled back, and its changes of the schema with it."""
+        if self._schema_changed:
+            self._is_current = False
+
+    def invalidate(self) -> None:
+        """Read the schema again before the next entry."""
+        self._is_current = False
+
+    def disable(self) -> None:
+        """Drop all triggers: feature level 1 has none of these rules."""
+        self._is_current = False
+        if self._has_triggers:
+            self._has_triggers = False
+            _drop_id_triggers(self._connection)
+
+    def _read_schema(self) -> None:
+        self._shadow_tables = shadow_tables(self._connection)
+        self._changed_tables = ChangedTables(self._shadow_tables)
+        self._checked.clear()
+        self._has_triggers = True
+        _create_id_triggers(self._connection, self._shadow_tables)
+        statistics = "SELECT 1 FROM main.sqlite_master WHERE name = 'sqlite_stat1'"
+        if self._schema_changed and self._connection.execute(statistics).fetchone() is not None:
+            self._statistics_changed = True
+        self._is_current = True

@@ -1,0 +1,90 @@
+"""Wall clocks that jump by hours or years for some seconds, on one server or on several, and the checks for this fault.
+
+A job runs once for each second of the log's date and time. However date and time jump, no slot of the job may run
+twice. Once the clocks are right again, date and time must become right, and the job must continue.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+
+from geraft.core.entries import EntryTime
+from geraft.structures import Structures
+from geraft.testing.memory import MemoryCluster
+from geraft.testing.simulation.referee import require
+from geraft.testing.simulation.server import CLOCK_LEVEL, SimulatedServer
+from geraft.testing.simulation.world import World
+
+LEAPS_SECONDS = (-1e8, -3600.0, -30.0, 30.0, 3600.0, 1e8)
+PAUSE_SECONDS_MAX = 4.0
+WRONG_SECONDS_MAX = 7.0
+RETURN_SECONDS = 45.0
+"""After the faults: time limit until date and time are right and the job runs. Long, because date and time stand still
+while they are ahead by less than 30 s."""
+RIGHT_SECONDS = 12.0
+"""Largest error of date and time that counts as right. Not 0, because an entry is applied some time after it was
+written."""
+
+
+class ClockJumps:
+    """Makes wall clocks jump. Has a random generator of its own, so the other faults stay the same."""
+
+    def __init__(self, world: World, servers: Mapping[str, SimulatedServer]) -> None:
+        self._world = world
+        self._servers = servers
+        self._chance = random.Random(f"clock jumps {world.seed}")
+        self._date_seconds = 0.0
+        self._memory = MemoryCluster(Structures)
+        self._memory.wall_clock = lambda: self._date_seconds
+        self._memory.app.feature_level_raised(CLOCK_LEVEL)
+        self._jobs = self._memory.object()
+        self._slots: set[int] = set()
+        self._last_slot = 0
+        self._error_seconds = 0.0
+
+    def begin(self) -> None:
+        self._world.at(self._chance.random() * PAUSE_SECONDS_MAX, self._befall)
+
+    def _befall(self) -> None:
+        if not self._world.injector.raging:
+            return
+        chance = self._chance
+        victims = chance.sample(list(self._servers), chance.randint(1, len(self._servers)))
+        seconds = chance.choice(LEAPS_SECONDS)
+        self._world.log("", f"the wall clocks of {victims} jump by {seconds:.0f} s")
+        self._world.count("wall clocks that jump")
+        for id in victims:
+            self._servers[id].wall_leap_seconds = seconds
+        wrong_seconds = chance.random() * WRONG_SECONDS_MAX
+        self._world.at(wrong_seconds, self._set_right)
+        self._world.at(wrong_seconds + chance.random() * PAUSE_SECONDS_MAX, self._befall)
+
+    def _set_right(self) -> None:
+        for server in self._servers.values():
+            server.wall_leap_seconds = 0.0
+
+    def applied(self, time: EntryTime) -> None:
+        """Handle the time of an entry that the first server applies. Runs the job if its next slot is due."""
+        if not time.wall_us:
+            return
+        date_seconds = time.wall_us / 1e6
+        self._world.count("date and time went back", date_seconds < self._date_seconds)
+        self._date_seconds = date_seconds
+        self._error_seconds = date_seconds - self._world.wall_clock()
+        self._memory.seconds = time.elapsed_us / 1e6
+        self._memory.pass_time(0.0)
+        slot = int(date_seconds)
+        if self._jobs.once_slots("job")[0] < slot and len(self._jobs.once_take("job", slot, b"claim", 5.0)) == 2:
+            require(slot not in self._slots, f"the job runs twice at {slot}")
+            self._slots.add(slot)
+            self._last_slot = slot
+            self._jobs.once_finish("job", b"claim")
+
+    def what_is_wrong(self) -> str:
+        """Set all clocks right, and return what is still wrong, or an empty string."""
+        self._set_right()
+        if abs(self._error_seconds) > RIGHT_SECONDS:
+            return f"date and time are {self._error_seconds:.0f} s ahead though the clocks are right"
+        late_seconds = self._world.wall_clock() - self._last_slot
+        return f"the job has not run for {late_seconds:.0f} s" if abs(late_seconds) > RIGHT_SECONDS else ""

@@ -1,0 +1,69 @@
+"""Faults that occur only with state checks, so that older seeds replay unchanged.
+
+Servers enter quarantine as if a state check had found their state to be wrong. Their states are in fact correct, so the
+referee keeps checking them. Only one server at a time is in quarantine, because a server that differs from a majority
+is in a minority. turned_bit.py covers a state that is really wrong.
+
+Leaders are also deposed while they hold a lease, by a candidate that began to campaign while the leader was
+unreachable.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+
+from geraft.testing.simulation.injector import FaultInjector
+from geraft.testing.simulation.server import SimulatedServer
+from geraft.testing.simulation.world import World
+
+PAUSE_SECONDS_MAX = 5.0
+
+
+class LaterFaults:
+    """Injects these faults. Has a random generator of its own, so the other faults stay the same."""
+
+    def __init__(self, world: World, servers: Mapping[str, SimulatedServer], injector: FaultInjector) -> None:
+        self._world = world
+        self._injector = injector
+        self._servers = servers
+        self._chance = random.Random(f"quarantines {world.seed}")
+
+    def begin(self) -> None:
+        self._world.at(self._chance.random() * PAUSE_SECONDS_MAX, self._befall)
+
+    def _befall(self) -> None:
+        if not self._world.injector.raging:
+            return
+        if self._chance.random() < 0.3:
+            self._injector.depose()
+        elif not who_is_in_quarantine(self._servers):
+            leaders = self._world.leaders()
+            ids = leaders if leaders and self._chance.random() < 0.3 else list(self._servers)
+            victim = self._servers[self._chance.choice(ids)]
+            if victim.raft is not None:
+                victim.at_once(self._put_into_quarantine, victim)
+        elif self._chance.random() < 0.4:
+            self.ask_for_other_states()
+        self._world.at(self._chance.random() * PAUSE_SECONDS_MAX, self._befall)
+
+    def _put_into_quarantine(self, victim: SimulatedServer) -> None:
+        if not who_is_in_quarantine(self._servers):  # the victim may have been paused since it was chosen
+            victim.enter_quarantine()
+
+    def ask_for_other_states(self) -> None:
+        """Request a snapshot from each server in quarantine, which makes it install the state of another server."""
+        for id in who_is_in_quarantine(self._servers):
+            server = self._servers[id]
+            server.at_once(server.take_snapshot)
+
+    def what_is_left(self) -> str:
+        """Request new states for servers still in quarantine after the faults. Returns an error message, empty if there
+        are none."""
+        ids = who_is_in_quarantine(self._servers)
+        self.ask_for_other_states()
+        return f"{ids} do not get the state of another server after the faults ended" if ids else ""
+
+
+def who_is_in_quarantine(servers: Mapping[str, SimulatedServer]) -> list[str]:
+    return [id for id, server in servers.items() if server.raft is not None and server.raft.diverged]

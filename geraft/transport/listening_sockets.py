@@ -1,0 +1,111 @@
+"""Listening TCP sockets: which addresses a name has, whether they are free, and whether other machines reach them."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from _socket import socket as native_socket
+from collections.abc import Sequence
+from ipaddress import ip_address
+from typing import Any
+
+from geraft.errors import AddressInUse, ConfigError
+from geraft.names import join_address, split_address
+
+
+def check_address_free(address: str, *, guarded: bool = True) -> None:
+    """Raise AddressInUse if any socket listens at the address, and ConfigError if this machine does not have it, or if
+    other machines reach it and it is not guarded.
+
+    gRPC would accept a single free address of a name with several, and reports no reasons.
+    """
+    probes = _bound(address, 0)
+    exposed = _is_exposed(probes)
+    for probe in probes:
+        probe.close()
+    if exposed and not guarded:
+        raise exposed_without_tls(address)
+
+
+def exposed_without_tls(address: str) -> ConfigError:
+    """The error for a node without TLS that other machines could reach."""
+    return ConfigError(
+        f"other machines reach {address}, and without TLS any of them can take all data, and the cluster: pass tls="
+        " (--tls-dir) with what `geraft certs` makes, or insecure=True (--insecure) if you trust all of them"
+    )
+
+
+def _is_exposed(sockets: Sequence[native_socket]) -> bool:
+    """Whether other machines reach one of these sockets."""
+    hosts = [sock.getsockname()[0].partition("%")[0] for sock in sockets]
+    return not all(ip_address(host).is_loopback for host in hosts)
+
+
+PORTS_TRIED = 10
+"""Free ports to try until one is free at every address of the name."""
+
+
+def bind(address: str) -> tuple[list[native_socket], str, bool]:
+    """Listen at every address of a name. Returns the sockets, the address with its port, and whether other machines
+    reach it. Port 0 picks a free one.
+
+    May block for a DNS query. Raises AddressInUse, or ConfigError if this machine does not have the address.
+    """
+    host, port = split_address(address)
+    for tried in range(PORTS_TRIED):
+        try:
+            sockets = _bound(address, socket.SOMAXCONN)
+            return sockets, join_address(host, sockets[0].getsockname()[1]), _is_exposed(sockets)
+        except AddressInUse:
+            if port or tried == PORTS_TRIED - 1:
+                raise
+    raise AssertionError("unreachable")
+
+
+def _bound(address: str, backlog: int) -> list[native_socket]:
+    """Bind one socket for each address of the name, all to the same port. With a backlog they also listen."""
+    host, port = split_address(address)
+    try:
+        found: Any = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    except OSError as error:
+        raise ConfigError(f"can't listen on {address}: {error}") from None
+    everywhere = host in ("::", "0.0.0.0") and socket.has_dualstack_ipv6()
+    if everywhere:  # either means all addresses of both families, as in gRPC
+        found = [(socket.AF_INET6, socket.SOCK_STREAM, 0, "", ("::", port))]
+    bound: list[native_socket] = []
+    try:
+        for family, kind, protocol, _, where in found:
+            try:
+                made = native_socket(family, kind, protocol)
+            except OSError:
+                continue  # this machine lacks the address family
+            bound.append(made)
+            made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if family == socket.AF_INET6:
+                made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not everywhere)
+            try:
+                made.bind((where[0], bound[0].getsockname()[1] if len(bound) > 1 else port, *where[2:]))
+                if backlog:
+                    made.setblocking(False)
+                    made.listen(backlog)
+            except OSError as error:
+                if error.errno == errno.EADDRINUSE:
+                    raise AddressInUse(
+                        f"{address} is in use: another process or another node listens there; stop it or choose another"
+                    ) from None
+                if error.errno == errno.EADDRNOTAVAIL and family == socket.AF_INET6:
+                    bound.pop().close()  # "localhost" includes ::1 even where IPv6 is off
+                    continue
+                if error.errno == errno.EADDRNOTAVAIL:
+                    raise ConfigError(
+                        f"can't listen on {address}: this machine has no such address. If the others reach it there all"
+                        f" the same, as in a container, listen on {join_address('0.0.0.0', port)}"
+                    ) from None
+                raise ConfigError(f"can't listen on {address}: {error}") from None
+        if not bound:
+            raise ConfigError(f"can't listen on {address}: this machine has none of its addresses")
+        return bound
+    except BaseException:
+        for each in bound:
+            each.close()
+        raise

@@ -1,0 +1,71 @@
+"""Feature level of each member.
+
+Since release 0.2.0 the header of each message names it. A member of an earlier release is asked for its status.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from geraft.common.versions import FEATURE_LEVELS, level_of_log_version
+from geraft.pb import geraft_pb2 as pb
+
+TELLING_LEVEL = 2
+"""From this level on, messages name the level."""
+FRAMED_LEVEL = 1
+"""From this level on, members support frames."""
+
+
+class MemberSupport(NamedTuple):
+    """Feature levels of a member, the sender.
+
+    level: highest supported level; None for a release before 0.2.0 that has not answered yet. allowed: highest level
+    that the member allows its cluster; 0 if unknown. release: of geraft, from the member's status; "" if it was not
+    asked for, or before 0.1.0.
+    """
+
+    sender: str
+    level: int | None
+    allowed: int = 0
+    release: str = ""
+
+    @property
+    def tells(self) -> bool:
+        """Whether the member's messages name its level."""
+        return self.level is not None and self.level >= TELLING_LEVEL
+
+
+def support_from_status(id: str, status: pb.StatusRep) -> MemberSupport:
+    """Feature levels in a member's status, of any release."""
+    level = status.feature_level_supported or level_of_log_version(status.log_version)
+    return MemberSupport(id, level, status.feature_level_allowed or level, status.release)
+
+
+class SupportTracker:
+    """Reports each change of a member's feature levels. A message without a change costs one comparison. tell: called
+    with each change. Any thread."""
+
+    def __init__(self, tell: Callable[[MemberSupport], None]) -> None:
+        self._tell = tell
+        self._told: dict[str, tuple[int, int]] = {}
+        self.framed = False
+        """Whether the following messages arrive in frames, which implies at least the level of release 0.1.0."""
+
+    def observe(self, header: pb.Header) -> None:
+        """Note the header of a message from a member."""
+        level, allowed = header.feature_level, header.feature_level_allowed
+        told = self._told.get(header.sender)
+        if told is not None and told[0] == level and (not allowed or told[1] == allowed):
+            return
+        self._told[header.sender] = level, allowed
+        if not level and self.framed:
+            release = FEATURE_LEVELS[FRAMED_LEVEL].release
+            self._tell(MemberSupport(header.sender, FRAMED_LEVEL, FRAMED_LEVEL, release))
+        else:
+            self._tell(MemberSupport(header.sender, level or None, allowed))
+
+    def forget(self, member: str) -> None:
+        """Report the levels in the member's next message even if they are unchanged: another process may answer for the
+        member."""
+        self._told.pop(member, None)

@@ -1,0 +1,207 @@
+"""Mailboxes: bindings of queues to exchanges, and broadcasts to queues that live as long as their consumer.
+
+Remote control and events of Celery use such short-lived queues. A broadcast to any number of them is one write to a
+dict of the cluster. Each process watches this dict and keeps the messages for its own queues.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from heapq import heapify, heappop, heappush
+from math import inf
+from time import time
+from typing import Any
+from uuid import uuid4
+
+from kombu.log import get_logger
+from kombu.utils.json import loads
+
+from geraft.errors import GeraftError
+from geraft.structures import Structures
+from geraft_jobs.receiving import Bell
+
+log = get_logger(__name__)
+
+BINDING_SECONDS = 600.0
+"""Time after the death of its consumer until the binding of a short-lived queue expires."""
+MAIL_SECONDS = 60.0
+"""Time until a broadcast is deleted, for processes that are slow or attached to a node that lags."""
+ARRIVED_MAX = 10_000
+"""Limit for received broadcasts that wait for consumers of one connection; further ones are dropped."""
+LOOK_SECONDS = 60.0
+"""Interval at which the watching thread checks whether the connection was closed."""
+TROUBLE_SECONDS = 0.5
+
+Binding = list[Any]
+"""[routing key, pattern, queue, Unix time at which it expires or 0 for never, whether broadcasts arrive by mail]."""
+
+
+class Mailboxes:
+    """Bindings of all exchanges, and received broadcasts for the queues of one connection. Any thread.
+
+    short_lived: queues declared on this connection that end with their consumer. own: those of them that receive
+    broadcasts. known: all queues of the cluster that receive broadcasts, as far as this process has read their
+    bindings. queue_name: returns the name of a queue in the cluster.
+    """
+
+    def __init__(self, store: Structures, name: str, queue_name: Callable[[str], str]) -> None:
+        self.short_lived: set[str] = set()
+        self.known: set[str] = set()
+        self.own: set[str] = set()
+        self._store = store
+        self._bindings = store.dict(f"{name} bindings")
+        self._mail = store.dict(f"{name} mail")
+        self._queue_name = queue_name
+        self._bound: dict[tuple[str, str, str], tuple[str, bool, float]] = {}
+        """(pattern, by_mail, time of the last write) by (exchange, routing key, queue), for short-lived queues of this
+        connection."""
+        self._arrived: list[tuple[int, int, str, dict[str, Any]]] = []
+        """Heap of received broadcasts: by priority, then in the order of arrival."""
+        self._count = 0
+        self._news = threading.Event()
+        self._ring: Callable[[], None] = self._news.set
+        self._bell: Bell | None = None
+        self._reader: threading.Thread | None = None
+        self._ended = threading.Event()
+
+    # Bindings
+
+    def bind(self, exchange: str, routing_key: str, pattern: str, queue: str, *, by_mail: bool) -> None:
+        """Bind the queue to the exchange. by_mail: a short-lived queue receives messages as broadcasts."""
+        is_short_lived = queue in self.short_lived
+        if is_short_lived and by_mail:
+            self._watch()  # before the binding exists, so that no message is missed
+            self.known.add(queue)
+            self.own.add(queue)
+        until = time() + BINDING_SECONDS if is_short_lived else 0
+        if is_short_lived:
+            self._bound[exchange, routing_key, queue] = pattern, by_mail, time()
+        elif key_of(routing_key, queue) in (self._bindings.get(exchange) or {}):
+            return
+        binding = [routing_key, pattern, queue, until, is_short_lived and by_mail]
+        abandoned: list[str] = []
+
+        def change(transaction: Any) -> None:
+            bindings = transaction.dict(self._bindings.name)
+            table = bindings.get(exchange) or {}
+            abandoned[:] = [one[2] for one in table.values() if not is_valid(one)]
+            valid = {key: one for key, one in table.items() if is_valid(one)}
+            bindings[exchange] = {**valid, key_of(routing_key, queue): binding}
+
+        self._store.transact(change)
+        for one in set(abandoned) - {queue}:
+            self._store.delete(self._queue_name(one))
+
+    def unbind(self, exchange: str, queue: str, routing_key: str | None = None) -> None:
+        """Remove the queue's binding with this routing key, or all its bindings without one."""
+        for bound in [one for one in self._bound if (one[0], one[2]) == (exchange, queue)]:
+            if routing_key in (None, bound[1]):
+                self._bound.pop(bound, None)
+
+        def change(transaction: Any) -> None:
+            bindings = transaction.dict(self._bindings.name)
+            table = bindings.get(exchange) or {}
+            left = {key: one for key, one in table.items() if one[2] != queue or routing_key not in (None, one[0])}
+            if left:
+                bindings[exchange] = left
+            elif table:
+                del bindings[exchange]
+
+        self._store.transact(change)
+
+    def renew(self) -> None:
+        """Renew the bindings of short-lived queues that expire soon. Cheap, so it may be called often."""
+        for (exchange, routing_key, queue), (pattern, by_mail, written_at) in list(self._bound.items()):
+            if time() - written_at > BINDING_SECONDS / 3:
+                self.bind(exchange, routing_key, pattern, queue, by_mail=by_mail)
+
+    def table(self, exchange: str) -> list[tuple[str, str, str]]:
+        """Return routing key, pattern and queue of each binding."""
+        found = [one for one in (self._bindings.get(exchange) or {}).values() if is_valid(one)]
+        self.known.update(one[2] for one in found if one[4])
+        return [(routing_key, pattern, queue) for routing_key, pattern, queue, *_ in found]
+
+    def is_bound(self, queue: str) -> bool:
+        return any(one[2] == queue for table in self._bindings.copy().values() for one in table.values())
+
+    # Mail
+
+    def send(self, queues: list[str], payload: str) -> None:
+        """Broadcast the message to these queues. Queues without a living consumer miss it."""
+        self._mail.set(uuid4().bytes, [queues, payload], ttl_seconds=MAIL_SECONDS)
+
+    def read(self) -> Iterator[tuple[str, dict[str, Any]]]:
+        """Remove and yield the received broadcasts, each with the name of its queue."""
+        self._news.clear()
+        while self._arrived:
+            yield heappop(self._arrived)[2:]
+
+    def read_one(self, queue: str) -> dict[str, Any] | None:
+        """Remove and return the next broadcast for this queue; None if there is none."""
+        for one in sorted(self._arrived):
+            if one[2] == queue:
+                self._arrived.remove(one)
+                heapify(self._arrived)
+                return one[3]
+        return None
+
+    def wait(self, timeout_seconds: float) -> None:
+        """Block until a broadcast has arrived, at most for this time."""
+        self.ring_by(self._news.set)
+        self._news.wait(timeout_seconds)
+
+    def ring_by(self, ring: Callable[[], None]) -> None:
+        """Call this function when broadcasts arrive, and at once if some are waiting. Replaces the earlier one."""
+        self._ring = ring
+        if self._arrived:
+            ring()
+
+    def deliver_in(self, loop: Any, deliver: Callable[[Iterator[tuple[str, dict[str, Any]]]], object]) -> None:
+        """Pass broadcasts to `deliver` in this event loop from now on."""
+        self._bell = Bell(loop, lambda: deliver(self.read()))
+        self.ring_by(self._bell.ring)
+
+    def close(self) -> None:
+        self._ended.set()
+        if self._bell is not None:
+            self._bell.close()
+
+    def _watch(self) -> None:
+        if self._reader is None:
+            watch = self._mail.watch(timeout_seconds=LOOK_SECONDS)
+            self._reader = threading.Thread(target=self._read, args=[watch], name="geraft mail", daemon=True)
+            self._reader.start()
+
+    def _read(self, watch: Any) -> None:
+        while not self._ended.is_set():
+            try:
+                for change in watch:
+                    if not change.deleted:
+                        self._sort(*change.value)
+                    if self._ended.is_set():
+                        break
+                self.renew()
+            except GeraftError as error:
+                log.info("mail waits for the cluster: %s", error)
+                self._ended.wait(TROUBLE_SECONDS)
+
+    def _sort(self, queues: list[str], text: str) -> None:
+        ours = self.own.intersection(queues)
+        for queue in ours:
+            payload = loads(text)
+            if payload.pop("ends_at", inf) > time() and len(self._arrived) < ARRIVED_MAX:
+                payload["properties"]["delivery_tag"] = str(uuid4())
+                self._count += 1
+                heappush(self._arrived, (-int(payload["properties"].get("priority") or 0), self._count, queue, payload))
+        if ours:
+            self._ring()
+
+
+def key_of(routing_key: str, queue: str) -> str:
+    """Return the key of a binding in the table of its exchange."""
+    return f"{routing_key}\t{queue}"
+
+
+def is_valid(binding: Binding) -> bool:
+    return not binding[3] or binding[3] > time()

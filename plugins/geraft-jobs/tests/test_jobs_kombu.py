@@ -1,0 +1,261 @@
+"""The cluster as a broker for kombu, and as a result backend for Celery. The cluster is in memory."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
+pytest.importorskip("celery")
+
+import geraft_jobs.celery  # noqa: F401  registers the transport
+from celery import Celery, chain, chord, group
+from celery.contrib.testing.worker import start_worker
+from celery.exceptions import ChordError, TimeoutError
+from geraft_jobs import mail, places
+from kombu import Connection, Consumer, Exchange, Producer, Queue
+from kombu.asynchronous.hub import Hub
+
+from geraft.errors import ConfigError, NoLeader
+from geraft.structures import Structures
+from geraft.testing.cluster import wait_until
+from geraft.testing.memory import MemoryCluster
+
+
+class OneCluster(MemoryCluster[Structures]):
+    def wait_until_applied(self, index: int, timeout_seconds: float = 0.0) -> int:
+        return self.index
+
+
+@pytest.fixture
+def cluster() -> OneCluster:
+    return OneCluster(Structures)
+
+
+@pytest.fixture
+def connect(cluster: OneCluster) -> Iterator[Callable[..., Connection]]:
+    """Return a function that makes a new connection, as from another process."""
+    made: list[Connection] = []
+
+    def connect(**options: Any) -> Connection:
+        made.append(
+            Connection("geraft:///x", transport_options={"store": cluster.object, "lease_seconds": 5, **options})
+        )
+        return made[-1]
+
+    yield connect
+    for one in made:
+        one.release()
+
+
+TASKS = Queue("tasks", Exchange("tasks"), "tasks")
+
+
+def put(connection: Connection, *bodies: Any, **options: Any) -> None:
+    for body in bodies:
+        Producer(connection).publish(body, exchange=TASKS.exchange, routing_key="tasks", declare=[TASKS], **options)
+
+
+def consume(connection: Connection, count: int, queue: Queue = TASKS, **options: Any) -> list[Any]:
+    """Receive this number of messages, without acknowledging them."""
+    messages: list[Any] = []
+    with Consumer(connection, [queue], on_message=messages.append, **options):
+        while len(messages) < count:
+            connection.drain_events(timeout=30)
+        with pytest.raises(socket.timeout):
+            connection.drain_events(timeout=0.01)
+    return messages
+
+
+def test_what_is_not_acknowledged_comes_again(cluster: OneCluster, connect: Callable[..., Connection]) -> None:
+    first, second = connect(), connect()
+    put(first, "done", "requeued", "rejected", "lost")
+    done, requeued, rejected, _ = consume(first, 4)
+    done.ack()
+    rejected.reject()
+    requeued.requeue()
+    (again,) = consume(second, 1)
+    assert (again.payload, again.delivery_info["redelivered"]) == ("requeued", True)
+    again.ack()
+    cluster.pass_time(5)  # as if the first process had died
+    (lost,) = consume(second, 1)
+    assert lost.payload == "lost"
+    second.release()  # a connection that is closed returns its messages at once
+    (again,) = consume(connect(), 1)
+    again.ack()
+    assert cluster.object().queue("kombu queue tasks").sizes() == (0, 0, 0, 0)
+
+
+def test_prefetch_priority_expiration_and_purge(cluster: OneCluster, connect: Callable[..., Connection]) -> None:
+    connection = connect()
+    put(connection, "low", priority=1)
+    put(connection, "high", "higher", priority=5)
+    put(connection, "over", expiration=0.0001)
+    assert [one.payload for one in consume(connection, 2, prefetch_count=2)] == ["high", "higher"]
+    assert TASKS(connection).purge() == 2
+    assert connection.default_channel.queue_declare("tasks", passive=True).message_count == 0
+
+
+def test_a_message_that_is_never_acknowledged_is_a_dead_letter(
+    cluster: OneCluster, connect: Callable[..., Connection]
+) -> None:
+    put(connect(), "deadly")
+    for _ in range(2):
+        consume(connect(attempts_max=2), 1)
+        cluster.pass_time(5)
+    (letter,) = cluster.object().queue("kombu queue tasks").dead_letters()
+    assert letter.attempts == 2
+
+
+@pytest.mark.parametrize("kind", ["fanout", "topic"])
+def test_a_broadcast_is_one_write_and_reaches_whoever_is_there(
+    cluster: OneCluster, connect: Callable[..., Connection], kind: str
+) -> None:
+    news = Exchange("news", kind)
+    readers = [connect() for _ in range(3)]
+    queues = [Queue(f"reader {n}", news, "a.*", auto_delete=True)(one) for n, one in enumerate(readers)]
+    for queue in queues:
+        queue.declare()
+    kept = Queue("kept", news, "a.#")(connect())
+    kept.declare()
+    producer = Producer(connect(), exchange=news)
+    producer.publish("first", routing_key="a.b")
+    before = cluster.index
+    producer.publish("second", routing_key="a.b")
+    assert cluster.index == before + (2 if kind == "fanout" else 4)
+    for reader, queue in zip(readers, queues, strict=True):
+        assert [one.payload for one in consume(reader, 2, queue, no_ack=True)] == ["first", "second"]
+    assert [one.payload for one in consume(connect(), 2, kept)] == ["first", "second"]
+    producer.publish("third", routing_key="a.b")
+    assert wait_until("it is there", lambda: queues[0].get(no_ack=True)).payload == "third"
+
+
+def test_the_queue_of_a_consumer_that_died_is_forgotten(
+    cluster: OneCluster, connect: Callable[..., Connection], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replies = Exchange("replies", "direct")
+    Queue("of a dead one", replies, "a", auto_delete=True)(connect()).declare()
+    Producer(connect(), exchange=replies).publish("never read", routing_key="a")
+    assert "kombu queue of a dead one" in cluster.object().names()
+    monkeypatch.setattr(mail, "time", lambda: 1e10)
+    Queue("of a new one", replies, "b", auto_delete=True)(connect()).declare()
+    assert [*cluster.object().names()] == ["kombu bindings"]
+
+
+def test_an_event_loop_gets_messages_as_there_is_room(cluster: OneCluster, connect: Callable[..., Connection]) -> None:
+    connection, hub, messages = connect(), Hub(), []
+    put(connect(), *range(5))
+    with Consumer(connection, [TASKS], on_message=messages.append, prefetch_count=2):
+        connection.register_with_event_loop(hub)
+        threading.Timer(0.01, put, [connect(), 5]).start()
+        for count in (2, 4, 6):
+            while len(messages) < count:
+                hub.run_once()
+            assert len(messages) == count
+            for message in messages[-2:]:
+                message.ack()
+    assert [message.payload for message in messages] == list(range(6))
+    connection.release()
+    hub.close()
+    assert cluster.object().queue("kombu queue tasks").sizes() == (0, 0, 0, 0)
+
+
+def test_a_cluster_that_can_not_be_reached_is_a_connection_error(
+    cluster: OneCluster, connect: Callable[..., Connection]
+) -> None:
+    cluster.unreachable = NoLeader("nobody leads")
+    connection = connect()
+    with pytest.raises(connection.connection_errors):
+        connection.connect()
+
+
+def test_urls_name_a_directory_or_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("GERAFT_MEMBERS", raising=False)
+    place = places.place_of(["geraft:///srv/shop/n1/"], {})
+    assert (place.directory, place.id, place.members) == ("/srv/shop/n1", "n1", ())
+    monkeypatch.setenv("GERAFT_MEMBERS", "n1=10.0.0.1:7001, n2=10.0.0.2:7001")
+    assert places.place_of(["geraft:///srv/n1"], {}).members == (("n1", "10.0.0.1:7001"), ("n2", "10.0.0.2:7001"))
+    assert places.place_of(["geraft://a:1", "geraft://b:2"], {}).seeds == ("a:1", "b:2")
+    for urls in (["geraft://"], ["geraft:///a", "geraft:///b"], ["geraft:///a", "geraft://b:2"]):
+        with pytest.raises(ConfigError, match="must name a directory"):
+            places.place_of(urls, {})
+    for members in ("n1", "n1=a:1,n1=b:2", "=a:1"):
+        with pytest.raises(ConfigError, match="with different ids"):
+            places.members_of(members)
+
+
+# Celery ---------------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def app(cluster: OneCluster) -> Iterator[Celery]:
+    options = {"store": cluster.object}
+    app = Celery("site", broker="geraft:///x", backend="geraft:///x", set_as_current=False)
+    app.conf.update(broker_transport_options=options, result_backend_transport_options=options)
+
+    @app.task(name="add", shared=False)
+    def add(a: int, b: int) -> int:
+        return a + b
+
+    @app.task(name="total", shared=False)
+    def total(numbers: list[int]) -> int:
+        return sum(numbers)
+
+    @app.task(name="fail", shared=False)
+    def fail() -> None:
+        raise LookupError("a fault")
+
+    with start_worker(app, pool="solo", perform_ping_check=False, shutdown_timeout=30):
+        yield app
+
+
+def test_results_groups_and_chords(cluster: OneCluster, app: Celery) -> None:
+    add, total, fail = (app.tasks[name] for name in ("add", "total", "fail"))
+    assert add.delay(2, 3).get(timeout=30) == 5
+    assert group(add.s(n, n) for n in range(5))().get(timeout=30) == [0, 2, 4, 6, 8]
+    assert chord([add.s(n, n) for n in range(5)])(total.s()).get(timeout=30) == 20
+    assert chain(add.s(1, 2), add.s(3))().get(timeout=30) == 6
+    with pytest.raises(LookupError, match="a fault"):
+        fail.delay().get(timeout=30)
+    failed = chord([add.s(1, 1), fail.si()])(total.s())
+    with pytest.raises(LookupError, match="a fault"):  # the error of the part, as with other backends
+        failed.get(timeout=30)
+    with pytest.raises(ChordError, match="a fault"):
+        failed.get(timeout=30, follow_parents=False)
+    with pytest.raises(LookupError, match="a fault"):  # that of the task before the group
+        chain(fail.si(), group(add.si(1, 1), add.si(2, 2)))().get(timeout=30)
+    with pytest.raises(TimeoutError):
+        app.AsyncResult("no such task").get(timeout=0.01)
+    result = add.delay(1, 1)
+    result.get(timeout=30)
+    cluster.pass_time(app.conf.result_expires.total_seconds() + 1)
+    assert app.backend.get_task_meta(result.id, cache=False)["status"] == "PENDING"
+
+
+def test_a_chord_sends_its_body_once_whatever_its_parts_do_again(cluster: OneCluster, app: Celery) -> None:
+    """A part runs again if its worker died before it was acknowledged."""
+    backend, total = app.backend, app.tasks["total"]
+    body = total.s()
+    body.freeze()
+    sent = cluster.object().queue("kombu queue celery")
+    backend.set_chord_size("g", 2)
+
+    def part(number: int) -> Any:
+        return type("Request", (), {"id": f"t{number}", "group": "g", "group_index": number, "chord": body})()
+
+    for number in (0, 0):
+        backend.on_chord_part_return(part(number), "SUCCESS", 5)
+    assert not backend.store.dict("celery chords").get("g sent")
+    for number in (1, 1, 0, 1):
+        backend.on_chord_part_return(part(number), "SUCCESS", 6)
+    assert app.AsyncResult(body.id).get(timeout=30) == 11
+    wait_until("nothing else is sent", lambda: sent.sizes() == (0, 0, 0, 0))
+
+
+def test_remote_control_reaches_workers(app: Celery) -> None:
+    (pong,) = wait_until("it answers", lambda: app.control.inspect(timeout=1).ping()).values()
+    assert pong == {"ok": "pong"}

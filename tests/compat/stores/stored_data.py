@@ -1,0 +1,350 @@
+"""Writes every kind of stored data with one release, and reads it with a later one.
+
+    PYTHONPATH=RELEASE python stored_data.py PART DIRECTORY
+
+writes one part into the new directory, prints as JSON what it holds, and ends like a process that was killed. add.py
+calls it for all parts. test_stores.py reads each part with the present code: `read_PART(directory, held)` gives the
+same values. Only public names are used, and a release writes what it has: a part that needs a later one ends with
+ImportError.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+os.environ["GERAFT_PLUGINS_OFF"] = "all"  # stored data must not depend on the installed plugins
+
+from geraft import Config, FileRepository, FileStorage, RaftHost, RaftNode, RocksdbStorage, SqliteStorage, to_raft_app
+from geraft.errors import MembershipPending
+from geraft.kv import KeyValueApp, decode_pairs, list_pairs, put
+
+Held = dict[str, Any]
+TIMEOUT_SECONDS = 60.0
+KEY = "11" * 32
+ANY_ADDRESS = "127.0.0.1:0"
+
+
+def address(number: int) -> str:
+    """Return an address for a node that writes. Nodes that read listen elsewhere."""
+    return f"127.0.0.1:{7700 + number}"
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError("the nodes did not get that far")
+        time.sleep(0.05)
+
+
+def pairs_of(node: RaftNode, consistency: str = "linearizable") -> dict[str, str]:
+    encoded = node.read(list_pairs(""), consistency, TIMEOUT_SECONDS)
+    return {key: value.decode("latin-1") for key, value in dict(decode_pairs(encoded)).items()}
+
+
+# A cluster with one kind of store for each member, whose members changed, and a backup of it --------------------------
+
+STORES: dict[str, Any] = {"n1": SqliteStorage, "n2": FileStorage, "n3": SqliteStorage, "n4": RocksdbStorage}
+
+
+def node_of(directory: Path, id: str, **options: Any) -> RaftNode:
+    app = to_raft_app(KeyValueApp(), FileRepository(str(directory / f"{id}-snapshots")))
+    config = Config(trailing_entries=5, acceptable_pause_seconds=3)
+    return RaftNode(app, STORES[id](str(directory / id)), id=id, config=config, **options)
+
+
+def _removed(node: RaftNode, id: str) -> bool:
+    """Whether the member was removed; False while another membership change is in progress."""
+    try:
+        node.remove_server(id, timeout_seconds=TIMEOUT_SECONDS)
+    except MembershipPending:
+        return False
+    return True
+
+
+def write_cluster(directory: Path) -> Held:
+    members = {id: address(number) for number, id in enumerate(STORES)}
+    founders = {id: members[id] for id in ("n1", "n2", "n3")}
+    nodes = {id: node_of(directory, id, bootstrap=founders) for id in founders}
+    starts = [threading.Thread(target=node.start) for node in nodes.values()]
+    for start in starts:
+        start.start()
+    for start in starts:
+        start.join()
+    first = nodes["n1"]
+    first.wait_for_leader(TIMEOUT_SECONDS)
+    for number in range(40):
+        first.apply(put(f"plain {number}", b"%d" % number), TIMEOUT_SECONDS)
+    with first.session() as session:
+        for number in range(10):
+            session.apply(put(f"once {number}", b"\x00\xff"), TIMEOUT_SECONDS)
+    nodes["n4"] = node_of(directory, "n4", listen=members["n4"], join=[members["n1"]]).start()
+    wait_until(lambda: len(first.cluster_info().members) == 4 and not first.cluster_info().learners)
+    wait_until(lambda: _removed(first, "n3"))
+    nodes.pop("n3").stop()
+    for _ in range(2):  # the log is cut behind the older of two snapshots
+        index = first.commit(put("plain 0", b"changed"), TIMEOUT_SECONDS)
+        for node in nodes.values():
+            wait_until(lambda node=node, index=index: node.status().last_applied >= index)
+            node.take_snapshot()
+    wait_until(lambda: all(node.status().log_base_index > 0 for node in nodes.values()))
+    backup = [sys.executable, "-m", "geraft", "backup", str(directory / "backup"), "--seeds", members["n1"]]
+    subprocess.run(backup, check=True, stdout=sys.stderr)
+    backed_up = pairs_of(first)
+    first.session().apply(put("last", b"in a session that stays open"), TIMEOUT_SECONDS)
+    index = first.commit(put("last of all", b""), TIMEOUT_SECONDS)
+    wait_until(lambda: all(node.status().last_applied >= index for node in nodes.values()))
+    return {
+        "members": {member.id: member.address for member in first.cluster_info().members},
+        "cluster": first.status().cluster_id,
+        "states": {id: pairs_of(node, "stale") for id, node in nodes.items()},
+        "backup": backed_up,
+    }
+
+
+def read_cluster(directory: Path, held: Held) -> Held:
+    from geraft.testing.cluster import free_addresses
+
+    addresses = dict(zip(held["members"], free_addresses(len(held["members"])), strict=True))
+    dial = {held["members"][id]: addresses[id] for id in addresses}
+    with ExitStack() as stack:
+        nodes = {
+            id: stack.enter_context(node_of(directory, id, listen=addresses[id], dial=dial)) for id in held["members"]
+        }
+        index = nodes["n1"].commit(put("plain 1", b"1"), TIMEOUT_SECONDS)
+        wait_until(lambda: all(node.status().last_applied >= index for node in nodes.values()))
+        found = {
+            "members": {member.id: member.address for member in nodes["n1"].cluster_info().members},
+            "cluster": nodes["n1"].status().cluster_id,
+            "states": {id: pairs_of(node, "stale") for id, node in nodes.items()},
+        }
+    restored = directory / f"restored {time.time_ns()}"
+    options = ["--id", "r1", "--data-dir", str(restored), "--bootstrap", f"r1={address(9)}"]
+    subprocess.run([sys.executable, "-m", "geraft", "restore", str(directory / "backup"), *options], check=True)
+    (log,) = (path for path in restored.iterdir() if path.name in ("log", "log.db"))
+    app = to_raft_app(KeyValueApp(), FileRepository(str(restored / "snapshots")))
+    with RaftNode(app, SqliteStorage(str(log)), id="r1", listen=ANY_ADDRESS) as node:
+        return {**found, "backup": pairs_of(node)}
+
+
+# Groups that share a process, one with encrypted snapshots ------------------------------------------------------------
+
+
+def group_node(host: RaftHost, directory: Path, group: str, **options: Any) -> RaftNode:
+    repository: Any = FileRepository(str(directory / f"{group}-snapshots"))
+    if group == "secret":
+        from geraft.security.at_rest import EncryptedRepository
+
+        (directory / "key").write_text(KEY + "\n")
+        repository = EncryptedRepository(repository, str(directory / "key"))
+    app = to_raft_app(KeyValueApp(), repository)
+    config = Config(trailing_entries=1)
+    return host.node(group, app, SqliteStorage(str(directory / f"{group}.db")), id="n1", config=config, **options)
+
+
+def write_groups(directory: Path) -> Held:
+    host, held = RaftHost(address(0)).start(), {}
+    for group in ("ann", "secret"):
+        try:
+            node = group_node(host, directory, group, bootstrap={"n1": address(0)}).start()
+        except ImportError:
+            continue  # a release without encryption
+        for key in ("whose", "whose", "last"):
+            node.apply(put(key, group.encode()), TIMEOUT_SECONDS)
+            if key == "whose":
+                node.take_snapshot()
+        held[group] = pairs_of(node)
+    return held
+
+
+def read_groups(directory: Path, held: Held) -> Held:
+    with RaftHost(ANY_ADDRESS) as host:
+        return {group: pairs_of(group_node(host, directory, group).start()) for group in held}
+
+
+# Structures -----------------------------------------------------------------------------------------------------------
+
+
+def write_structures(directory: Path) -> Held:
+    import geraft
+    from geraft.structures import Structures
+
+    store = geraft.open(directory / "n1", Structures, id="n1", members={"n1": address(0)})
+    accounts = store.dict("accounts")
+    accounts.update({f"k{number}": number for number in range(100)})
+    accounts.update({("tuple", 1): [1, 2.5, None, True], "bytes": b"\x00\xff", "text": "żółć", "big": 2**80})
+    accounts.set("lasting", "yes", ttl_seconds=10_000_000)
+    store.cache("pages", 100).set_many({f"/{number}": "page" for number in range(10)})
+    store.set("tags").update(["a", "b", ("c", 1)])
+    store.list("lines").extend(["first", "second", {"third": 3}])
+    store.sorted_set("scores").update({"ann": 3, "bob": 1.5, "cem": 7})
+    store.counter("tickets").add(41)
+    store.event("ready").set()
+    store.flags("features").set("search", share=0.1, subjects=["ann"])
+    jobs = store.queue("jobs", attempts_max=1)
+    jobs.put_many([{"order": number} for number in range(5)])
+    jobs.put({"order": "soon"}, priority=-1)
+    jobs.put({"order": "later"}, delay_seconds=10_000_000)
+    try:
+        with jobs.take():
+            raise RuntimeError("a dead letter")
+    except RuntimeError:
+        pass
+    limiter = store.rate_limiter("mails", 100, 100_000_000)
+    for _ in range(40):
+        limiter.acquire()
+    with store.lock("report") as lock:
+        token = lock.token
+    store.node.take_snapshot()
+    accounts["after"] = "the snapshot"
+    store.with_options(exactly_once=True).counter("tickets").add(1)
+    return {**_structures(store), "jobs": [{"order": number} for number in range(5)], "token": list(token)}
+
+
+def _structures(store: Any) -> Held:
+    """Return the state that can be read without a change. The order of sets is not stored."""
+    accounts = store.dict("accounts")
+    return {
+        "accounts": sorted(map(repr, accounts.copy().items())),
+        "has an end": accounts.ttl_seconds("lasting") > 9_000_000,
+        "pages": sorted(store.cache("pages", 100).get_many([f"/{number}" for number in range(10)]).items()),
+        "tags": sorted(map(repr, store.set("tags").copy())),
+        "lines": store.list("lines").copy(),
+        "scores": store.sorted_set("scores").top(3),
+        "tickets": store.counter("tickets").value,
+        "ready": store.event("ready").is_set(),
+        "search": [store.flags("features").is_on("search", subject) for subject in ("ann", "bob", "cem")],
+        "dead letters": [letter.value for letter in store.queue("jobs", attempts_max=1).dead_letters()],
+        "left of the limit": round(store.rate_limiter("mails", 100, 100_000_000).left()),
+    }
+
+
+def read_structures(directory: Path, held: Held) -> Held:
+    import geraft
+    from geraft.structures import Structures
+
+    with geraft.open(directory / "n1", Structures, id="n1", listen=ANY_ADDRESS) as store:
+        found = _structures(store)
+        jobs = store.queue("jobs", attempts_max=1)
+        with store.lock("report") as lock:
+            is_higher = list(lock.token) > held["token"]
+        taken = [jobs.get(timeout=TIMEOUT_SECONDS) for _ in range(5)]
+        jobs.put_many(taken)
+        return {
+            **found,
+            "jobs": taken,
+            "token": held["token"] if is_higher else list(lock.token),
+        }
+
+
+# SQL ------------------------------------------------------------------------------------------------------------------
+
+
+def _tables(database: Any) -> list[str]:
+    """Return the database as SQL, without geraft's own tables."""
+    return [line for line in database.connect().iterdump() if "_geraft" not in line]
+
+
+def write_sql(directory: Path) -> Held:
+    import geraft
+    import geraft.sql
+
+    database = geraft.open(directory / "n1", geraft.sql.Database, id="n1", members={"n1": address(0)})
+    database.executescript(
+        "create table dogs (id integer primary key, name text not null unique, weight real, born text default"
+        " current_timestamp, picture blob);"
+        "create index by_weight on dogs (weight);"
+        "create view heavy as select name from dogs where weight > 10;"
+        "create table log (dog integer references dogs, what text);"
+        "create trigger noted after insert on dogs begin insert into log values (new.id, 'came'); end;"
+    )
+    dogs = [(f"dog {number}", number / 2, b"\x00" * number) for number in range(40)]
+    database.executemany("insert into dogs (name, weight, picture) values (?, ?, ?)", dogs)
+    database.execute("insert into dogs (name, weight) values (hex(randomblob(8)), 99.5)")
+    database.node.take_snapshot()
+    statements = ("update dogs set weight = weight + 1 where id < 9", "delete from log where dog > 9")
+    database.transaction([(statement, ()) for statement in statements])
+    return {"tables": _tables(database)}
+
+
+def read_sql(directory: Path, held: Held) -> Held:
+    import geraft
+    import geraft.sql
+
+    with geraft.open(directory / "n1", geraft.sql.Database, id="n1", listen=ANY_ADDRESS) as database:
+        found = {"tables": _tables(database)}
+        database.execute("insert into dogs (name) values ('new')")
+        assert database.execute("select what from log order by rowid desc").fetchone()[0] == "came"
+        database.execute("delete from log where rowid = (select max(rowid) from log)")
+        database.execute("delete from dogs where name = 'new'")
+        return found
+
+
+# Objects and feeds ----------------------------------------------------------------------------------------------------
+
+
+def write_objects(directory: Path) -> Held:
+    from bank import Bank
+
+    import geraft
+
+    bank = geraft.open(directory / "n1", Bank, id="n1", members={"n1": address(0)})
+    positions = {}
+    for number in range(60):
+        bank.deposit(f"client {number % 20}", number + 1)
+    for name, count in (("search", 40), ("mails", 20)):
+        with bank.node.feed(name, after=0, shared=name == "mails", timeout_seconds=TIMEOUT_SECONDS) as feed:
+            for _ in range(count):
+                next(feed)
+            feed.acknowledge()
+            positions[name] = feed.position
+    bank.node.take_snapshot()
+    bank.hold("seat", 10_000_000.0)
+    once = bank.with_options(exactly_once=True)
+    for _ in range(5):
+        once.deposit("once", 5)
+    return {"accounts": bank.all(), "drawn": bank.draw(), "seats": bank.seats(), "feeds": positions}
+
+
+def read_objects(directory: Path, held: Held) -> Held:
+    from bank import Bank
+
+    import geraft
+
+    with geraft.open(directory / "n1", Bank, id="n1", listen=ANY_ADDRESS) as bank:
+        return {
+            "accounts": bank.all(),
+            "drawn": bank.last_drawn(),
+            "seats": bank.seats(),
+            "feeds": dict(_positions(bank.node, held["feeds"])),
+        }
+
+
+def _positions(node: Any, names: Any) -> Iterator[tuple[str, int]]:
+    """Yield the index before the first item of each feed."""
+    for name in names:
+        with node.feed(name, shared=name == "mails", timeout_seconds=TIMEOUT_SECONDS) as feed:
+            yield name, next(feed).index - 1
+
+
+PARTS = ("cluster", "groups", "structures", "sql", "objects")
+
+
+def main() -> None:
+    part, directory = sys.argv[1], Path(sys.argv[2])
+    directory.mkdir(parents=True)
+    print(json.dumps(globals()[f"write_{part}"](directory), default=repr), flush=True)
+    os._exit(0)  # leaves the content of write-ahead logs where it is
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,79 @@
+"""The plugins of an earlier release pass their own tests on the present geraft, unchanged."""
+
+from __future__ import annotations
+
+import configparser
+import os
+import subprocess
+import sys
+import tarfile
+from io import BytesIO
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+ROOT = Path(__file__).resolve().parent.parent.parent
+RELEASE = "614f0cd"
+PLUGINS = ("audit", "django", "flask", "jobs", "otel", "prometheus", "web")
+REWORDED = "test_a_load_balancer_is_told_why_a_node_can_not_be_opened"
+"""This test looks for a path in a public message, which no longer contains paths."""
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The plugins of the release, and the pages that their tests read."""
+    archive = subprocess.run(
+        ["git", "archive", RELEASE, "plugins", "docs", "README.md", "setup.cfg"],
+        cwd=ROOT,
+        capture_output=True,
+        check=False,
+    )
+    if archive.returncode:
+        pytest.skip(f"needs the history of the repository: {archive.stderr.decode().strip()}")
+    directory = tmp_path_factory.mktemp("released")
+    with tarfile.open(fileobj=BytesIO(archive.stdout)) as opened:
+        opened.extraction_filter = getattr(tarfile, "data_filter", None)  # since 3.11.4
+        opened.extractall(directory)
+    for plugin in (directory / "plugins").iterdir():
+        describe(plugin)
+    return directory
+
+
+def describe(plugin: Path) -> None:
+    """Write the metadata of an installed plugin where it is found first, so that its entry points are used."""
+    settings = configparser.ConfigParser(interpolation=None)
+    settings.read(plugin / "setup.cfg")
+    name, version = settings["metadata"]["name"], settings["metadata"]["version"]
+    described = plugin / f"{name.replace('-', '_')}-{version}.dist-info"
+    described.mkdir()
+    (described / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")
+    if settings.has_section("options.entry_points"):
+        groups = settings["options.entry_points"].items()
+        (described / "entry_points.txt").write_text("".join(f"[{group}]\n{found}\n" for group, found in groups))
+
+
+@pytest.mark.parametrize("name", PLUGINS)
+def test_a_released_plugin_passes_its_tests(released: Path, name: str) -> None:
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("GERAFT_")}
+    plugins = [str(plugin) for plugin in (released / "plugins").iterdir()]
+    environment["PYTHONPATH"] = os.pathsep.join(plugins)
+    module = f"import geraft, geraft_{name} as plugin; print(geraft.__file__, plugin.__file__)"
+    found = subprocess.run(
+        [sys.executable, "-c", module], cwd=released, env=environment, capture_output=True, text=True, check=False
+    )
+    if "ModuleNotFoundError" in found.stderr:
+        pytest.skip(found.stderr.splitlines()[-1])
+    present, earlier = found.stdout.split()
+    assert Path(present).is_relative_to(ROOT) and Path(earlier).is_relative_to(released)
+    options = ["-q", "-p", "no:cacheprovider", "-m", "not slow and not long", "-k", f"not {REWORDED}"]
+    tests = subprocess.run(
+        [sys.executable, "-m", "pytest", *options, f"plugins/geraft-{name}/tests"],
+        cwd=released,
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert tests.returncode == 0 and " passed" in tests.stdout, tests.stdout[-5000:] + tests.stderr[-2000:]

@@ -1,0 +1,50 @@
+"""The time of the log follows a majority of clocks. Each server measures by its own clock."""
+
+from __future__ import annotations
+
+import pytest
+from core_servers import configuration
+
+from geraft.core.entries import EntryTime
+from geraft.core.log_time import LogClock
+from geraft.core.settings import Settings
+
+SECOND_US = 1_000_000
+
+
+def clock_of(id: str = "1", elapsed_us: int = 0) -> LogClock:
+    return LogClock(id=id, latest=EntryTime(elapsed_us), settings=Settings())
+
+
+def test_leaders_time_continues_while_a_minority_is_down() -> None:
+    """Otherwise no lock and no session would expire until the minority is back."""
+    clock = clock_of()
+    clock.start_leading(100.0)
+    clock.record_elapsed("2", 10 * SECOND_US)
+    assert clock.elapsed_us(110.0, configuration("123")) == 10 * SECOND_US
+    assert clock.elapsed_us(110.0, configuration("12345")) == pytest.approx(0.3 * SECOND_US), "2 and we are no majority"
+
+
+def test_follower_reports_time_by_its_own_clock() -> None:
+    """If followers repeated the leader's time, a leader whose clock leaps would have a majority behind it."""
+    clock = clock_of("2")
+    assert clock.follow_leader(3, 5 * SECOND_US, 100.0) == 5 * SECOND_US
+    assert clock.follow_leader(3, 3600 * SECOND_US, 101.0) == 6 * SECOND_US
+    assert clock.follow_leader(3, 3601 * SECOND_US, 102.0) == 7 * SECOND_US
+
+
+def test_follower_measures_anew_with_each_leader() -> None:
+    """Log time stands still without a leader, so earlier measurements would be ahead."""
+    clock = clock_of("2")
+    clock.follow_leader(3, 5 * SECOND_US, 100.0)
+    assert clock.follow_leader(4, 6 * SECOND_US, 160.0) == 6 * SECOND_US
+    assert clock.follow_leader(4, 7 * SECOND_US, 161.0) == 7 * SECOND_US
+
+
+def test_calendar_is_that_of_the_last_entry() -> None:
+    """After a restart the app reports entries from before the calendar stepped back, and the node may lead soon."""
+    clock = LogClock(id="1", latest=EntryTime(10 * SECOND_US, 1_000 * SECOND_US), settings=Settings())
+    clock.advance_to(EntryTime(5 * SECOND_US, 9_000 * SECOND_US))
+    assert clock.latest == EntryTime(10 * SECOND_US, 1_000 * SECOND_US)
+    clock.advance_to(EntryTime(11 * SECOND_US, 900 * SECOND_US))
+    assert clock.latest == EntryTime(11 * SECOND_US, 900 * SECOND_US)

@@ -1,0 +1,127 @@
+"""Each folder of examples/ works as its README says, with the documented command."""
+
+from __future__ import annotations
+
+import http.cookiejar
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from urllib.error import URLError
+
+import pytest
+
+from geraft.testing.cluster import free_addresses, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+ROOT = Path(__file__).resolve().parents[2]
+COMMANDS = dict(re.findall(r"^\| \[(\w+)\].*\| `([^`]+)`", (ROOT / "examples" / "README.md").read_text(), re.MULTILINE))
+Start = Callable[[str], "subprocess.Popen[str]"]
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    """Start the command of an example in a copy of its folder, with free addresses for its nodes."""
+    shutil.copytree(ROOT / "examples", tmp_path / "examples", ignore=shutil.ignore_patterns("data", "__pycache__"))
+    for file in (tmp_path / "examples").glob("*/*.py"):
+        code = file.read_text()
+        for address in sorted(set(re.findall(r"127\.0\.0\.\d:700\d", code))):
+            code = code.replace(address, free_addresses(1)[0])
+        file.write_text(code.replace("GERAFT = {", f'GERAFT = {{"MEMBERS": {{"n1": "{free_addresses(1)[0]}"}}, '))
+    environment = {
+        **os.environ,
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")]),
+        "GERAFT_MEMBERS": f"n1={free_addresses(1)[0]}",  # address of the Flask site
+    }
+    started: list[subprocess.Popen[str]] = []
+
+    def start(command: str) -> subprocess.Popen[str]:
+        started.append(
+            subprocess.Popen(
+                ["sh", "-c", f"exec {command}"],
+                cwd=tmp_path,
+                env=environment,
+                stdout=subprocess.PIPE,
+                text=True,
+                start_new_session=True,
+            )
+        )
+        return started[-1]
+
+    yield start
+    for process in started:
+        try:
+            os.killpg(process.pid, signal.SIGKILL)
+        except ProcessLookupError:
+            pass
+        process.communicate()
+
+
+def wait_until_it_answers(url: str) -> None:
+    def answers() -> bool:
+        try:
+            urllib.request.urlopen(url, timeout=60).close()
+        except URLError:
+            return False
+        return True
+
+    wait_until(f"{url} answers", answers, timeout_seconds=120)
+
+
+def test_every_example_folder_has_a_test() -> None:
+    folders = {path.name for path in (ROOT / "examples").iterdir() if path.is_dir()}
+    assert folders == COMMANDS.keys() == {"three_nodes", "flask_site", "django_site", "job"}
+    for folder, command in COMMANDS.items():
+        sources = "".join(path.read_text() for path in (ROOT / "examples" / folder).glob("*.py"))
+        assert command in sources, f"no file of {folder} begins with its command"
+
+
+def test_three_nodes_share_the_balance_and_keep_it(start: Start) -> None:
+    for balances in ([100, 200, 300], [400, 500, 600]):
+        process = start(COMMANDS["three_nodes"])
+        output, _ = process.communicate(timeout=120)
+        paid_in = re.findall(r"^(n\d): ann has (\d+)$", output, re.MULTILINE)
+        assert sorted(name for name, _ in paid_in) == ["n1", "n2", "n3"]
+        assert sorted(int(cents) for _, cents in paid_in) == balances
+        assert process.returncode == 0
+
+
+def test_notes_of_the_flask_site_are_read_by_all_workers(start: Start) -> None:
+    (address,) = free_addresses(1)
+    start(f"{COMMANDS['flask_site']} -b {address}")
+    url = f"http://{address}/color"
+    wait_until_it_answers(url)
+    request = urllib.request.Request(url, data=b"green", method="PUT")
+    assert urllib.request.urlopen(request, timeout=60).read() == b"written\n"
+    assert {urllib.request.urlopen(url, timeout=60).read() for _ in range(10)} == {b"green"}
+
+
+def test_the_django_site_counts_visits_and_caches_its_report(start: Start) -> None:
+    (address,) = free_addresses(1)
+    start(f"{COMMANDS['django_site']} {address}")
+    wait_until_it_answers(f"http://{address}/")
+    browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor(http.cookiejar.CookieJar()))
+    pages = [browser.open(f"http://{address}/", timeout=60).read().decode() for _ in range(2)]
+    assert [re.findall(r"visit (\d)", page) for page in pages] == [["1"], ["2"]]
+    assert len({page.partition("report")[2] for page in pages}) == 1
+
+
+def test_each_run_of_the_example_job_happens_in_one_process(start: Start) -> None:
+    """The processes are stopped one after the other, and the last one runs all jobs."""
+    processes = [start(COMMANDS["job"]) for _ in range(3)]
+    times = []
+    for process in processes:
+        assert process.stdout is not None
+        times.append(process.stdout.readline()[:8])
+        process.send_signal(signal.SIGINT)
+        output, _ = process.communicate(timeout=60)
+        times += [line[:8] for line in output.splitlines() if line != "stopped"]
+        assert "stopped" in output and process.returncode == 0
+    assert len(times) >= 3 and len(set(times)) == len(times), times

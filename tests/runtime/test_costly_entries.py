@@ -1,0 +1,210 @@
+"""Costly entries are applied or refused as the first verdict in the log says."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+import pytest
+from runtime_parts import Journal, wait_until
+
+from geraft import MakeSnapshot, MemoryStorage
+from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind
+from geraft.core.membership import Configuration, Member
+from geraft.core.snapshots import Snapshot
+from geraft.replicated.costly_commands import CostlyCommand, Exhausted, LeaderFirst
+from geraft.replicated.encoding import Verdict, encode_level, encode_verdict
+from geraft.replicated.sessions import SessionTable, need_higher_level
+from geraft.runtime.applier import AppliedStateRequest, Applier, ApplyWork, FetchWork, IgnoredSnapshotEvents
+from geraft.runtime.costly_entries import ClusterView
+from geraft.runtime.snapshot_fetch import SnapshotFetch
+
+
+class App(Journal):
+    """Finds the command b"costly" costly. exhausted: whether an attempt fails."""
+
+    leader_first: LeaderFirst | None = None
+    exhausted = False
+
+    def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
+        def apply() -> tuple[bytes, MakeSnapshot]:
+            return Journal.process_write(self, request, entry_index)
+
+        def attempt() -> tuple[bytes, MakeSnapshot]:
+            assert self.leader_first is not None
+            if self.exhausted:
+                raise Exhausted("it takes too long")
+            return apply() if self.leader_first.accept(entry_index) else refuse()
+
+        def refuse() -> tuple[bytes, MakeSnapshot]:
+            return b"refused", MakeSnapshot.NONE
+
+        if request != b"costly":
+            return apply()
+        raise CostlyCommand(is_certain=True, attempt=attempt, apply=apply, refuse=refuse)
+
+    def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
+        list(chunks)
+
+
+def commands(index: int, *given: bytes, kind: EntryKind = EntryKind.COMMAND) -> EntryBatch:
+    return EntryBatch(term=1, first_index=index, kind=kind, commands=given)
+
+
+class Bench:
+    """An applier, and the view of a cluster that it has. committed: last committed entry in the store."""
+
+    def __init__(self, cluster: bool = True) -> None:
+        self.app, self.storage = App(), MemoryStorage()
+        self.storage.open()
+        self.leads = False
+        self.committed = 0
+        self.proposed: list[Verdict] = []
+        self.crashes: list[BaseException] = []
+        view = ClusterView(lambda: self.committed, lambda: self.leads, self.propose)
+        self.applier = Applier(
+            self.app,
+            self.storage,
+            retry_seconds=0.01,
+            retry_max_seconds=0.01,
+            applied=lambda index: None,
+            apply_failed=lambda *failed: self.crashes.append(failed[-1]),
+            snapshots=IgnoredSnapshotEvents(),
+            on_crash=self.crashes.append,
+            cluster=view if cluster else None,
+        )
+        self.applier.start()
+
+    def propose(self, verdict: Verdict) -> None:
+        self.proposed.append(verdict)
+        self.append(verdict)
+
+    def append(self, *verdicts: Verdict) -> None:
+        """Append verdicts to the log, committed."""
+        for verdict in verdicts:
+            batch = commands(self.committed + 1, encode_verdict(verdict), kind=EntryKind.VERDICT)
+            self.storage.write(Ballot(1), [batch])
+            self.committed += 1
+
+    def apply(self, *given: bytes) -> None:
+        """Append commands, and have them applied."""
+        batch = commands(self.committed + 1, *given)
+        self.storage.write(Ballot(1), [batch])
+        self.committed = batch.last_index
+        self.applier.queue.put(ApplyWork(batch.first_index, batch.last_index, [batch], []))
+
+
+@pytest.fixture
+def bench() -> Iterator[Bench]:
+    bench = Bench()
+    yield bench
+    assert bench.applier.stop(20)
+    assert bench.crashes == []
+
+
+def test_rule_19_follower_waits_for_the_first_verdict(bench: Bench) -> None:
+    bench.apply(b"a", b"costly", b"b")
+    wait_until(lambda: bench.applier.position == 2)
+    bench.append(Verdict(1, False), Verdict(3, False))
+    assert bench.app.commands == [b"a"]
+    bench.append(Verdict(2, True), Verdict(2, False))
+    wait_until(lambda: bench.app.commands == [b"a", b"costly", b"b"])
+    bench.apply(b"costly", b"c")
+    bench.append(Verdict(8, False), Verdict(8, True))
+    wait_until(lambda: bench.app.commands[-1] == b"c")
+    assert bench.app.commands == [b"a", b"costly", b"b", b"c"]
+    assert bench.applier.sessions.refused == (8,)
+    assert bench.proposed == []
+
+
+@pytest.mark.parametrize("exhausted", [False, True])
+def test_rule_19_leader_makes_the_verdict(bench: Bench, exhausted: bool) -> None:
+    bench.leads, bench.app.exhausted = True, exhausted
+    bench.apply(b"costly", b"b")
+    wait_until(lambda: bench.app.commands[-1:] == [b"b"])
+    assert bench.proposed == [Verdict(1, not exhausted)]
+    assert bench.app.commands == ([b"b"] if exhausted else [b"costly", b"b"])
+
+
+def test_follower_that_becomes_leader_makes_the_verdict(bench: Bench) -> None:
+    bench.apply(b"costly")
+    wait_until(lambda: bench.applier.position == 1)
+    bench.leads = True
+    wait_until(lambda: bench.app.commands == [b"costly"])
+
+
+def test_verdict_is_proposed_again_until_it_is_in_the_log(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("geraft.runtime.costly_entries.REPEAT_SECONDS", 0.01)
+    propose, ignored = bench.propose, list[Verdict]()
+    bench.propose = lambda verdict: ignored.append(verdict) if len(ignored) < 3 else propose(verdict)  # type: ignore[method-assign]
+    bench.leads = True
+    bench.apply(b"costly")
+    wait_until(lambda: bench.app.commands == [b"costly"])
+    assert bench.proposed == [Verdict(1, True)]
+
+
+def test_replay_accepts_what_the_log_does_not_refuse() -> None:
+    bench = Bench(cluster=False)
+    bench.storage.write(Ballot(1), [commands(1, b"costly", b"costly")])
+    bench.committed = 2
+    bench.append(Verdict(2, False))
+    bench.applier.queue.put(ApplyWork(1, 2, (), []))
+    wait_until(lambda: bench.applier.applied_index == 2)
+    assert bench.app.applied == [(1, b"costly")]
+    assert bench.applier.stop(20)
+
+
+@pytest.mark.parametrize("refused", [(), (2,)], ids=["accepted", "refused"])
+def test_snapshot_of_the_leader_replaces_a_compacted_verdict(bench: Bench, refused: tuple[int, ...]) -> None:
+    """Other work that was queued before the snapshot comes afterwards, in order."""
+    states: list[int] = []
+    bench.apply(b"a", b"costly", b"b")
+    bench.apply(b"c")
+    bench.applier.queue.put(AppliedStateRequest(lambda index, sessions: states.append(index)))
+    fetch = SnapshotFetch("n1", EntryId(1, 9))
+    bench.applier.queue.put(FetchWork(fetch))
+    table = SessionTable()
+    for index in refused:
+        table.refuse(index)
+    members = Configuration(voters=(Member("n1", "127.0.0.1:1"),))
+    snapshot = Snapshot(
+        last_entry=EntryId(1, 9),
+        configuration=members,
+        configuration_index=1,
+        size_bytes=0,
+        checksum=0,
+        sessions=table.encode(),
+    )
+    assert fetch.begin(snapshot)
+    fetch.finish()
+    wait_until(lambda: states)
+    assert bench.app.commands == ([b"a", b"b", b"c"] if refused else [b"a", b"costly", b"b", b"c"])
+    assert states == [4]
+
+
+def test_applier_ends_while_it_waits_for_a_verdict(bench: Bench) -> None:
+    ended: list[bool] = []
+    bench.apply(b"costly")
+    bench.apply(b"b")
+    wait_until(lambda: bench.applier.position == 1)
+    bench.applier.end_soon(lambda: ended.append(True))
+    assert bench.applier.wait_until_ended(20)
+    assert ended == [True]
+    assert bench.app.commands == []
+
+
+def test_refused_entries_are_part_of_the_session_table() -> None:
+    table = SessionTable()
+    table.track_changes()
+    table.changes()
+    table.refuse(5)
+    table.refuse(9)
+    parts = table.changes()
+    assert SessionTable.decode(b"".join(part for part in parts.values() if part)).refused == (5, 9)
+    assert SessionTable.decode(table.encode()).refused == (5, 9)
+
+
+def test_members_without_verdicts_get_no_entry_with_one() -> None:
+    verdict = commands(1, encode_verdict(Verdict(1, True)), kind=EntryKind.VERDICT)
+    level = commands(2, encode_level(2), kind=EntryKind.LEVEL)
+    assert [need_higher_level([one], 1) for one in (verdict, level)] == [True, True]
+    assert [need_higher_level([one], 2) for one in (verdict, level)] == [False, False]

@@ -1,0 +1,179 @@
+"""The feature level is part of the log: all nodes apply an entry by the same rules, also after restarts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import pytest
+from runtime_parts import QUICK, Journal, wait_until
+
+from geraft import MakeSnapshot, RaftNode
+from geraft.core.entries import EntryBatch, EntryId, EntryKind
+from geraft.core.snapshots import Snapshot
+from geraft.errors import Refused
+from geraft.pb import geraft_pb2 as pb
+from geraft.replicated import sessions
+from geraft.replicated.encoding import encode_level
+from geraft.runtime.applier import Applier, ApplyWork, IgnoredSnapshotEvents, InstallWork
+from geraft.storage import MemoryStorage
+
+
+class Levelled(Journal):
+    """Records feature levels in between the commands."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.fail: Callable[[], None] = lambda: None
+
+    def feature_level_raised(self, level: int) -> None:
+        self.fail()
+        self.applied.append((0, b"level %d" % level))
+
+
+class Bench:
+    def __init__(self, app: Journal | None = None) -> None:
+        self.app = app or Levelled()
+        self.failures: list[tuple[int, str]] = []
+        self.applier = Applier(
+            self.app,
+            MemoryStorage(),
+            retry_seconds=0.001,
+            retry_max_seconds=0.001,
+            applied=lambda index: None,
+            apply_failed=lambda index, attempt, error: self.failures.append((index, str(error))),
+            snapshots=IgnoredSnapshotEvents(),
+            on_crash=lambda error: None,
+        )
+
+    def apply(self, *batches: EntryBatch) -> list[bytes]:
+        """What the app has got so far."""
+        self.applier.work(ApplyWork(batches[0].first_index, batches[-1].last_index, batches, []))
+        return self.app.commands
+
+    def snapshot(self) -> Snapshot:
+        return Snapshot(
+            last_entry=EntryId(1, self.applier.applied_index),
+            configuration=None,  # type: ignore[arg-type]
+            configuration_index=1,
+            size_bytes=0,
+            checksum=0,
+            sessions=self.applier.sessions.encode(),
+        )
+
+
+def commands(index: int, *given: bytes) -> EntryBatch:
+    return EntryBatch(term=1, first_index=index, kind=EntryKind.COMMAND, commands=given)
+
+
+def level(index: int, level: int = 2) -> EntryBatch:
+    return EntryBatch(term=1, first_index=index, kind=EntryKind.LEVEL, commands=(encode_level(level),))
+
+
+def test_app_learns_of_a_higher_level_between_two_entries_and_levels_never_fall() -> None:
+    bench = Bench()
+    assert bench.apply(commands(1, b"a"), level(2), commands(3, b"b"), level(4), level(5, 1), commands(6, b"c")) == [
+        b"a",
+        b"level 2",
+        b"b",
+        b"c",
+    ]
+    assert bench.applier.sessions.feature_level == 2
+
+
+def test_restarted_app_learns_the_level_before_its_first_entry() -> None:
+    bench = Bench()
+    bench.apply(commands(1, b"a"), level(2))
+    later = Bench()
+    later.applier.resume_from_snapshot(bench.snapshot())
+    assert later.apply(commands(3, b"b")) == [b"level 2", b"b"]
+    fresh = Bench()
+    fresh.applier.resume_from_snapshot(None)
+    assert fresh.apply(commands(1, b"a")) == [b"a"]
+
+
+def test_app_learns_the_level_of_an_installed_snapshot() -> None:
+    bench = Bench()
+    bench.apply(commands(1, b"a"), level(2))
+    behind = Bench()
+    behind.apply(commands(1, b"a"))
+    behind.applier.work(InstallWork(bench.snapshot(), []))
+    assert behind.apply(commands(3, b"b")) == [b"level 2", b"b"]
+
+
+def test_feature_level_raised_is_retried_if_it_raises() -> None:
+    app = Levelled()
+    troubles: Iterator[BaseException] = iter([OSError("disk"), OSError("disk again")])
+
+    def fail() -> None:
+        for trouble in troubles:
+            raise trouble
+
+    app.fail = fail  # type: ignore[method-assign]
+    bench = Bench(app)
+    assert bench.apply(level(1), commands(2, b"a")) == [b"level 2", b"a"]
+    assert bench.failures == [(1, "disk"), (1, "disk again")]
+
+
+def test_app_that_refuses_the_level_continues() -> None:
+    app = Levelled()
+
+    def refuse() -> None:
+        raise Refused("no")
+
+    app.fail = refuse  # type: ignore[method-assign]
+    assert Bench(app).apply(level(1), commands(2, b"a")) == [b"a"]
+
+
+def test_level_is_1_once_the_log_has_entries_that_level_0_misreads() -> None:
+    limits = sessions.SessionLimits()
+    for index, (command, expected) in enumerate(
+        [
+            (sessions.open_session_command(limits), 0),
+            (sessions.close_session_command(1), 0),
+            (sessions.open_session_command(limits, name=2**63), 1),
+            (sessions.expire_sessions_command(), 1),
+        ],
+        start=1,
+    ):
+        table = sessions.SessionTable()
+        table.apply(index, command, _no_write)
+        assert table.feature_level == expected, command
+
+
+def test_snapshot_of_release_0_1_0_shows_its_level() -> None:
+    limits = sessions.SessionLimits()
+    for name, expected in ((0, 0), (2**63, 1)):
+        table = sessions.SessionTable()
+        table.apply(7, sessions.open_session_command(limits, name=name), _no_write)
+        record = pb.SessionTable.FromString(table.encode())
+        record.ClearField("feature_level")
+        assert sessions.SessionTable.decode(record.SerializeToString()).feature_level == expected
+
+
+def test_app_with_feature_level_raised_is_copied_and_never_folded() -> None:
+    class Copied(Levelled):
+        def __init__(self) -> None:
+            super().__init__()
+            self.copies: list[int] = []
+            self.on_snapshot_request = lambda index: MakeSnapshot.FOLD
+
+        def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
+            self.copies.append(snapshot_index)
+            return lambda: None
+
+        def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+            return iter([b"state"])
+
+        def delete_snapshot(self, snapshot_index: int) -> None:
+            pass
+
+    app = Copied()
+    with RaftNode(
+        app, MemoryStorage(), id="n1", listen="127.0.0.1:0", bootstrap={"n1": "127.0.0.1:0"}, config=QUICK
+    ) as node:
+        node.apply(b"a")
+        wait_until(lambda: app.copies)
+
+
+def _no_write(command: bytes, index: int) -> bytes:
+    pytest.fail("no command for the app")

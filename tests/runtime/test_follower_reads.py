@@ -1,0 +1,48 @@
+"""A follower answers a linearizable read once its app has reached the leader's read index, and not earlier."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from geraft.calls.requests import Call, CallKind, Consistency
+from geraft.runtime.callers import WaitingCallers
+from geraft.runtime.follower_reads import FollowerReads, ReadIndexReply
+from geraft.threads.native import monotonic
+
+COMMITTED, APPLIED = 9, 5
+
+
+class Asked:
+    """A follower with its reads and its requests to the leader. passed_on: reads that the leader is to answer."""
+
+    def __init__(self) -> None:
+        raft = SimpleNamespace(id="2", leader_id="1", term=3, commit_index=COMMITTED, last_applied=APPLIED)
+        driver: Any = SimpleNamespace(raft=raft, tokens=iter(range(1, 10)))
+        mail: Any = SimpleNamespace(forward=lambda leader_id, questions: self.questions.extend(questions))
+        inbox: Any = None
+        self.questions: list[Any] = []
+        self.passed_on: list[Call] = []
+        self.callers = WaitingCallers()
+        self.reads = FollowerReads(driver, self.callers, inbox, mail, self.passed_on.extend)
+
+    def read(self) -> Call:
+        call = Call(CallKind.READ, b"", deadline=monotonic() + 60, consistency=Consistency.LINEARIZABLE)
+        assert self.reads.take([call]) == []
+        return call
+
+
+def test_follower_read_waits_until_the_app_reaches_the_leaders_read_index() -> None:
+    follower = Asked()
+    call = follower.read()
+    (question,) = follower.questions
+    follower.reads.take_reply(ReadIndexReply(question.number, 7, None))
+    assert follower.callers.reads.ready(APPLIED) == follower.callers.reads.ready(6) == []
+    assert follower.callers.reads.ready(7) == [call]
+
+
+def test_leader_answers_reads_whose_index_the_follower_does_not_know_as_committed() -> None:
+    follower = Asked()
+    call = follower.read()
+    follower.reads.take_reply(ReadIndexReply(follower.questions[0].number, COMMITTED + 1, None))
+    assert follower.passed_on == [call] and not follower.callers.any_waiting

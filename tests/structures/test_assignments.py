@@ -1,0 +1,164 @@
+"""The write that stores a message assigns it to a worker that waits."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from queue import Empty
+from typing import Any
+
+import pytest
+
+import geraft
+from geraft.errors import OutcomeUnknown
+from geraft.structures import Message, Queue, QueueGroup, Structures
+from geraft.structures.queue_state import ASSIGNED_SECONDS
+from geraft.testing.cluster import wait_until
+from geraft.testing.memory import MemoryCluster
+
+
+@pytest.fixture(autouse=True)
+def level(cluster: Any) -> None:
+    cluster.app.feature_level_raised(2)
+
+
+@contextmanager
+def waiting(queue: Queue[Any], wait_until_it_waits: Callable[[], object]) -> Iterator[list[Message[Any]]]:
+    """A thread that waits for one message while the block runs. Its message is in the list at the end."""
+    group, found = QueueGroup([queue]), list[Message[Any]]()
+
+    def take() -> None:
+        try:
+            found.extend(group.take_many(5))
+        except Empty:
+            pass
+
+    thread = threading.Thread(target=take)
+    thread.start()
+    try:
+        wait_until_it_waits()
+        yield found
+    finally:
+        group.stop()
+        thread.join(30)
+        assert not thread.is_alive()
+
+
+def test_stored_message_belongs_to_the_worker_that_waits(cluster: Any, store: Structures) -> None:
+    queue = store.queue("tasks", lease_seconds=60)
+
+    def waits() -> None:
+        wait_until("a worker waits", lambda: "tasks" in store.names())
+
+    with waiting(queue, waits) as found:
+        cluster.store().queue("tasks").put("at once")
+        assert queue.sizes() == (0, 0, 1, 0)
+        wait_until("the worker has it", lambda: found)
+    (message,) = found
+    assert (message.value, message.attempt) == ("at once", 1)
+    message.check()
+    message.acknowledge()
+    assert store.names() == {}
+
+
+def test_worker_that_stops_waits_no_longer(store: Structures) -> None:
+    with waiting(store.queue("tasks"), lambda: wait_until("it waits", lambda: "tasks" in store.names())):
+        pass
+    assert store.names() == {}
+    store.queue("tasks").put("for others")
+    assert store.queue("tasks").sizes().ready == 1
+
+
+def test_message_is_assigned_to_at_most_one_dead_worker(cluster: Any, store: Structures) -> None:
+    queue = cluster.store().queue("tasks", attempts_max=2)
+    with waiting(queue, lambda: wait_until("a worker waits", lambda: "tasks" in store.names())) as found:
+        for claim in (b"dead", b"dead too", b"latest"):
+            assert store.queue_take("tasks", claim, 3600.0, 2, 100.0) == [0]
+        queue.put("a task")
+        assert store.queue_assigned("tasks", b"latest")[1:] == ["a task", 1]
+        cluster.pass_time(ASSIGNED_SECONDS)
+        wait_until("the living worker has it", lambda: found)
+    assert (found[0].value, found[0].attempt) == ("a task", 2)
+
+
+def test_message_with_one_attempt_is_taken_and_not_assigned(cluster: Any, store: Structures) -> None:
+    assert store.queue_take("tasks", b"a worker", 60.0, 1, 100.0) == []
+    asked = count_commands(cluster, b"queue_take")
+    queue = cluster.store().queue("tasks", attempts_max=1)
+    with waiting(queue, lambda: wait_until("it has asked", lambda: asked)) as found:
+        store.queue("tasks").put("once")
+        wait_until("the worker has it", lambda: found)
+    assert (found[0].value, found[0].attempt) == ("once", 1)
+
+
+def test_claim_of_a_dead_worker_ends(cluster: Any, store: Structures) -> None:
+    assert store.queue_take("tasks", b"dead", 5.0, 0, 100.0) == [0]
+    assert store.queue_assigned("tasks", b"dead") == [0]
+    cluster.pass_time(100)
+    assert store.queue_assigned("tasks", b"dead") == []
+    assert store.names() == {}
+
+
+def test_no_message_is_lost_if_the_answer_to_the_wait_is(cluster: Any, store: Structures) -> None:
+    """The cluster lets the claim wait, or assigns a message, and the worker never reads that."""
+    apply, lost = cluster.apply, []
+
+    def lose_answers(command: bytes, timeout_seconds: float = 0.0) -> bytes:
+        answer: bytes = apply(command, timeout_seconds)
+        if b"queue_take" in command and len(lost) < 3:
+            lost.append(command)
+            raise OutcomeUnknown("the answer was lost")
+        return answer
+
+    cluster.apply = lose_answers
+    queue = cluster.store().queue("tasks")
+    with waiting(queue, lambda: wait_until("answers were lost", lambda: lost)) as found:
+        queue.put("once")
+        wait_until("the worker has it", lambda: found)
+    assert [one.value for one in found] == ["once"]
+    found[0].acknowledge()
+    assert store.names() == {}
+
+
+def count_commands(cluster: Any, name: bytes) -> list[bytes]:
+    """Return a list that gets each command of this name through stores that are made from now on."""
+    asked: list[bytes] = []
+    apply = cluster.apply
+
+    def note(command: bytes, *limit: float) -> Any:
+        if name in command:
+            asked.append(command)
+        return apply(command, *limit)
+
+    cluster.apply = note
+    return asked
+
+
+class EarlierStructures(Structures, name="Structures"):
+    """Structures as members of release 0.1.0 have them."""
+
+    @geraft.command
+    def queue_take(self, name: str, claim: bytes, seconds: float, attempts_max: int = 0) -> list[Any]:  # type: ignore[override]
+        return super().queue_take(name, claim, seconds, attempts_max)
+
+
+def test_worker_takes_messages_itself_while_members_have_an_earlier_release() -> None:
+    cluster = MemoryCluster(EarlierStructures)
+    asked = count_commands(cluster, b"queue_take")
+    store = Structures.over(cluster)
+    with waiting(store.queue("tasks"), lambda: wait_until("it has asked", lambda: asked)) as found:
+        store.queue("tasks").put("taken")
+        wait_until("the worker has it", lambda: found)
+    assert found[0].value == "taken"
+
+
+def test_worker_takes_messages_itself_below_feature_level_2(cluster: Any, store: Structures) -> None:
+    cluster.app.feature_level_raised(1)
+    asked = count_commands(cluster, b"queue_take")
+    queue = cluster.store().queue("tasks")
+    with waiting(queue, lambda: wait_until("it has asked", lambda: asked)) as found:
+        assert store.names() == {}
+        store.queue("tasks").put("taken")
+        wait_until("the worker has it", lambda: found)
+    assert found[0].value == "taken"

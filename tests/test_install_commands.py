@@ -1,0 +1,163 @@
+"""Every `pip install` in the documentation and in messages works as written, on a machine without geraft.
+
+Nothing is released, so no command may request geraft from a package index, where anybody could register the name.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sysconfig
+import venv
+from configparser import ConfigParser
+from pathlib import Path
+
+import pytest
+from source_tree import ROOT, copy_tree
+
+PLACES = ("benchmarks", "deploy", "docs", "examples", "geraft", "plugins")
+FILES = [*ROOT.glob("*.md"), *(path for place in PLACES for path in sorted((ROOT / place).rglob("*")))]
+TEXTS = {
+    str(path.relative_to(ROOT)): path.read_text()
+    for path in FILES
+    if (path.suffix in (".md", ".py") or path.name == "Dockerfile") and path.parent.name != "tests"
+}
+COMMAND = re.compile(r"(?:^ *(?:RUN )?|`)((?:/\S+/)?pip install (?:\\\n|[^`\n])*)", re.MULTILINE)
+"""Commands have a line of their own, or stand in backticks."""
+
+
+def documented_commands() -> dict[str, str]:
+    """Return the commands without comments, each with the first file that contains it."""
+    found: dict[str, str] = {}
+    for name, text in TEXTS.items():
+        for command in COMMAND.findall(text):
+            words = command.replace("\\\n", " ").partition(" && ")[0].partition(" #")[0]
+            found.setdefault(" ".join(words.split()), name)
+    return found
+
+
+COMMANDS = documented_commands()
+
+
+def named_packages(command: str) -> list[str]:
+    """Return the packages that the command gets from a package index, with their version requirements."""
+    words = shlex.split(command)[2:]
+    return [word for word in words if not re.match(r"-|\.|/|\$|plugins/|dist/", word) and " @ git+URL" not in word]
+
+
+def commands_in(*names: str) -> list[str]:
+    return [command for command, name in COMMANDS.items() if name in names]
+
+
+def test_every_command_is_found() -> None:
+    """No test would find a command within a sentence, without backticks."""
+    for name, text in TEXTS.items():
+        assert len(COMMAND.findall(text)) == text.count("pip install"), f"{name}: put the command in backticks"
+    assert len(COMMANDS) > 15
+
+
+def test_no_command_asks_a_package_index_for_geraft() -> None:
+    settings = ConfigParser()
+    settings.read([ROOT / "setup.cfg", *ROOT.glob("plugins/*/setup.cfg")])
+    extras = "\n".join(settings["options.extras_require"].values())
+    ours = {*re.findall(r"^[\w.-]+", f"{settings['options']['install_requires']}\n{extras}", re.MULTILINE)}
+    for command, name in COMMANDS.items():
+        for package in named_packages(command):
+            project = re.split(r"[^\w.-]", package)[0]
+            assert not project.lower().startswith("geraft"), f"{name}: {command}"
+            assert project in ours, f"{name}: {command}: {project} is no dependency of geraft"
+            assert project == package or package in extras, f"{name}: {command}: setup.cfg asks for another version"
+    for name, text in TEXTS.items():
+        assert re.findall(r"(?<!plugins/)geraft(?:-\w+)?\[\w[\w,]*\](?! @ git)", text) == [], (
+            f"{name}: an extra of no package"
+        )
+
+
+@pytest.fixture(scope="module")
+def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A git repository with this tree."""
+    directory = tmp_path_factory.mktemp("clone")
+    copy_tree(directory)
+    who = ("-c", "user.name=test", "-c", "user.email=test@localhost")
+    for arguments in (("init",), ("add", "."), (*who, "commit", "--message", "as it stands")):
+        subprocess.run(["git", *arguments], cwd=directory, check=True, capture_output=True)
+    return directory
+
+
+@pytest.fixture(scope="module")
+def dependencies(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return all packages of the present environment except for geraft and its plugins."""
+    directory = tmp_path_factory.mktemp("dependencies")
+    for path in Path(sysconfig.get_path("purelib")).iterdir():
+        if "geraft" not in path.name:
+            (directory / path.name).symlink_to(path)
+    return directory
+
+
+def run(commands: list[str], directory: Path, environment: Path, dependencies: Path) -> None:
+    """Run the commands in a new virtual environment without a network, and check that geraft can be imported."""
+    venv.create(environment, symlinks=True)
+    (packages,) = environment.glob("lib/python*/site-packages")
+    (packages / "dependencies.pth").write_text(f"{dependencies}\n")
+    pip = environment / "bin" / "pip"
+    pip.write_text(f'#!/bin/sh\nexec "{environment}/bin/python" -m pip "$@"\n')
+    pip.chmod(0o755)
+    variables = {
+        "PATH": f"{pip.parent}:{os.environ['PATH']}",
+        "HOME": str(environment),
+        "PIP_NO_INDEX": "1",
+        "PIP_NO_BUILD_ISOLATION": "0",  # pip reads 0 as "no isolation"
+        "PIP_DISABLE_PIP_VERSION_CHECK": "1",
+    }
+    done = subprocess.run(
+        ["sh", "-eux", "-c", "\n".join([*commands, "cd /", "python -c 'import geraft'"])],
+        cwd=directory,
+        env=variables,
+        capture_output=True,
+        text=True,
+        timeout=110,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-3000:]
+
+
+IN_DOCKERFILE = commands_in("deploy/Dockerfile")
+IN_A_PLUGIN = commands_in("geraft/cli/plugins.py", "docs/plugins.md")
+IN_A_CLONE = [
+    command
+    for command in COMMANDS
+    if command not in IN_DOCKERFILE + IN_A_PLUGIN and not {*shlex.split(command)[2:]} <= {*named_packages(command)}
+]
+
+
+@pytest.mark.slow  # builds packages
+@pytest.mark.parametrize("command", IN_A_CLONE)
+def test_the_command_installs_geraft_without_an_index(
+    clone: Path, dependencies: Path, tmp_path: Path, command: str
+) -> None:
+    """The command itself must install required packages of this repository."""
+    here = command.replace("git+URL", f"git+file://{clone}").replace("/opt/geraft/bin/", "")
+    run([here], clone, tmp_path / "environment", dependencies)
+
+
+@pytest.mark.slow  # builds packages
+def test_the_image_is_built_of_the_clone(clone: Path, dependencies: Path, tmp_path: Path) -> None:
+    (build,) = re.findall(r"^RUN (pip wheel .*)", TEXTS["deploy/Dockerfile"], re.MULTILINE)
+    (install,) = IN_DOCKERFILE
+    commands = [
+        each.replace("/source", str(clone)).replace("/wheels", f"{tmp_path}/wheels") for each in (build, install)
+    ]
+    run(commands, clone, tmp_path / "environment", dependencies)
+
+
+@pytest.mark.slow  # builds packages
+def test_a_new_plugin_is_installed_beside_geraft(clone: Path, dependencies: Path, tmp_path: Path) -> None:
+    told, *within = [
+        command.replace("{name}", "my-alarm") for command in sorted(IN_A_PLUGIN, key=lambda each: "{name}" not in each)
+    ]
+    assert "my-alarm" in told and len(within) == 2
+    build = "pip wheel --no-deps --wheel-dir dist ."
+    begin = [f"pip install {clone}", "python -m geraft new-plugin my-alarm", told, "cd my-alarm", build]
+    run([*begin, *within], tmp_path, tmp_path / "environment", dependencies)

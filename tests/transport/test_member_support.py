@@ -1,0 +1,97 @@
+"""A node learns the feature level of each member, whatever its release."""
+
+from __future__ import annotations
+
+import pytest
+from transport_harness import CONFIG, Peer, wait_until
+
+from geraft.common.versions import FEATURE_LEVEL
+from geraft.core.entries import EntryId
+from geraft.core.messages import RequestVote
+from geraft.pb import geraft_pb2 as pb
+from geraft.transport import wire
+from geraft.transport.member_support import MemberSupport, SupportTracker, support_from_status
+
+
+def header(level: int, allowed: int = 0, sender: str = "n2") -> pb.Header:
+    return pb.Header(sender=sender, feature_level=level, feature_level_allowed=allowed)
+
+
+def test_only_changes_are_reported() -> None:
+    told: list[MemberSupport] = []
+    watch = SupportTracker(told.append)
+    for each in (header(2), header(2, 1), header(2), header(2, 1), header(2, 2), header(3, sender="n3")):
+        watch.observe(each)
+    assert told == [
+        MemberSupport("n2", 2),
+        MemberSupport("n2", 2, 1),
+        MemberSupport("n2", 2, 2),
+        MemberSupport("n3", 3),
+    ]
+    watch.forget("n2")
+    watch.observe(header(2, 2))
+    assert told[-1] == MemberSupport("n2", 2, 2), "another process may answer for the member"
+
+
+def test_frames_without_a_level_imply_release_0_1_0() -> None:
+    told: list[MemberSupport] = []
+    watch = SupportTracker(told.append)
+    watch.observe(header(0))
+    watch.forget("n2")
+    watch.framed = True
+    watch.observe(header(0))
+    assert told == [MemberSupport("n2", None), MemberSupport("n2", 1, 1, "0.1.0")]
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"),
+    [
+        (pb.StatusRep(), MemberSupport("n2", 0, 0)),
+        (pb.StatusRep(release="0.1.0", wire_version=1, log_version=1), MemberSupport("n2", 1, 1, "0.1.0")),
+        (
+            pb.StatusRep(release="0.9.0", log_version=9, feature_level_supported=9, feature_level_allowed=2),
+            MemberSupport("n2", 9, 2, "0.9.0"),
+        ),
+    ],
+)
+def test_a_status_shows_the_level_of_each_release(status: pb.StatusRep, expected: MemberSupport) -> None:
+    assert support_from_status("n2", status) == expected
+
+
+def test_heartbeat_replies_name_the_level_and_other_releases_are_asked() -> None:
+    with Peer("n1") as one, Peer("n2", config=CONFIG) as other:
+        one.transport.set_peers({"n2": other.address})
+        one.transport.send("n2", one.heartbeat(1))
+        expected = MemberSupport("n2", FEATURE_LEVEL, FEATURE_LEVEL)
+        wait_until(lambda: expected in one.supports)
+        wait_until(lambda: MemberSupport("n1", FEATURE_LEVEL) in other.supports)
+        one.transport.request_feature_level("n2")
+        wait_until(lambda: MemberSupport("n2", 0) in one.supports)  # the status of this peer has no versions
+
+
+def test_levels_of_unknown_senders_are_not_stored() -> None:
+    """Such a sender could use a new name in each message."""
+    with Peer("n9") as stranger, Peer("n2", config=CONFIG) as n2:
+        stranger.transport.set_peers({"n2": n2.address})
+        request = RequestVote(sender="n9", sender_store="store-n9", term=7, last_entry=EntryId(6, 40))
+        stranger.transport.send("n2", request)
+        wait_until(lambda: n2.got(RequestVote))
+        assert n2.supports == []
+
+
+def test_a_level_is_reported_again_after_the_connection_event() -> None:
+    """The node forgets a member's level when the member connects. Other streams may deliver replies at the same
+    time."""
+    with Peer("n1") as one, Peer("n2") as other:
+        one.transport.set_peers({"n2": other.address})
+        link, reply = one.transport._links["n2"], wire.header_for("n1", other)
+        known: list[int] = []
+
+        def connected(*_: str) -> None:
+            assert link.accepts(reply)
+            known.append(len(one.supports))
+
+        one.peer_connected = connected  # type: ignore[method-assign]
+        link.connected()
+        assert link.accepts(reply)
+        assert len(one.supports) > known[0], "it is told again, after the connection"
