@@ -93,7 +93,7 @@ class HubCallbacks:
             except BaseException:  # an error must not delay the other functions until the next post
                 self.hub.handle_error((run, args), *sys.exc_info())
                 if run is wake_all:
-                    run(*args)  # skips waiters that are done
+                    run(*args)  # for the waiters that are left
             items.popleft()
 
     def due_in(self, seconds: float) -> set[Waiter]:
@@ -116,11 +116,7 @@ class HubCallbacks:
             self._drain()
         now = monotonic() / DEADLINE_STEP_SECONDS
         for step in [step for step in self._due if step <= now]:
-            for waiter in list(self._due[step]):
-                try:
-                    waiter.wake()
-                except BaseException:  # errors of a raw greenlet arrive here
-                    self.hub.handle_error(waiter, *sys.exc_info())
+            wake_all(deque(self._due[step]), False)
             self._due.pop(step, None)
         if not self._due:
             timer, self._timer = self._timer, None
@@ -142,11 +138,17 @@ def callbacks_of(hub: Any) -> HubCallbacks:
     return callbacks
 
 
-def wake_all(group: list[Waiter]) -> None:
-    """In the callers' hub: switch to each waiting greenlet in turn."""
-    for waiter in group:
-        waiter.done = True
-        greenlet = waiter._greenlet
+def wake_all(group: deque[Waiter], are_answered: bool) -> None:
+    """In the callers' hub: remove each waiter from the group and have its wait() return.
+
+    The hub stays suspended here until the woken greenlet waits again, which may be never. So neither the group nor a
+    variable refers to the waiter by then: its command and answer would stay in memory.
+    """
+    while group:
+        if are_answered:
+            group[0].done = True
+        greenlet = group[0]._greenlet
+        del group[0]  # after a call of popleft, a signal handler could raise before the switch
         if greenlet is not None:
             try:
                 greenlet.switch()
@@ -187,11 +189,6 @@ class Waiter:
         self._lock = native_lock()
         self._lock.acquire()
 
-    def wake(self) -> None:
-        """In the waiter's own hub: have wait() return, whether or not there is an answer."""
-        if self._greenlet is not None:
-            self._greenlet.switch()
-
     def wait(self, timeout_seconds: float | None) -> bool:
         """Block until answered; of a thread with a hub, only the calling greenlet. Returns False after a timeout."""
         callbacks = self._deliver_to
@@ -209,7 +206,7 @@ class Waiter:
             due.add(self)
         else:
             timer = callbacks.hub.loop.timer(max(timeout_seconds, 0))
-            timer.start(self.wake)
+            timer.start(wake_all, deque((self,)), False)
         self._greenlet = gevent.getcurrent()
         if not callbacks.waiters:
             callbacks.watcher.ref = True
@@ -270,7 +267,7 @@ def _deliver(waiters: Iterable[Waiter]) -> None:
         group.append(waiter)
     for target, group in groups.items():
         if isinstance(target, HubCallbacks):
-            target.post(wake_all, group)
+            target.post(wake_all, deque(group), True)
         else:
             target(group)
 

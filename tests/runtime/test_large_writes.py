@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import gc
 import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
+import gevent
 import pytest
 from runtime_parts import PATIENT, Journal, TamedStorage, in_thread, lone_node, wait_until
 
@@ -61,32 +63,40 @@ class Lengths(Journal):
 
 
 @pytest.mark.slow
-def test_few_copies_of_a_large_command_are_in_memory_and_none_afterwards(tmp_path: Path) -> None:
+@pytest.mark.parametrize("caller_has_hub", [False, True])
+def test_few_copies_of_a_large_command_are_in_memory_and_none_afterwards(tmp_path: Path, caller_has_hub: bool) -> None:
     size = 12 * MIB  # more than the log keeps in memory
     apps = [Lengths() for _ in range(3)]
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
-    with ExitStack() as stack:
-        nodes = [
-            stack.enter_context(RaftNode(app, SqliteStorage(tmp_path / id), id=id, bootstrap=members, config=PATIENT))
-            for id, app in zip(members, apps, strict=True)
-        ]
-        leader = next(node for node in nodes if node.id == nodes[0].wait_for_leader(30.0))
 
-        def write(command: bytes) -> None:
-            leader.apply(command, 60)
-            wait_until(lambda: all(app.sizes[-1:] == [len(command)] for app in apps))
+    def write(leader: RaftNode, command: bytes) -> None:
+        leader.apply(command, 60)
+        wait_until(lambda: all(app.sizes[-1:] == [len(command)] for app in apps))
 
-        write(b"small")
+    def is_released() -> bool:
+        gc.collect()
+        return tracemalloc.get_traced_memory()[0] < size
+
+    def measure_peak_bytes(leader: RaftNode) -> int:
+        if caller_has_hub:
+            gevent.get_hub()
+        write(leader, b"small")
         tracemalloc.start()
         try:
-            write(bytes(size))
+            write(leader, bytes(size))
             peak_bytes = tracemalloc.get_traced_memory()[1]
-
-            def is_released() -> bool:
-                gc.collect()  # errors of a slow machine refer to frames in cycles
-                return tracemalloc.get_traced_memory()[0] < size
-
             wait_until(is_released)
         finally:
             tracemalloc.stop()
+        return peak_bytes
+
+    # A new thread makes the calls: whether the thread of the tests has a hub depends on earlier tests.
+    with ExitStack() as stack, ThreadPoolExecutor(1) as caller:
+        nodes = {
+            id: stack.enter_context(
+                RaftNode(app, SqliteStorage(tmp_path / id), id=id, bootstrap=members, config=PATIENT)
+            )
+            for id, app in zip(members, apps, strict=True)
+        }
+        peak_bytes = caller.submit(measure_peak_bytes, nodes[nodes["n1"].wait_for_leader(30.0)]).result()
     assert peak_bytes < 6.5 * size, f"{peak_bytes / size:.1f} copies in three nodes and their caller"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import time
 import traceback
+import weakref
 from functools import partial
 from typing import Any
 
@@ -15,7 +16,7 @@ from runtime_parts import in_thread, wait_until
 from geraft.calls.requests import Call, CallKind, RemoteCall
 from geraft.errors import OutcomeUnknown
 from geraft.threads.native import monotonic
-from geraft.threads.waiters import Waiter, fail, finish
+from geraft.threads.waiters import PRECISE_SECONDS, Waiter, fail, finish
 
 pytestmark = pytest.mark.interpreter
 
@@ -210,3 +211,29 @@ def test_answer_for_an_ended_hub_does_not_affect_others() -> None:
     alive = call()
     finish([gone[0], alive], [1, 2])
     assert alive.result(5, too_late) == 2
+
+
+class Watched(Waiter):
+    """A waiter to which a weak reference can be made."""
+
+
+@pytest.mark.parametrize(
+    ("timeout_seconds", "is_answered"),
+    [(30.0, True), (0.01, False), pytest.param(PRECISE_SECONDS, False, marks=pytest.mark.slow)],
+)
+def test_suspended_hub_keeps_no_waiter_in_memory(timeout_seconds: float, is_answered: bool) -> None:
+    """A thread may never run its hub again after a call, and the call may hold a command or answer of many MB."""
+
+    def wait() -> tuple[bool, bool]:
+        gevent.get_hub()
+        waiter = Watched()
+        left = weakref.ref(waiter)
+        if is_answered:
+            finish([waiter], [b"answer"])
+        was_answered = waiter.wait(timeout_seconds)
+        del waiter
+        return was_answered, left() is None
+
+    thread, outcome = in_thread(wait)
+    thread.join(30)
+    assert outcome == [(is_answered, True)]
