@@ -4,6 +4,7 @@ Run it, and run it again, from the root of the clone: python examples/three_node
 """
 
 import multiprocessing
+import sys
 from pathlib import Path
 from threading import Barrier
 
@@ -25,7 +26,8 @@ class Bank(geraft.ReplicatedObject):
 
 def run_node(name: str, all_paid_in: Barrier) -> None:
     with geraft.open(DATA / name, Bank, id=name, members=MEMBERS) as bank:
-        print(f"{name}: ann has {bank.deposit('ann', 100)}", flush=True)
+        cents = bank.deposit("ann", 100)
+        sys.stdout.write(f"{name}: ann has {cents}\n")  # print may write the newline separately, after another line
         all_paid_in.wait()  # a write needs two running nodes, so no node may stop before the last write
 
 

@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import urllib.request
@@ -22,7 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 ROOT = Path(__file__).resolve().parents[2]
 COMMANDS = dict(re.findall(r"^\| \[(\w+)\].*\| `([^`]+)`", (ROOT / "examples" / "README.md").read_text(), re.MULTILINE))
-Start = Callable[[str], "subprocess.Popen[str]"]
+Start = Callable[..., "subprocess.Popen[str]"]
 
 
 @pytest.fixture
@@ -42,13 +43,13 @@ def start(tmp_path: Path) -> Iterator[Start]:
     }
     started: list[subprocess.Popen[str]] = []
 
-    def start(command: str) -> subprocess.Popen[str]:
+    def start(command: str, stdout: int = subprocess.PIPE) -> subprocess.Popen[str]:
         started.append(
             subprocess.Popen(
                 ["sh", "-c", f"exec {command}"],
                 cwd=tmp_path,
                 env=environment,
-                stdout=subprocess.PIPE,
+                stdout=stdout,
                 text=True,
                 start_new_session=True,
             )
@@ -84,10 +85,15 @@ def test_every_example_folder_has_a_test() -> None:
 
 
 def test_three_nodes_share_the_balance_and_keep_it(start: Start) -> None:
+    """The processes share their output, so each has to write its line at once."""
     for balances in ([100, 200, 300], [400, 500, 600]):
-        process = start(COMMANDS["three_nodes"])
-        output, _ = process.communicate(timeout=120)
-        paid_in = re.findall(r"^(n\d): ann has (\d+)$", output, re.MULTILINE)
+        ours, theirs = socket.socketpair(type=socket.SOCK_DGRAM)  # one datagram for each write
+        with ours, theirs:
+            ours.settimeout(120)
+            process = start(f"env PYTHONUNBUFFERED=1 {COMMANDS['three_nodes']}", stdout=theirs.fileno())
+            writes = [ours.recv(100).decode() for _ in balances]
+            process.wait(timeout=120)
+        paid_in = [found for one in writes for found in re.findall(r"^(n\d): ann has (\d+)\n", one)]
         assert sorted(name for name, _ in paid_in) == ["n1", "n2", "n3"]
         assert sorted(int(cents) for _, cents in paid_in) == balances
         assert process.returncode == 0
