@@ -10,6 +10,7 @@ import os
 import sys
 import time
 import traceback
+from collections import UserString
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -173,7 +174,7 @@ def _check(hub: WatchedHub, now: float) -> None:
 def _log(stall: Stall) -> None:
     # Without a stack the machine was most likely short of CPU time.
     level = logging.WARNING if stall.stack else logging.INFO
-    because = f", held by\n{stall.stack}" if stall.stack else ""
+    because = UserString(f", held by\n{stall.stack}" if stall.stack else "")  # the line breaks of a str are escaped
     log.log(level, "%s stalled for %.1f s%s", SENTENCES[stall.what], stall.seconds, because)
 
 

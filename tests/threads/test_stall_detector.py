@@ -38,7 +38,7 @@ def beat(pulse: WatchedHub) -> None:
 
 
 @pytest.mark.slow
-def test_blocked_hub_is_reported_once_with_its_cause(hub: HubThread) -> None:
+def test_blocked_hub_is_reported_once_with_its_cause(hub: HubThread, caplog: pytest.LogCaptureFixture) -> None:
     stalls: list[Stall] = []
     detector, watched = StallDetector(), WatchedHub(hub.call(native_ident), stalls.append)
     hub.spawn(beat, watched)
@@ -53,6 +53,7 @@ def test_blocked_hub_is_reported_once_with_its_cause(hub: HubThread) -> None:
     (stall,) = [stall for stall in stalls if stall.what == "hub"]
     assert stall.seconds >= stall_module.STALL_SECONDS
     assert "compute_in_the_hub" in stall.stack
+    assert f"held by\n{stall.stack}" in caplog.text, "the stack keeps its line breaks"
     detector.discard(watched)
     wait_until("the thread ends with the last pulse", lambda: not detector._running)
 
