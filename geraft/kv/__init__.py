@@ -5,6 +5,7 @@ commands   encoding of its commands, queries and replies
 key_index  the keys in order, for lists
 listing    read_pairs: an iterator over any number of keys, read in pages
 snapshots  the values after one entry, encoded while later commands change them
+sorting    sorted_parts: sorts the keys in short steps
 watching   watch: an iterator over the changes below a prefix
 """
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import suppress
 
-from geraft.kv.key_index import partition
+from geraft.kv.sorting import sorted_parts
 from geraft.pb import kv_pb2 as pb
 from geraft.replicated.background_work import BackgroundWork
 
@@ -47,9 +47,7 @@ class FrozenValues:
         """Encode a pb.Snapshot in pieces, with the keys in order. Each step takes about a millisecond."""
         work, hash = BackgroundWork(), 0
         portion, size_bytes = pb.Snapshot(), 0
-        parts = partition(self._values, work)[1]
-        for part in parts:
-            part.sort()
+        for part in sorted_parts(self._values, work):
             if self._expected_hash is not None:
                 hash += sum(map(self._hash_of, part))
             for key in part:

@@ -181,7 +181,7 @@ def test_snapshot_excludes_writes_after_its_start(monkeypatch: pytest.MonkeyPatc
         app.process_write(put(f"k{number * 7 % 25:02}", b"%d" % number), number)
     before = app.snapshot()
     monkeypatch.setattr("geraft.kv.snapshots.ENCODED_AT_A_TIME", 4)
-    monkeypatch.setattr("geraft.kv.key_index.SORTED_AT_A_TIME", 3)
+    monkeypatch.setattr("geraft.kv.sorting.SORTED_AT_A_TIME", 3)
     make = app.begin_snapshot()
     app.process_write(put("k01", b"later"), 26)
     app.process_write(delete("k02"), 27)
@@ -205,7 +205,7 @@ def test_snapshots_equal_the_state_of_their_entries(monkeypatch: pytest.MonkeyPa
         def pause_if_due(self) -> None:
             write_some()
 
-    monkeypatch.setattr("geraft.kv.key_index.SORTED_AT_A_TIME", 3)
+    monkeypatch.setattr("geraft.kv.sorting.SORTED_AT_A_TIME", 3)
     monkeypatch.setattr("geraft.kv.snapshots.ENCODED_AT_A_TIME", 2)
     monkeypatch.setattr("geraft.kv.app.CHANGES_MERGED_AT_ONCE", 2)
     monkeypatch.setattr("geraft.kv.snapshots.BackgroundWork", WritingWork)

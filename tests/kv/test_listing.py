@@ -64,7 +64,7 @@ def test_keys_are_sorted_once_however_many_arrive_between_pages(filled: list[lis
 
 def test_lists_are_right_after_any_writes(monkeypatch: pytest.MonkeyPatch, filled: list[list[str]]) -> None:
     """Also in many parts, and where the index has missed changes."""
-    monkeypatch.setattr("geraft.kv.key_index.SORTED_AT_A_TIME", 20)
+    monkeypatch.setattr("geraft.kv.sorting.SORTED_AT_A_TIME", 20)
     monkeypatch.setattr("geraft.kv.key_index.CHANGES_LEAST", 50)
     monkeypatch.setattr("geraft.kv.app.CHANGES_AT_ONCE", 3)
     rng = random.Random(5)

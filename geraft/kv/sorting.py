@@ -1,0 +1,52 @@
+"""Sorting of millions of keys in short steps, beside the threads that serve writes."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Collection, Iterator
+from itertools import chain, islice
+
+from geraft.replicated.background_work import BackgroundWork
+
+SORTED_AT_A_TIME = 2_000
+"""Average number of keys in a part. To sort a million in one step would block the interpreter for a second."""
+KEYS_PER_SAMPLE = 100
+"""The samples determine where the parts begin."""
+KEYS_IN_A_TUPLE = 50
+"""Keys wait for their step in small tuples. The garbage collector visits a tuple of strings only once, but the items of
+a list in every collection, which blocks all threads for 12 ms per million."""
+
+
+def sorted_parts(keys: Collection[str], work: BackgroundWork) -> Iterator[list[str]]:
+    """Iterate over the sorted keys in parts, none of which is empty. Nothing may change the keys meanwhile."""
+    bounds = _choose_bounds(keys, work)
+    tuples: list[list[tuple[str, ...]]] = [[] for _ in range(len(bounds) + 1)]
+    tails: list[list[str]] = [[] for _ in tuples]
+    for some in _in_steps(keys, work):
+        for key in some:
+            place = bisect_right(bounds, key)
+            tail = tails[place]
+            tail.append(key)
+            if len(tail) == KEYS_IN_A_TUPLE:
+                tuples[place].append(tuple(tail))
+                tail.clear()
+    while tuples:  # frees each part in its own step
+        if part := sorted(chain(*tuples.pop(0), tails.pop(0))):
+            yield part
+        work.pause_if_due()
+
+
+def _choose_bounds(keys: Collection[str], work: BackgroundWork) -> list[str]:
+    """Return the first key of each part but the first."""
+    if len(keys) <= SORTED_AT_A_TIME:
+        return []
+    samples = [key for some in _in_steps(keys, work) for key in some[::KEYS_PER_SAMPLE]]
+    samples_per_part = max(SORTED_AT_A_TIME // KEYS_PER_SAMPLE, 1)
+    return list(islice(chain.from_iterable(sorted_parts(samples, work)), samples_per_part, None, samples_per_part))
+
+
+def _in_steps(keys: Collection[str], work: BackgroundWork) -> Iterator[list[str]]:
+    rest = iter(keys)
+    while some := list(islice(rest, SORTED_AT_A_TIME)):
+        yield some
+        work.pause_if_due()
