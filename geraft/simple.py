@@ -24,6 +24,9 @@ from geraft.files import make_directory, make_private, new_file, open_file, sync
 log = Logger(__name__)
 
 CHUNK_BYTES = 256 * 1024
+UNSYNCED_BYTES_MAX = 4 * 1024 * 1024
+"""A snapshot file is synced each time it has grown by this much. While the disk works off one large sync, the syncs of
+the log wait, and so do all writes."""
 
 
 class SimpleRaftApp(ABC):
@@ -183,12 +186,13 @@ class FileRepository(SnapshotRepository):
 
     def save(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
         path = self._path(snapshot_index)
+        temporary = f"{path}.temporary"
         try:
             make_directory(self.directory)  # it may have been deleted since the start
-            with contextlib.ExitStack() as stack, new_file(str(path), f"{path}.temporary") as descriptor:
+            with contextlib.ExitStack() as stack, new_file(str(path), temporary) as descriptor:
                 stack.callback(os.close, descriptor)
                 offset = 0
-                for block in _blocks(_framed(chunks)):
+                for block in _with_syncs(_blocks(_framed(chunks)), temporary):
                     wait_for_disk(write_all, descriptor, [block], offset)
                     offset += len(block)
         except OSError as error:
@@ -292,10 +296,12 @@ class FsspecRepository(SnapshotRepository):
         with self._errors("written"):
             self._make_directory()  # see FileRepository.save
             try:
+                pieces = _framed(chunks)
                 if is_local_file_system(self._files):
                     make_private(temporary)
+                    pieces = _with_syncs(pieces, temporary)
                 with self._files.open(temporary, "wb") as file:
-                    for piece in _framed(chunks):
+                    for piece in pieces:
                         file.write(piece)
                 self._sync(temporary)
                 self._files.mv(temporary, path)
@@ -377,6 +383,17 @@ def _blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
             yield b"".join(waiting)
             waiting, size_bytes = [], 0
     yield b"".join(waiting)
+
+
+def _with_syncs(pieces: Iterable[bytes], path: str) -> Iterator[bytes]:
+    """Pass the pieces on to the writer of a file, and sync the file each time it has taken UNSYNCED_BYTES_MAX."""
+    unsynced_bytes = 0
+    for piece in pieces:
+        yield piece
+        unsynced_bytes += len(piece)
+        if unsynced_bytes >= UNSYNCED_BYTES_MAX:
+            sync(path)
+            unsynced_bytes = 0
 
 
 def is_local_file_system(files: Any) -> bool:

@@ -6,8 +6,10 @@ import os
 import re
 import resource
 import shutil
+import stat
 import sys
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +20,7 @@ from geraft.errors import ConfigError, StorageCorrupt, StorageFailed
 from geraft.security.at_rest import EncryptedRepository
 from geraft.simple import (
     CHUNK_BYTES,
+    UNSYNCED_BYTES_MAX,
     FileRepository,
     FsspecRepository,
     MemoryRepository,
@@ -289,3 +292,22 @@ def test_file_and_fsspec_repositories_share_one_format(tmp_path: Path, kind: str
     make_repository(kind, tmp_path).save(7, [b"a" * 1000, b"b"])
     for other in ("file", "fsspec file"):
         assert b"".join(make_repository(other, tmp_path).open(7)) == b"a" * 1000 + b"b"
+
+
+@pytest.mark.parametrize("kind", [FileRepository, FsspecRepository])
+def test_large_snapshot_is_synced_in_parts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: Callable[[str], SnapshotRepository]
+) -> None:
+    """One sync of a large file would delay the syncs of the log on the same disk."""
+    repository, synced_sizes = kind(str(tmp_path)), [0]
+
+    def note(descriptor: int) -> None:
+        if stat.S_ISREG((found := os.fstat(descriptor)).st_mode):
+            synced_sizes.append(found.st_size)
+
+    monkeypatch.setattr("geraft.files.sync_file", note)
+    chunks = [bytes(CHUNK_BYTES)] * (3 * UNSYNCED_BYTES_MAX // CHUNK_BYTES)
+    repository.save(1, chunks)
+    steps = [later - earlier for earlier, later in pairwise(synced_sizes)]
+    assert len(steps) == 4 and max(steps) <= UNSYNCED_BYTES_MAX + CHUNK_BYTES
+    assert list(repository.open(1)) == chunks
