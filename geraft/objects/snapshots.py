@@ -7,10 +7,12 @@ a large one is written or read.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from io import BytesIO
 from itertools import chain, islice
 from typing import Any, Protocol
+
+import msgpack
 
 from geraft.app import LogTime
 from geraft.errors import StorageCorrupt, StorageForeign
@@ -25,6 +27,10 @@ TIME = "log time"
 VERSIONS = "versions in use"
 OMITTED = "entries left out"
 """Names of the records with the data of the context. No attribute can have such a name."""
+CONTEXT_RECORDS_MAX = 4
+"""The record with format and class, and the three above."""
+LARGE_OWN_BYTES = 2**16
+"""From this size on, the results of own snapshot methods have heads of one length."""
 
 
 class GradualSnapshot(Protocol):
@@ -136,6 +142,8 @@ def load(make: Callable[[], Any], name: str, snapshot: bytes) -> Any:
     attributes = vars(state)
     own: bytes | None = None
     try:
+        if has_snapshot_methods(type(state)):
+            snapshot, own = _split_large_own(snapshot)
         records = unpack_stream(BytesIO(snapshot))
         _check_owner(next(records, None), name)
         for kind, attribute, value in records:
@@ -160,6 +168,23 @@ def load(make: Callable[[], Any], name: str, snapshot: bytes) -> Any:
             )
         state.restore(own)
     return state
+
+
+def _split_large_own(snapshot: bytes) -> tuple[bytes, bytes | None]:
+    """Return the records before a large result of an own snapshot method, and that result; else (snapshot, None).
+
+    msgpack would copy the result several times, and block the interpreter for over a second if it has 350 MB.
+    """
+    head_bytes = len(own_record_head(LARGE_OWN_BYTES))
+    unpacker = msgpack.Unpacker(BytesIO(snapshot), max_buffer_size=0)
+    with suppress(msgpack.OutOfData):
+        for _ in range(CONTEXT_RECORDS_MAX):
+            unpacker.skip()
+            at = unpacker.tell()
+            size_bytes = len(snapshot) - at - head_bytes
+            if LARGE_OWN_BYTES <= size_bytes < 2**32 and snapshot.startswith(own_record_head(size_bytes), at):
+                return snapshot[:at], snapshot[-size_bytes:]
+    return snapshot, None
 
 
 def _check_owner(head: Any, name: str) -> None:

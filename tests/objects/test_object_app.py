@@ -6,6 +6,7 @@ import inspect
 import logging
 import re
 import threading
+import tracemalloc
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -22,13 +23,14 @@ from geraft.errors import (
     PartlyApplied,
     ReadFailed,
     Refused,
+    StorageCorrupt,
     StorageForeign,
 )
 from geraft.objects import app as app_module
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import pack_batch, pack_version_query, read_answer, seal_method
 from geraft.objects.methods import on_caller
-from geraft.objects.snapshots import items_of, save
+from geraft.objects.snapshots import items_of, load, save
 from geraft.objects.values import DEPTH_MAX, ClassMismatch, pack
 
 
@@ -489,6 +491,47 @@ def test_class_can_define_its_own_snapshot_methods() -> None:
     other = Alone(Own)
     other.app.restore(alone.app.snapshot())
     assert Own.over(other).add(6) == 10
+
+
+class Blob(geraft.ReplicatedObject):
+    def __init__(self) -> None:
+        self.content = b""
+
+    def snapshot(self) -> bytes:
+        return self.content
+
+    def restore(self, snapshot: bytes) -> None:
+        self.content = snapshot
+
+
+def snapshot_of_blob(content: bytes) -> bytes:
+    blob = Blob()
+    blob.content = content
+    return save(blob, "Blob", frozenset())
+
+
+@pytest.mark.parametrize("size_bytes", [0, 255, 256, 65_535, 65_536, 70_000])
+def test_own_snapshot_of_any_size_is_restored(size_bytes: int) -> None:
+    content = bytes(number % 251 for number in range(size_bytes))
+    assert load(Blob, "Blob", snapshot_of_blob(content)).content == content
+
+
+def test_large_own_snapshot_is_copied_once_to_be_restored() -> None:
+    """Each copy of hundreds of MB blocks the interpreter, and with it the heartbeats."""
+    size_bytes = 16 * 1024 * 1024
+    snapshot = snapshot_of_blob(bytes(size_bytes))
+    tracemalloc.start()
+    try:
+        load(Blob, "Blob", snapshot)
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 1.5 * size_bytes
+
+
+def test_large_own_snapshot_after_invalid_bytes_is_rejected() -> None:
+    with pytest.raises(StorageCorrupt):
+        load(Blob, "Blob", b"\xc1" + snapshot_of_blob(bytes(70_000)))
 
 
 @pytest.mark.parametrize(
