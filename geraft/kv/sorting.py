@@ -12,9 +12,10 @@ SORTED_AT_A_TIME = 2_000
 """Average number of keys in a part. To sort a million in one step would block the interpreter for a second."""
 KEYS_PER_SAMPLE = 100
 """The samples determine where the parts begin."""
-KEYS_IN_A_TUPLE = 50
-"""Keys wait for their step in small tuples. The garbage collector visits a tuple of strings only once, but the items of
-a list in every collection, which blocks all threads for 12 ms per million."""
+KEYS_IN_A_TUPLE = 250
+"""Keys wait for their step in tuples. The garbage collector visits a tuple of strings only once, but the items of
+a list in every collection, which blocks all threads for 12 ms per million. Smaller tuples would be so many that they
+cause a collection of all objects of the process."""
 
 
 def sorted_parts(keys: Collection[str], work: BackgroundWork) -> Iterator[list[str]]:
