@@ -45,6 +45,12 @@ def test_no_page_has_the_marks_of_a_merge() -> None:
     assert marked == []
 
 
+def test_every_table_begins_with_a_header() -> None:
+    """Rows after an empty line are shown as plain text."""
+    orphan = re.compile(r"\n\n(\|.*\n)(?!\|-)")
+    assert [(path.name, row[:40]) for path in PAGES for row in orphan.findall(path.read_text())] == []
+
+
 def test_drawings_equal_their_descriptions(tmp_path: Path) -> None:
     subprocess.run([sys.executable, ROOT / "tools" / "draw_figures", tmp_path], check=True)
     drawn = {path.name: path.read_text() for path in tmp_path.iterdir()}
