@@ -125,7 +125,12 @@ def test_follower_suspended_four_times_under_2000_writes_catches_up(tmp_path: Pa
 @pytest.mark.long
 @pytest.mark.parametrize("size", [1, 3])
 def test_value_of_100_mb_is_replicated_and_survives_a_snapshot(tmp_path: Path, size: int) -> None:
-    with Cluster(tmp_path, size, options=("--trailing-entries", "0")) as cluster, cluster.client(90) as client:
+    bytes_max = 2 * len(LARGE)
+    options = ("--trailing-entries", "0", "--set", f"message_bytes_max={bytes_max}")
+    with (
+        Cluster(tmp_path, size, options=options) as cluster,
+        Client(list(map(cluster.address, cluster.members)), 90, message_bytes_max=bytes_max) as client,
+    ):
 
         def write_large(key: str) -> None:
             """Repeat a write with an unknown outcome, as on a busy machine the leader may step down."""
