@@ -54,6 +54,8 @@ log = Logger(__name__)
 
 PROBE_SECONDS = 1.0
 """How long a probe of all servers waits for answers."""
+LOST_SECONDS = 3 * PROBE_SECONDS
+"""A probe or question that is still open after this time was lost, as when a signal handler interrupted its sender."""
 DETOUR_SECONDS = 3.0
 """When the leader has been unreachable from here for this time, which exceeds an election, calls go through another
 member.
@@ -208,6 +210,7 @@ class LeaderProbe:
     def __init__(self, asked: Sequence[str], silent: Iterable[str]) -> None:
         """silent: servers that did not answer lately; the probe waits for them only if it asks no others."""
         self.asked = asked
+        self.began_at = monotonic()
         self._awaited = (set(asked) - set(silent)) or set(asked)
         self.answers: dict[str, pb.ClusterInfoRep] = {}
         self.errors: dict[str, GeraftError] = {}
@@ -235,6 +238,14 @@ class LeaderProbe:
             if all(isinstance(self.errors.get(address), kind) for address in self.asked):
                 return kind("; ".join(list(dict.fromkeys(map(str, self.errors.values())))[:3]))
         return Unreachable(f"no server answers: {self.sentence()}")
+
+
+class OpenQuestion:
+    """A request for the leader that one server has not answered yet. probe: the newest one that needs the answer."""
+
+    def __init__(self, probe: LeaderProbe) -> None:
+        self.probe = probe
+        self.began_at = monotonic()
 
 
 class Gateway:
@@ -269,6 +280,7 @@ class Gateway:
         self._unreachable_since: dict[str, float] = {}
         self._full_until: dict[str, float] = {}
         self._probe: LeaderProbe | None = None
+        self._open_questions: dict[str, OpenQuestion] = {}
         self._used_at = 0.0
         self._poller: object | None = None  # identifies the active poller
         self._turn = count()
@@ -503,7 +515,7 @@ class Gateway:
         try:
             with self._lock:
                 probe = self._probe
-                if probe is None or probe.waiters is None:
+                if probe is None or probe.waiters is None or monotonic() - probe.began_at >= LOST_SECONDS:
                     mine = LeaderProbe(self.servers, self._unreachable_since)
                     probe = self._probe = mine
                 assert probe.waiters is not None
@@ -513,6 +525,7 @@ class Gateway:
                     self._mode.enter(self._ask_for_leader, mine, address, name="geraft probe")
         except BaseException:  # raised by a signal handler: without all requests, the probe would never end
             if mine is not None:
+                self._open_questions.clear()
                 self._end_probe(mine)
             raise
         waiter.wait(min(PROBE_SECONDS + 0.5, max(deadline - monotonic(), 0)))
@@ -527,8 +540,23 @@ class Gateway:
             finish(waiters, [None] * len(waiters))
 
     def _ask_for_leader(self, probe: LeaderProbe, address: str) -> None:
+        """Ask the server, unless a question of an earlier probe is open: its answer then counts for this probe.
+
+        A probe may end at once, and callers repeat it many times a second. With TLS, a new connection each time would
+        fill the server's queue of handshakes, in which all questions would then time out.
+        """
+        with self._lock:
+            earlier = self._open_questions.get(address)
+            if earlier is not None and monotonic() - earlier.began_at < LOST_SECONDS:
+                earlier.probe = max(earlier.probe, probe, key=lambda one: one.began_at)
+                return
+            question = self._open_questions[address] = OpenQuestion(probe)
+
         def answered(answer: Any, error: GeraftError | None) -> None:
             with self._lock:
+                probe = question.probe
+                if self._open_questions.get(address) is question:
+                    self._open_questions.pop(address, None)
                 if error is None:
                     probe.answers[address] = answer
                     self._learn(address, answer)
