@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 """The only place of the version; `make release VERSION=...` writes it."""
 
 
@@ -52,6 +52,13 @@ FEATURE_LEVELS = (
         ),
         2,
         2,
+    ),
+    FeatureLevel(
+        3,
+        "0.3.0",
+        ("SQL statements compute what SQLite computes",),
+        3,
+        3,
     ),
 )
 """Any change of how entries are applied needs a new row. Released rows never change."""
