@@ -26,6 +26,11 @@ class Registered(NamedTuple):
 by_kind: dict[type, Registered] = {}
 by_name: dict[str, Registered] = {}
 
+decoded_schemas: dict[bytes, tuple[type[Any], tuple[str, ...]]] = {}
+"""Cache of the decoder, by sealed schema: the dataclass, and the names of the stored fields."""
+decoded_members: dict[bytes, Enum] = {}
+"""Cache of the decoder: the members of enums by their sealed names."""
+
 
 @overload
 def register_type(kind: Kind, /) -> Kind: ...
@@ -67,6 +72,9 @@ def _register(kind: Any, name: str) -> Any:
         except TypeError as error:
             raise ConfigError(f"{_place(kind)} can't be made again from its fields alone: {error}") from None
     by_kind[kind] = by_name[name] = Registered(kind, name, fields)
+    if taken is not None:  # values of the earlier class equal none of this one
+        decoded_schemas.clear()
+        decoded_members.clear()
     return kind
 
 

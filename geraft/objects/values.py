@@ -20,7 +20,7 @@ from uuid import UUID
 
 import msgpack
 
-from geraft.objects.registry import Registered, by_kind, by_name
+from geraft.objects.registry import Registered, by_kind, by_name, decoded_members, decoded_schemas
 
 LEVELS_MAX = 32
 """Maximum nesting of extensions."""
@@ -170,10 +170,7 @@ SUPPORTED_TYPES = (
 # Dataclasses and enums -----------------------------------------------------------------------------------------------
 
 _schemas: dict[type, bytes] = {}  # of dataclasses: their sealed names and fields
-# By encoded schema: the class, and the names of the stored fields.
-_makers: dict[bytes, tuple[type[Any], tuple[str, ...]]] = {}
 _sealed_members: dict[tuple[type, Any], bytes] = {}
-_members: dict[bytes, Enum] = {}
 
 
 def _key(member: Enum) -> Any:
@@ -189,7 +186,7 @@ def _seal_member(member: Enum, registered: Registered) -> bytes:
 
 
 def find_member(sealed: bytes) -> Enum:
-    member = _members.get(sealed)
+    member = decoded_members.get(sealed)
     if member is None:
         names = unseal(sealed)
         if len(names) != 2:
@@ -202,7 +199,7 @@ def find_member(sealed: bytes) -> Enum:
             member = registered.kind(key) if issubclass(registered.kind, Flag) else registered.kind[key]
         except (KeyError, ValueError):
             raise ClassMismatch(f"{name}.{key} is not known here: restart this process with the newer class") from None
-        _members[sealed] = member
+        decoded_members[sealed] = member
     return member
 
 
@@ -212,7 +209,6 @@ def _fields_of(value: Any, registered: Registered) -> list[Any]:
     schema = _schemas.get(kind)
     if schema is None:
         schema = _schemas[kind] = seal(registered.name, *fields)
-        _makers[schema] = kind, fields
     attributes = getattr(value, "__dict__", None)
     if attributes is not None and len(attributes) > len(fields):
         for name in attributes.keys() - set(fields):
@@ -229,7 +225,7 @@ def _fields_of(value: Any, registered: Registered) -> list[Any]:
 def _make(parts: list[Any]) -> Any:
     """Restore a dataclass, without calling __init__ or __post_init__."""
     schema, *values = parts
-    known = _makers.get(schema) if type(schema) is bytes else None
+    known = decoded_schemas.get(schema) if type(schema) is bytes else None
     kind, fields = known or _find_dataclass(schema)
     if len(fields) != len(values):
         raise Malformed("a dataclass with too few or too many fields")
@@ -252,7 +248,7 @@ def _find_dataclass(schema: object) -> tuple[type[Any], tuple[str, ...]]:
             f"{name}.{missing[0]} is not known here: restart this process with the class that has it, or keep the field"
         )
     assert isinstance(schema, bytes)
-    found = _makers[schema] = registered.kind, tuple(fields)
+    found = decoded_schemas[schema] = registered.kind, tuple(fields)
     return found
 
 

@@ -313,8 +313,32 @@ def forget(name: str) -> None:
     """Remove the class, as in a process that has not loaded its module."""
     kind = registry.by_name.pop(name).kind
     registry.by_kind.pop(kind)
-    values._members.clear()
-    values._makers.clear()
+    values.decoded_members.clear()
+    values.decoded_schemas.clear()
+
+
+def test_class_that_is_registered_again_replaces_the_earlier_one() -> None:
+    def run_cell() -> tuple[Any, Any]:
+        @register_type(name="cell state")
+        class State(Enum):
+            PAID = 1
+
+        @register_type(name="cell order")
+        @dataclass
+        class Order:
+            cents: int = 5
+
+        return State.PAID, Order()
+
+    earlier = run_cell()
+    packed = pack(earlier)
+    assert unpack(packed) == earlier
+    unused = run_cell()
+    present = run_cell()
+    assert pack(unused) == packed
+    assert unpack(packed) == present != earlier
+    forget("cell state")
+    forget("cell order")
 
 
 def test_unregistered_class_is_distinguished_from_corrupt_bytes() -> None:
