@@ -33,6 +33,7 @@ from geraft.objects.calls import (
     NONE_RESULT,
     REFUSED,
     SCALAR_TYPES,
+    pack_batch,
     pack_batch_result,
     pack_failure,
     pack_result,
@@ -213,7 +214,7 @@ class ObjectApp(SimpleRaftApp):
                     reader = BoundedReader() if self._context.feature_level > 1 else None
                     call = read_call(request, reader.unpack) if reader else read_call(request)
                     if call[0] == BATCH:
-                        return self._run_at_once(entry_index, request, self._read_at_once(call, reader))
+                        return self._run_at_once(entry_index, request, call[1:], self._read_at_once(call, reader))
                     method = self._find("command", call)
                 except TooCostly as error:
                     raise Refused(f"a call can't have {error}") from None
@@ -263,18 +264,23 @@ class ObjectApp(SimpleRaftApp):
         read = [read_call(call, reader.unpack) if reader else read_call(call) for call in calls[1:]]
         return [(self._find("command", call), call) for call in read]
 
-    def _run_at_once(self, index: int, request: bytes, calls: list[tuple[Method[..., Any], list[Any]]]) -> bytes:
+    def _run_at_once(
+        self, index: int, request: bytes, packed: list[bytes], calls: list[tuple[Method[..., Any], list[Any]]]
+    ) -> bytes:
+        """Apply the calls of a batch. packed: the bytes of each call."""
         answers = []
+        ran = []  # an undo repeats only these calls, so it needs none of the checks that refuse the others
         room = ANSWERS_BYTES_MAX
         for place, (method, call) in enumerate(calls):
             call[0] = self._state
-            if method.version > 1:
-                self._context.note_version(method.name, method.version)
             try:
                 if self._context.feature_level > 1:
                     if self._context.work > WORK_MAX:
                         raise Refused("the calls made at once before this one took too long: make fewer at a time")
                     self._state._geraft_check(method, call[1:])
+                if method.version > 1:
+                    self._context.note_version(method.name, method.version)
+                ran.append(packed[place])
                 result = method.run(*call)
                 if room > 0 or self._context.feature_level < 2 or result is None:
                     answers.append(pack_result(method, result))
@@ -287,7 +293,7 @@ class ObjectApp(SimpleRaftApp):
                 explain(error, index, request)
                 return self._failed(method, error, place)
         self._knows_any = True
-        self._done(index, request)
+        self._done(index, request if len(ran) == len(calls) else pack_batch(ran))
         return pack_batch_result(answers)
 
     def process_read(self, request: bytes) -> bytes:
@@ -499,6 +505,7 @@ class ObjectApp(SimpleRaftApp):
                     context.note_version(method.name, method.version)
                 with contextlib.suppress(Refused):
                     method.run(*call)
+        context.index = self._context.index
         self._go_on_with(state)
         return time.perf_counter() - started
 

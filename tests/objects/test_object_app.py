@@ -32,6 +32,7 @@ from geraft.objects.calls import pack_batch, pack_version_query, read_answer, se
 from geraft.objects.methods import on_caller
 from geraft.objects.snapshots import items_of, load, save
 from geraft.objects.values import DEPTH_MAX, ClassMismatch, pack
+from geraft.structures import Structures
 
 
 class Bank(geraft.ReplicatedObject):
@@ -176,6 +177,43 @@ def test_command_that_raises_is_undone(bank: Bank, caplog: pytest.LogCaptureFixt
             bank.transfer("ann", "nobody", 5)
         assert bank.everything() == before
     assert "raise geraft.Refused" in caplog.text
+
+
+@pytest.mark.parametrize("refused", [("log", "no list"), ("log", 5)])
+def test_undo_does_not_run_the_calls_that_a_batch_refused(refused: tuple[str, Any]) -> None:
+    class Shop(Structures):
+        @geraft.command
+        def fail(self) -> None:
+            raise KeyError("mistake")
+
+    alone = Alone(Shop)
+    alone.app.feature_level_raised(2)
+    shop = Shop.over(alone)
+    shop.dict("stock").update({f"item {number}": number for number in range(500)})
+    alone.app.snapshot()  # the undo begins with this copy
+    with pytest.raises(PartlyApplied):
+        shop.list_insert.many([("log", ["first"]), refused, ("log", ["last"])])
+    with pytest.raises(CommandFailed):
+        shop.fail()
+    assert shop.list("log").copy() == ["first", "last"]
+
+
+def test_undo_keeps_the_commands_before_snapshots_that_were_given_up() -> None:
+    class Shop(Structures):
+        @geraft.command
+        def fail(self) -> None:
+            raise KeyError("mistake")
+
+    alone = Alone(Shop)
+    shop = Shop.over(alone)
+    shop.dict("stock").update({f"item {number}": number for number in range(500)})
+    alone.app.snapshot()
+    for _ in range(2):
+        shop.counter("visits").add()
+        alone.app.begin_snapshot()  # nothing encodes it
+    with pytest.raises(CommandFailed):
+        shop.fail()
+    assert shop.counter("visits").add() == 3
 
 
 def test_changes_before_a_refusal_are_equal_on_every_node() -> None:
