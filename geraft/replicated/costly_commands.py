@@ -8,9 +8,12 @@ raises CostlyCommand, with which the applier does this:
 2. The leader applies the command. Before the effect counts, it appends the verdict that the command is accepted. If it
    runs out of time or memory, it appends that the command is refused.
 3. The first verdict in the log counts, for every node and on replay.
+4. A node that waits asks the leader how far it has applied the log. An entry that the leader has applied without a
+   verdict is accepted.
 
-All nodes must find the same commands costly, but their counts of the cost may differ a little. Margins compensate for
-that: a leader appends a verdict from half of the limit on, and refuses only what costs more than twice the limit.
+The counts of the cost may differ a little between nodes. A leader therefore refuses only what costs more than twice the
+limit, which no node has applied by itself. It appends a verdict from half of the limit on, as members of release 0.2.0
+do not ask.
 """
 
 from __future__ import annotations
@@ -31,6 +34,12 @@ class LeaderFirst(Protocol):
 
         Called by the app of a leader that has applied the command but can still undo it. Blocks until the log has a
         verdict; raises if the node stops.
+        """
+
+    def propose_refusal(self, index: int) -> None:
+        """Append the verdict that the entry is refused, if this node leads. Any thread; never blocks.
+
+        For an attempt that is overdue and can't be interrupted, so that the other nodes continue without this one.
         """
 
 

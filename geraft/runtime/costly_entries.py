@@ -24,18 +24,22 @@ POLL_SECONDS = 0.001
 POLL_SECONDS_MAX = 0.02
 REPEAT_SECONDS = 1.0
 """Interval at which a leader proposes its verdict again. Raft refuses proposals during a transfer of leadership."""
+ASK_SECONDS = 0.1
+"""Interval at which a node that waits for a verdict asks the leader whether it has applied the entry."""
 
 
 class ClusterView(NamedTuple):
     """What CostlyEntries needs of its node. Any thread.
 
     committed_index: returns the last committed entry that the log store holds. is_leader: whether this node leads.
-    propose: appends a verdict if this node leads.
+    propose: appends a verdict if this node leads. ask_leader: has its argument called with the indexes of the leader's
+    last applied entry and last entry, if the leader answers.
     """
 
     committed_index: Callable[[], int]
     is_leader: Callable[[], bool]
     propose: Callable[[Verdict], None]
+    ask_leader: Callable[[Callable[[int, int], None]], None]
 
 
 class CostlyEntries(LeaderFirst):
@@ -52,8 +56,12 @@ class CostlyEntries(LeaderFirst):
         self._cluster = cluster
         self._pause = pause
         self._index = 0  # the entry whose verdict was searched last
-        self._searched_index = 0  # last entry in which it was searched
         self._verdict: bool | None = None
+        self._searched_index = 0  # last entry of the log that was searched
+        self._found: dict[int, bool] = {}  # first verdicts about later entries, by index
+        self._snapshot: tuple[int, tuple[int, ...]] = 0, ()  # index and refused entries of the leader's snapshot
+        self._leader_progress = 0, 0  # as in ClusterView.ask_leader; set by any thread
+        self._asked_at = 0.0
 
     @property
     def leads(self) -> bool:
@@ -65,6 +73,10 @@ class CostlyEntries(LeaderFirst):
 
     def accept(self, index: int) -> bool:
         return self._decide(Verdict(index, accepted=True))
+
+    def propose_refusal(self, index: int) -> None:
+        if self._cluster is not None:
+            self._cluster.propose(Verdict(index, accepted=False))
 
     def apply(self, costly: CostlyCommand, index: int, process: Callable[[], Any]) -> Any:
         """Apply or refuse the command of the entry at index and return the answer. Blocks until there is a verdict.
@@ -100,26 +112,59 @@ class CostlyEntries(LeaderFirst):
         return verdict
 
     def _find(self, index: int) -> bool | None:
-        """Return the first committed verdict about the entry; None if there is none yet."""
+        """Return whether the entry is accepted; None if that is not known yet."""
         if self._index != index:
-            self._index, self._searched_index, self._verdict = index, index, None
+            if index < self._index:
+                self._searched_index, self._found = 0, {}
+            self._index, self._verdict, self._asked_at = index, None, monotonic()
+        if self._verdict is None:
+            self._verdict = self._search_log(index)
+        if self._verdict is None:
+            self._verdict = self._infer(index)
+        return self._verdict
+
+    def _search_log(self, index: int) -> bool | None:
+        """Return the first committed verdict about the entry. Each part of the log is read once for all entries."""
         committed_index = INDEX_MAX if self._cluster is None else self._cluster.committed_index()
-        while self._verdict is None and self._searched_index < committed_index:
+        if self._searched_index <= index:
+            self._searched_index, self._found = index, {}
+        while index not in self._found and self._searched_index < committed_index:
             batches = read_log(self._storage, self._searched_index + 1, committed_index, READ_BYTES)
             if not batches:
                 break  # the log ends here, or was compacted
+            self._found = {about: accepted for about, accepted in self._found.items() if about >= index}
             for batch in batches:
-                if batch.kind is EntryKind.VERDICT and self._verdict is None:
-                    verdicts = map(decode_verdict, batch.commands)
-                    self._verdict = next((accepted for about, accepted in verdicts if about == index), None)
+                if batch.kind is EntryKind.VERDICT:
+                    for about, accepted in map(decode_verdict, batch.commands):
+                        self._found.setdefault(about, accepted)
             self._searched_index = batches[-1].last_index
-        if self._verdict is None and self._cluster is None:
-            self._verdict = True
-        return self._verdict
+        return self._found.get(index)
+
+    def _infer(self, index: int) -> bool | None:
+        """Return whether an entry is accepted about which the searched part of the log has no verdict.
+
+        A snapshot of the leader lists the refused entries, as it may have replaced their verdicts. A leader passes a
+        refused entry only after the verdict is committed, and its log has all committed entries. So an entry that the
+        leader has applied is accepted if the leader's log had no verdict about it then.
+        """
+        snapshot_index, refused = self._snapshot
+        if index <= snapshot_index:
+            return index not in refused
+        applied_index, last_index = self._leader_progress
+        if self._cluster is None or (index <= applied_index and last_index <= self._searched_index):
+            return True
+        return None
 
     def _wait(self, index: int, seconds: float) -> None:
-        """Wait for further entries. The leader may have compacted the verdict: then it sends a snapshot, which says
-        whether the entry was refused."""
-        snapshot = self._pause(seconds)
-        if snapshot is not None and snapshot.index >= index and self._verdict is None:
-            self._verdict = index not in SessionTable.decode(snapshot.sessions).refused
+        """Wait for further entries, a snapshot, or the leader's progress."""
+        assert self._cluster is not None, "a replay finds a verdict"
+        # An answer that covers the entry is kept for a while, so that this node's log can reach the end that it names.
+        interval_seconds = REPEAT_SECONDS if index <= self._leader_progress[0] else ASK_SECONDS
+        if monotonic() - self._asked_at >= interval_seconds and not self.leads:
+            self._asked_at = monotonic()
+            self._cluster.ask_leader(self._take_progress)
+        if (snapshot := self._pause(seconds)) is not None:
+            self._snapshot = snapshot.index, SessionTable.decode(snapshot.sessions).refused
+
+    def _take_progress(self, applied_index: int, last_index: int) -> None:
+        self._leader_progress = applied_index, last_index

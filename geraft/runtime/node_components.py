@@ -140,6 +140,7 @@ class NodeComponents(SnapshotEvents):
                 committed_index=lambda: min(self.raft.commit_index, self.raft.durable_index),
                 is_leader=lambda: self.raft.role is Role.LEADER,
                 propose=self.tell,
+                ask_leader=self._ask_leader,
             ),
             pool=app_pool,
             label=label,
@@ -297,6 +298,10 @@ class NodeComponents(SnapshotEvents):
     def tell(self, event: object) -> None:
         if self.listening:
             self.inbox.put(event)
+
+    def _ask_leader(self, on_answer: Callable[[int, int], None]) -> None:
+        if self.listening and self._transport is not None and (leader_id := self.raft.leader_id):
+            self._transport.request_progress(leader_id, on_answer)
 
     def persisted(self, event: Persisted) -> None:
         if self.listening:

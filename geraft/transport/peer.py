@@ -178,17 +178,21 @@ class PeerLink:
     def request_feature_level(self) -> None:
         """Ask a peer of a release before 0.2.0 for its feature level. The answer is delivered as a note, if it arrives.
         Any thread; never blocks."""
-        self._mode.enter(self._ask_release, name="geraft question")
+        self.request_status(lambda status: self._services.deliver_note(support_from_status(self.peer, status)))
 
-    def _ask_release(self) -> None:
+    def request_status(self, on_answer: Callable[[pb.StatusRep], None]) -> None:
+        """Ask the peer for its status. on_answer is called if an answer arrives. Any thread; never blocks."""
+        self._mode.enter(self._ask_status, on_answer, name="geraft question")
+
+    def _ask_status(self, on_answer: Callable[[pb.StatusRep], None]) -> None:
         def answered(future: Any) -> None:
             try:
                 status = wire.parse_answer(pb.StatusRep.FromString, future.result())
             except (grpc.RpcError, grpc.FutureCancelledError, BadMessage) as error:
-                log.debug("%s did not report its release: %s", self.peer, error)
+                log.debug("%s did not report its status: %s", self.peer, error)
             else:
                 if status.id == self.peer:
-                    self._services.deliver_note(support_from_status(self.peer, status))
+                    on_answer(status)
 
         try:
             rpc: Any = self._connection.channel.get().unary_unary("/geraft.Raft/Status")

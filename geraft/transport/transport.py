@@ -256,6 +256,20 @@ class Transport:
         if link is not None:
             link.request_feature_level()
 
+    def request_progress(self, leader_id: str, on_answer: Callable[[int, int], None]) -> None:
+        """Ask the leader for the indexes of its last applied entry and of its last entry. Any thread; never blocks.
+
+        on_answer is called only if that member answers as the leader.
+        """
+
+        def take(status: pb.StatusRep) -> None:
+            if status.role == "leader":
+                on_answer(status.last_applied, status.last_log_index)
+
+        link = self._links.get(leader_id)
+        if link is not None:
+            link.request_status(take)
+
     def fetch_snapshot(self, leader_id: str, sink: SnapshotSink) -> None:
         """Fetch a snapshot from a member into the sink. Any thread; never blocks."""
         link = self._links.get(leader_id)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import pytest
 from runtime_parts import Journal, wait_until
@@ -60,7 +60,9 @@ class Bench:
         self.committed = 0
         self.proposed: list[Verdict] = []
         self.crashes: list[BaseException] = []
-        view = ClusterView(lambda: self.committed, lambda: self.leads, self.propose)
+        self.leader_progress = 0, 0  # last applied entry and last entry
+        self.questions = 0
+        view = ClusterView(lambda: self.committed, lambda: self.leads, lambda one: self.propose(one), self.ask_leader)
         self.applier = Applier(
             self.app,
             self.storage,
@@ -78,6 +80,15 @@ class Bench:
         self.proposed.append(verdict)
         self.append(verdict)
 
+    def ask_leader(self, on_answer: Callable[[int, int], None]) -> None:
+        on_answer(*self.leader_progress)
+        self.questions += 1
+
+    def wait_until_searched(self) -> None:
+        """Wait until the applier has searched the log as it is now, with the leader's present answer."""
+        before = self.questions
+        wait_until(lambda: self.questions > before + 2 or self.app.commands)
+
     def append(self, *verdicts: Verdict) -> None:
         """Append verdicts to the log, committed."""
         for verdict in verdicts:
@@ -94,7 +105,9 @@ class Bench:
 
 
 @pytest.fixture
-def bench() -> Iterator[Bench]:
+def bench(monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
+    monkeypatch.setattr("geraft.runtime.costly_entries.ASK_SECONDS", 0.001)
+    monkeypatch.setattr("geraft.runtime.costly_entries.REPEAT_SECONDS", 0.01)
     bench = Bench()
     yield bench
     assert bench.applier.stop(20)
@@ -132,14 +145,54 @@ def test_follower_that_becomes_leader_makes_the_verdict(bench: Bench) -> None:
     wait_until(lambda: bench.app.commands == [b"costly"])
 
 
-def test_verdict_is_proposed_again_until_it_is_in_the_log(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("geraft.runtime.costly_entries.REPEAT_SECONDS", 0.01)
+def test_verdict_is_proposed_again_until_it_is_in_the_log(bench: Bench) -> None:
     propose, ignored = bench.propose, list[Verdict]()
     bench.propose = lambda verdict: ignored.append(verdict) if len(ignored) < 3 else propose(verdict)  # type: ignore[method-assign]
     bench.leads = True
     bench.apply(b"costly")
     wait_until(lambda: bench.app.commands == [b"costly"])
-    assert bench.proposed == [Verdict(1, True)]
+    assert (len(ignored), bench.proposed) == (3, [Verdict(1, True)])
+
+
+def test_uncommitted_verdict_does_not_count(bench: Bench) -> None:
+    """The next leader replaces it by another one."""
+    bench.storage.write(Ballot(1), [commands(1, b"costly", b"b")])
+    bench.storage.write(Ballot(1), [commands(3, encode_verdict(Verdict(1, True)), kind=EntryKind.VERDICT)])
+    bench.committed = 2
+    bench.applier.queue.put(ApplyWork(1, 2, (), []))
+    bench.wait_until_searched()
+    refusal = EntryBatch(term=2, first_index=3, kind=EntryKind.VERDICT, commands=(encode_verdict(Verdict(1, False)),))
+    bench.storage.write(Ballot(2), [refusal])
+    bench.committed = 3
+    wait_until(lambda: bench.applier.applied_index == 2)
+    assert bench.app.commands == [b"b"]
+
+
+def test_entry_that_the_leader_has_applied_without_a_verdict_is_accepted(bench: Bench) -> None:
+    bench.apply(b"costly", b"costly")
+    bench.wait_until_searched()
+    assert bench.app.commands == []
+    bench.leader_progress = 2, 2
+    wait_until(lambda: bench.app.commands == [b"costly", b"costly"])
+
+
+def test_former_leader_continues_if_the_next_one_needs_no_verdict(bench: Bench) -> None:
+    def lose_leadership(verdict: Verdict) -> None:
+        bench.leads, bench.leader_progress = False, (2, 2)
+
+    bench.leads, bench.propose = True, lose_leadership  # type: ignore[method-assign]
+    bench.apply(b"costly", b"b")
+    wait_until(lambda: bench.app.commands == [b"costly", b"b"])
+
+
+def test_progress_of_the_leader_counts_only_with_its_whole_log(bench: Bench) -> None:
+    """The leader has passed the entry by a refusal that has not arrived yet."""
+    bench.leader_progress = 2, 3
+    bench.apply(b"costly", b"b")
+    bench.wait_until_searched()
+    bench.append(Verdict(1, False))
+    wait_until(lambda: bench.applier.applied_index == 2)
+    assert bench.app.commands == [b"b"]
 
 
 def test_replay_accepts_what_the_log_does_not_refuse() -> None:
@@ -154,11 +207,11 @@ def test_replay_accepts_what_the_log_does_not_refuse() -> None:
 
 
 @pytest.mark.parametrize("refused", [(), (2,)], ids=["accepted", "refused"])
-def test_snapshot_of_the_leader_replaces_a_compacted_verdict(bench: Bench, refused: tuple[int, ...]) -> None:
+def test_snapshot_of_the_leader_replaces_compacted_verdicts(bench: Bench, refused: tuple[int, ...]) -> None:
     """Other work that was queued before the snapshot comes afterwards, in order."""
     states: list[int] = []
     bench.apply(b"a", b"costly", b"b")
-    bench.apply(b"c")
+    bench.apply(b"costly", b"c")
     bench.applier.queue.put(AppliedStateRequest(lambda index, sessions: states.append(index)))
     fetch = SnapshotFetch("n1", EntryId(1, 9))
     bench.applier.queue.put(FetchWork(fetch))
@@ -177,8 +230,8 @@ def test_snapshot_of_the_leader_replaces_a_compacted_verdict(bench: Bench, refus
     assert fetch.begin(snapshot)
     fetch.finish()
     wait_until(lambda: states)
-    assert bench.app.commands == ([b"a", b"b", b"c"] if refused else [b"a", b"costly", b"b", b"c"])
-    assert states == [4]
+    assert bench.app.commands == [b"a", *([] if refused else [b"costly"]), b"b", b"costly", b"c"]
+    assert states == [5]
 
 
 def test_applier_ends_while_it_waits_for_a_verdict(bench: Bench) -> None:
