@@ -161,6 +161,14 @@ class _Stopped(Exception):
     """The node stops while the app is being retried."""
 
 
+class _LogReplaced(Exception):
+    """A snapshot that was fetched at a costly entry has replaced the entries from index on, and is installed next."""
+
+    def __init__(self, index: int) -> None:
+        super().__init__()
+        self.index = index
+
+
 class _Diverged(Exception):
     """The app's state differs from the majority's, so no further entry may be applied. index: the last applied one."""
 
@@ -237,6 +245,7 @@ class Applier(WorkerThread):
         self._some_failed = False  # whether a reply of the current work is an error
         self._giving_up = False
         self._dropping = False
+        self._awaits_snapshot = False  # from _LogReplaced until the installation
         self._disk = AppDisk(app, label) if isinstance(app, DiskRaftApp) else None
         self._batches: tuple[EntryBatch | None, EntryBatch | None] = None, None
         """The current batch and the one before it; only for an app with its own disk."""
@@ -361,12 +370,12 @@ class Applier(WorkerThread):
             return
         waiting = [call for proposal in item.proposals for call in proposal.waiting_for_app]
         error = "the write is committed, but this node stops before its app applies it: it will after a restart"
-        if self.state_error:
+        if self.state_error or self._awaits_snapshot:
             error = "the write is committed, but this node can't tell its result"
         fail(waiting, OutcomeUnknown(error + (f" ({self.apply_error})" if self.apply_error else "")))
 
     def work(self, item: Any) -> bool:
-        if self._dropping or (self.state_error and isinstance(item, ApplyWork)):
+        if self._dropping or ((self.state_error or self._awaits_snapshot) and isinstance(item, ApplyWork)):
             self.drop(item)
             return False
         if not isinstance(item, ApplyWork):
@@ -394,6 +403,10 @@ class Applier(WorkerThread):
                 self._commit(batch.last_entry)
         except _Stopped:
             self._dropping = True  # entries are applied in order, so none may follow
+            self.drop(work)
+            return False
+        except _LogReplaced as replaced:
+            self._at_work, self._awaits_snapshot, self._applied_index = False, True, replaced.index - 1
             self.drop(work)
             return False
         except _Diverged as diverged:
@@ -435,6 +448,7 @@ class Applier(WorkerThread):
         waiting = [call for proposal in work.proposals for call in proposal.waiting_for_app]
         fail(waiting, OutcomeUnknown("the write is committed; this node got it in a snapshot, without the app's reply"))
         self._app.install_snapshot(snapshot.index)
+        self._awaits_snapshot = False
         self.recent.forget()
         self._restore_sessions(snapshot.sessions)
         self._notify_feature_level()
@@ -485,6 +499,8 @@ class Applier(WorkerThread):
 
     def _load(self, first_index: int, last_index: int) -> list[EntryBatch]:
         batches = read_log(self._storage, first_index, last_index, LOAD_BYTES)
+        if not batches and self._costly.snapshot_index >= last_index:
+            raise _LogReplaced(first_index)
         if not batches:
             raise StorageCorrupt(f"the log store no longer has the committed entry {first_index}")
         return batches
@@ -532,6 +548,7 @@ class Applier(WorkerThread):
     def _raise_level(self, batch: EntryBatch, replies: list[Any] | None) -> None:
         """Apply the following entries by the rules of a higher feature level."""
         for index, command in enumerate(batch.commands, batch.first_index):
+            self._commit_preceding(index)  # an app with its own disk may have to open it again for the new rules
             if self._sessions.raise_level(command):
                 with contextlib.suppress(Refused):  # a refusal changes nothing, on any node
                     self._retry_until_done("feature_level_raised", self._notify_feature_level, index)

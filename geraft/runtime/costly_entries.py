@@ -59,7 +59,9 @@ class CostlyEntries(LeaderFirst):
         self._verdict: bool | None = None
         self._searched_index = 0  # last entry of the log that was searched
         self._found: dict[int, bool] = {}  # first verdicts about later entries, by index
-        self._snapshot: tuple[int, tuple[int, ...]] = 0, ()  # index and refused entries of the leader's snapshot
+        self.snapshot_index = 0
+        """Index of the last snapshot that was fetched from the leader while an entry waited."""
+        self._refused_in_snapshot: tuple[int, ...] = ()
         self._leader_progress = 0, 0  # as in ClusterView.ask_leader; set by any thread
         self._asked_at = 0.0
 
@@ -147,9 +149,8 @@ class CostlyEntries(LeaderFirst):
         refused entry only after the verdict is committed, and its log has all committed entries. So an entry that the
         leader has applied is accepted if the leader's log had no verdict about it then.
         """
-        snapshot_index, refused = self._snapshot
-        if index <= snapshot_index:
-            return index not in refused
+        if index <= self.snapshot_index:
+            return index not in self._refused_in_snapshot
         applied_index, last_index = self._leader_progress
         if self._cluster is None or (index <= applied_index and last_index <= self._searched_index):
             return True
@@ -164,7 +165,8 @@ class CostlyEntries(LeaderFirst):
             self._asked_at = monotonic()
             self._cluster.ask_leader(self._take_progress)
         if (snapshot := self._pause(seconds)) is not None:
-            self._snapshot = snapshot.index, SessionTable.decode(snapshot.sessions).refused
+            self.snapshot_index = snapshot.index
+            self._refused_in_snapshot = SessionTable.decode(snapshot.sessions).refused
 
     def _take_progress(self, applied_index: int, last_index: int) -> None:
         self._leader_progress = applied_index, last_index

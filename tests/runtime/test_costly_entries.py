@@ -14,7 +14,14 @@ from geraft.core.snapshots import Snapshot
 from geraft.replicated.costly_commands import CostlyCommand, Exhausted, LeaderFirst
 from geraft.replicated.encoding import Verdict, encode_level, encode_verdict
 from geraft.replicated.sessions import SessionTable, need_higher_level
-from geraft.runtime.applier import AppliedStateRequest, Applier, ApplyWork, FetchWork, IgnoredSnapshotEvents
+from geraft.runtime.applier import (
+    AppliedStateRequest,
+    Applier,
+    ApplyWork,
+    FetchWork,
+    IgnoredSnapshotEvents,
+    InstallWork,
+)
 from geraft.runtime.costly_entries import ClusterView
 from geraft.runtime.snapshot_fetch import SnapshotFetch
 
@@ -44,6 +51,9 @@ class App(Journal):
 
     def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
         list(chunks)
+
+    def install_snapshot(self, snapshot_index: int | None) -> None:
+        pass
 
 
 def commands(index: int, *given: bytes, kind: EntryKind = EntryKind.COMMAND) -> EntryBatch:
@@ -206,13 +216,8 @@ def test_replay_accepts_what_the_log_does_not_refuse() -> None:
     assert bench.applier.stop(20)
 
 
-@pytest.mark.parametrize("refused", [(), (2,)], ids=["accepted", "refused"])
-def test_snapshot_of_the_leader_replaces_compacted_verdicts(bench: Bench, refused: tuple[int, ...]) -> None:
-    """Other work that was queued before the snapshot comes afterwards, in order."""
-    states: list[int] = []
-    bench.apply(b"a", b"costly", b"b")
-    bench.apply(b"costly", b"c")
-    bench.applier.queue.put(AppliedStateRequest(lambda index, sessions: states.append(index)))
+def fetch_snapshot(bench: Bench, refused: tuple[int, ...] = ()) -> Snapshot:
+    """Have the applier fetch a snapshot of entry 9."""
     fetch = SnapshotFetch("n1", EntryId(1, 9))
     bench.applier.queue.put(FetchWork(fetch))
     table = SessionTable()
@@ -229,6 +234,27 @@ def test_snapshot_of_the_leader_replaces_compacted_verdicts(bench: Bench, refuse
     )
     assert fetch.begin(snapshot)
     fetch.finish()
+    return snapshot
+
+
+def test_snapshot_is_installed_if_it_has_replaced_entries_that_still_wait(bench: Bench) -> None:
+    bench.apply(b"costly")
+    bench.applier.queue.put(ApplyWork(2, 3, (), []))  # the store does not have them any more
+    bench.applier.queue.put(ApplyWork(4, 4, [commands(4, b"skipped")], []))
+    bench.applier.queue.put(InstallWork(fetch_snapshot(bench), []))
+    bench.applier.queue.put(ApplyWork(10, 10, [commands(10, b"b")], []))
+    wait_until(lambda: bench.applier.applied_index == 10 or bench.crashes)
+    assert bench.app.applied == [(1, b"costly"), (10, b"b")]
+
+
+@pytest.mark.parametrize("refused", [(), (2,)], ids=["accepted", "refused"])
+def test_snapshot_of_the_leader_replaces_compacted_verdicts(bench: Bench, refused: tuple[int, ...]) -> None:
+    """Other work that was queued before the snapshot comes afterwards, in order."""
+    states: list[int] = []
+    bench.apply(b"a", b"costly", b"b")
+    bench.apply(b"costly", b"c")
+    bench.applier.queue.put(AppliedStateRequest(lambda index, sessions: states.append(index)))
+    fetch_snapshot(bench, refused)
     wait_until(lambda: states)
     assert bench.app.commands == [b"a", *([] if refused else [b"costly"]), b"b", b"costly", b"c"]
     assert states == [5]
