@@ -128,7 +128,8 @@ class LayeredDict(MutableMapping[K, V]):
 
     def count_equal_hashes(self, key: object) -> int:
         """Return how many keys have the hash of this one."""
-        return _count(self.frozen, key) - _count(self._gone, key) + _count(self._added, key)
+        frozen, gone, added = (count_equal_hashes(layer, key) for layer in (self.frozen, self._gone, self._added))
+        return frozen - gone + added
 
     def copy(self) -> dict[K, V]:
         return type(self._added)(self.items())
@@ -180,24 +181,28 @@ class _Values(ValuesView[V]):
 class _EqualHash:
     """Looked up in place of a key, it is compared with all keys of the same hash, and equals none of them."""
 
-    __slots__ = ("_hash", "count")
+    __slots__ = ("_hash", "compared")
 
     def __init__(self, key: object) -> None:
         self._hash = hash(key)
-        self.count = 0
+        self.compared: set[int] = set()
+        """The ids of those keys. A look-up may pass a key twice, depending on the size and history of the table."""
 
     def __hash__(self) -> int:
         return self._hash
 
     def __eq__(self, other: object) -> bool:
-        self.count += 1
+        self.compared.add(id(other))
         return False
 
 
-def _count(layer: Collection[Any], key: object) -> int:
+def count_equal_hashes(items: Collection[Any], key: object) -> int:
+    """Return how many keys of a dict, SeededDict or LayeredDict have the hash of this one."""
+    if isinstance(items, LayeredDict):
+        return items.count_equal_hashes(key)
     probe = _EqualHash(key)
-    assert probe not in layer
-    return probe.count
+    items.__contains__(probe)
+    return len(probe.compared)
 
 
 def seeded(items: Any, key: object) -> Any:
@@ -214,8 +219,3 @@ def seeded(items: Any, key: object) -> Any:
 def first_keys(items: dict[K, Any], count: int) -> list[K]:
     """Return the keys of a dict or LayeredDict that were added first."""
     return items.first(count) if isinstance(items, LayeredDict) else list(islice(items, count))
-
-
-def thaw(content: Any) -> Any:
-    """Return a LayeredDict as a new dict, and anything else unchanged. Takes time in proportion to the dict."""
-    return dict(content.items()) if isinstance(content, LayeredDict) else content

@@ -15,6 +15,8 @@ state            StructureState: names, deadlines and state hash on the nodes
 snapshots        the state after one entry, encoded while later commands change it
 argument_checks  checks of the arguments of commands before a command runs
 hashes           the share of a structure in the hash of the state
+own_code         the boundary between the structures and the commands of a subclass; copies has the copies of values
+loans            the values that such a command shares with the structures below feature level 3
 handle           StructureHandle, the base class of all handles
 pages            reading of large structures page by page
 views            keys(), items() and values() of dicts and sorted sets

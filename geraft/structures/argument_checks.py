@@ -11,8 +11,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from geraft.errors import Refused
-from geraft.objects.bounded import EQUAL_HASHES_MAX, PLAIN_INTEGERS, TooCostly, check_keys, has_room
+from geraft.objects.bounded import EQUAL_HASHES_MAX, PLAIN_INTEGERS, TooCostly, check_keys
 from geraft.objects.methods import Method
+from geraft.objects.values import PLAIN
+from geraft.replicated.layered_dict import count_equal_hashes
 
 TypeCheck = Callable[[Any], bool]
 """Returns whether a value has the declared type of a parameter."""
@@ -67,6 +69,14 @@ def _check_room(held: Any, name: str, keys: Iterable[Any]) -> None:
     items = getattr(held, held.items_attribute, None) if held is not None and held.items_attribute else None
     if items and not all(has_room(items, key) or key in items for key in keys):
         raise TooCostly(f"{name!r} has {EQUAL_HASHES_MAX} other keys with the hash that this one has in Python")
+
+
+def has_room(items: Mapping[Any, Any], key: Any) -> bool:
+    """Return whether at most EQUAL_HASHES_MAX keys of the dict have the hash of this one."""
+    kind = type(key)
+    if (kind in PLAIN and kind is not int) or (kind is int and key in PLAIN_INTEGERS) or len(items) < EQUAL_HASHES_MAX:
+        return True  # few of these types have equal hashes, and checks of calls with only these are cached
+    return count_equal_hashes(items, key) <= EQUAL_HASHES_MAX
 
 
 # Checks by declared type ---------------------------------------------------------------------------------------------

@@ -10,6 +10,7 @@ from geraft.errors import Refused, WrongKind
 from geraft.objects.bounded import EQUAL_HASHES_MAX, check_keys
 from geraft.objects.methods import command, query
 from geraft.objects.values import pack, unpack
+from geraft.structures.copies import IMMUTABLE
 from geraft.structures.pages import StructurePage, make_page
 from geraft.structures.state import Collection, StructureState, check_seconds, last_key, register_structure
 from geraft.watches.changes import KeyChanges, WatchPosition
@@ -48,8 +49,14 @@ class DictState(Collection):
         return key in self.items
 
     def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
-        if what:  # earlier versions stored empty ones
-            self.remove(unpack(what))
+        if not what:  # earlier versions stored empty ones
+            return
+        key = unpack(what)
+        if key in self.items:
+            self.remove(key)
+        else:  # it does not equal its copy, like NaN, so only its bytes identify it
+            for one in [one for one in self.items if type(one) is type(key) and pack(one) == what]:
+                self.remove(one)
 
     def restored(self) -> None:
         for name in ("changes", "changes_count", "watch"):  # attributes of earlier versions
@@ -91,8 +98,12 @@ class DictState(Collection):
     def last(self, state: StructureState, name: str, key: Any, seconds: float) -> None:
         """Set the time to live of a key, in seconds from now; 0: no limit."""
         if seconds:
-            self.seed("expiring", key)
-            state._set_deadline(name, self.expiring.setdefault(key, pack(key)), seconds)
+            what = pack(key)
+            # A snapshot would restore a NaN in `items` and in `expiring` as two different keys.
+            if type(key) in IMMUTABLE or unpack(what) == key:
+                self.seed("expiring", key)
+                what = self.expiring.setdefault(key, what)
+            state._set_deadline(name, what, seconds)
         elif self.expiring:
             self.keep(key)
 
@@ -279,7 +290,7 @@ class DictCommands(StructureState):
             return 0, 0, []
         items = held.items
         item_of: Callable[[Any], Any] = (lambda key: (key, items[key])) if with_values else (lambda key: key)
-        return make_page(held, items, item_of, position, removed_before)
+        return make_page(held, self._windows_of(held), items, item_of, position, removed_before)
 
     dict_page.of_node = True
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import fields, is_dataclass
+from datetime import UTC, datetime, time
 from decimal import Decimal
 from itertools import islice
 from typing import Any, NamedTuple
@@ -14,6 +16,9 @@ from geraft.replicated.layered_dict import LayeredDict
 from geraft.replicated.state_hash import GradualHash, encode_hash, mix_checksum
 
 MISSING = object()
+EXACT_BELOW = 2**128
+"""Whole numbers of this size or more are hashed as floats, as a Decimal may stand for millions of digits."""
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 HASHED_ITEMS_MAX = 1000
 """Maximum number of hashed items of a list or of waiting claims. Of longer ones, the first and the last half of this
 number are hashed.
@@ -73,22 +78,30 @@ class GradualStructuresHash(NamedTuple):
         return encode_hash(hash)
 
 
-def _as_key(key: Any) -> bytes:
-    """Return the same bytes for keys that a dict considers equal, such as 1 and True."""
-    kind = type(key)
-    if kind is str:
-        return bytes(b"s" + key.encode())
-    if kind is bytes:
-        return bytes(b"b" + key)
-    if kind is tuple:
-        return b"(" + b",".join(map(_as_key, key))
-    if kind in (int, bool):
-        return b"%d" % key
-    if kind is Decimal and float(key) == key:
-        key = float(key)
-    if type(key) is float and key.is_integer():
-        return b"%d" % int(key)
-    return b"p" + pack(key)
+def _as_key(key: Any) -> Any:
+    """Return the same value for keys that a dict considers equal, such as 1, 1.0 and True.
+
+    A command may name another one of them than the dict holds.
+    """
+    if type(key) is int and -EXACT_BELOW < key < EXACT_BELOW:
+        return key
+    if isinstance(key, int | float | Decimal):
+        if key == key and -EXACT_BELOW < key < EXACT_BELOW and key == int(key):
+            return int(key)
+        return float(Decimal(key) if isinstance(key, int) else key)  # an int may be too large for float()
+    if isinstance(key, str | bytes):
+        return key[:]  # of a member of an enum, the plain value
+    if type(key) is tuple:
+        return [*map(_as_key, key)]
+    if type(key) is frozenset:
+        return sorted(pack(_as_key(member)) for member in key)
+    if type(key) in (datetime, time):
+        moment = key if type(key) is datetime else datetime.combine(EPOCH, key)
+        is_naive = moment.utcoffset() is None
+        return [is_naive, moment - (EPOCH.replace(tzinfo=None) if is_naive else EPOCH)]
+    if is_dataclass(key):
+        return {field.name: _as_key(getattr(key, field.name)) for field in fields(key) if field.compare}
+    return key
 
 
 def _hashed_part(value: Any) -> Any:

@@ -40,6 +40,11 @@ class ListState(Structure):
     def is_empty(self) -> bool:
         return not self.items
 
+    def thaw(self) -> None:
+        """Prepare for a change other than an append: leave the items to a snapshot that reads them."""
+        if self._is_frozen:
+            self.items, self._is_frozen = self.items.copy(), False
+
 
 class ListCommands(StructureState):
     """Commands and queries of lists."""
@@ -49,7 +54,7 @@ class ListCommands(StructureState):
         held = self._find_or_add(ListState, name)
         held.changes = self._next_number()
         if held._is_frozen and not appends:
-            held.items, held._is_frozen = held.items.copy(), False
+            held.thaw()
         return held.items
 
     @command

@@ -40,17 +40,22 @@ class KeyWindow(NamedTuple):
 
 
 def make_page(
-    held: Removing, items: dict[Any, Any], item_of: Callable[[Any], Any], position: int, removed_before: int
+    held: Removing,
+    windows: list[KeyWindow],
+    items: dict[Any, Any],
+    item_of: Callable[[Any], Any],
+    position: int,
+    removed_before: int,
 ) -> StructurePage:
     """Return the items from a position on that was valid when removed_before items had been removed.
 
     Each item removed since may have moved the rest by one place towards the beginning, so the page begins that much
-    earlier. While the node has a window of that time, the page begins exactly at the position.
+    earlier. While `windows` has one of that time, the page begins exactly at the position.
     """
     packed: list[bytes] = []
     size_bytes = 0
     while True:
-        window = _find_window(held, position, removed_before)
+        window = _find_window(windows, position, removed_before)
         if window is None:
             gone = held.removed - removed_before
             position = (
@@ -59,7 +64,7 @@ def make_page(
             removed_before = held.removed
             if position >= len(items):
                 return position, removed_before, packed
-            window = _find_window(held, position, removed_before) or _add_window(held, items, position)
+            window = _find_window(windows, position, removed_before) or _add_window(held, windows, items, position)
         is_full = False
         for key in islice(window.keys, position - window.begin, None):
             position += 1
@@ -70,20 +75,19 @@ def make_page(
                 if is_full:
                     break
         if position == window.begin + len(window.keys):
-            vars(held)["_windows"].remove(window)
+            windows.remove(window)
         if is_full:
             return position, removed_before, packed
 
 
-def _find_window(held: Removing, position: int, removed: int) -> KeyWindow | None:
-    for window in vars(held).get("_windows", ()):
+def _find_window(windows: list[KeyWindow], position: int, removed: int) -> KeyWindow | None:
+    for window in windows:
         if window.removed == removed and 0 <= position - window.begin < len(window.keys):
-            found: KeyWindow = window
-            return found
+            return window
     return None
 
 
-def _add_window(held: Removing, items: dict[Any, Any], position: int) -> KeyWindow:
+def _add_window(held: Removing, windows: list[KeyWindow], items: dict[Any, Any], position: int) -> KeyWindow:
     """Copy the keys from a position on: at the beginning only those of one page, as many readers want no more."""
     count = len(items)
     end = min(position + (WINDOW_KEYS if position else PAGE_ITEMS), count)
@@ -92,7 +96,6 @@ def _add_window(held: Removing, items: dict[Any, Any], position: int) -> KeyWind
     else:  # nearer to the end
         keys = list(islice(reversed(items), count - end, count - position))[::-1]
     window = KeyWindow(position, held.removed, keys)
-    windows = vars(held).setdefault("_windows", [])
     windows.append(window)
     del windows[:-WINDOWS_MAX]
     return window

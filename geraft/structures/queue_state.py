@@ -339,8 +339,8 @@ class QueueCommands(LeaseCommands):
         held = self._find(QueueState, name)
         if held is None:
             return 0, 0, []
-        dead = held.dead
-        return make_page(held, dead, lambda number: [number, *dead[number][:3]], position, removed_before)
+        dead, windows = held.dead, self._windows_of(held)
+        return make_page(held, windows, dead, lambda number: [number, *dead[number][:3]], position, removed_before)
 
     queue_dead.of_node = True
 

@@ -5,9 +5,16 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Iterable, Iterator, MutableSet
 from collections.abc import Set as AbstractSet
+from dataclasses import is_dataclass
+from datetime import timedelta
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any, TypeVar
+from uuid import UUID
 
+from geraft.errors import ArgumentRefused
 from geraft.objects.methods import command, query
+from geraft.objects.values import Unserializable, pack, parts_of
+from geraft.structures.copies import COPIES_LEVEL
 from geraft.structures.handle import StructureHandle, call_store, checked_key
 from geraft.structures.pages import StructurePage, make_page, read_pages
 from geraft.structures.state import Collection, StructureState, last_key, register_structure
@@ -112,9 +119,9 @@ class SetCommands(StructureState):
     @query
     def set_page(self, name: str, position: int, removed_before: int) -> StructurePage:
         held = self._find(SetState, name)
-        return (
-            (0, 0, []) if held is None else make_page(held, held.values, lambda value: value, position, removed_before)
-        )
+        if held is None:
+            return 0, 0, []
+        return make_page(held, self._windows_of(held), held.values, lambda value: value, position, removed_before)
 
     set_page.of_node = True
 
@@ -185,7 +192,7 @@ class Set(StructureHandle[SetCommands], MutableSet[T]):
     # Atomic: each is one log entry
 
     def update(self, *others: Iterable[T]) -> None:
-        call_store(self.store.set_add, self.name, _values_of(others))
+        call_store(self.store.set_add, self.name, _values_of(map(self._ordered, others)))
 
     def difference_update(self, *others: Iterable[Any]) -> None:
         call_store(self.store.set_remove, self.name, _values_of(others))
@@ -196,7 +203,18 @@ class Set(StructureHandle[SetCommands], MutableSet[T]):
             call_store(self.store.set_keep, self.name, list(set(first).intersection(*more)))
 
     def symmetric_difference_update(self, other: Iterable[T]) -> None:
-        call_store(self.store.set_swap, self.name, _values_of([other]))
+        call_store(self.store.set_swap, self.name, _values_of([self._ordered(other)]))
+
+    def _ordered(self, values: Iterable[T]) -> Iterable[T]:
+        """Sort a Python set within a command, as its order differs between the nodes, and decides that of this set."""
+        if not isinstance(values, set | frozenset) or self.store._geraft_link_or_none() is not None:
+            return values
+        if self.store.context.feature_level < COPIES_LEVEL and all(map(_has_fixed_hash, values)):
+            return values  # as in the logs of earlier releases
+        try:
+            return sorted(values, key=pack)
+        except Unserializable as error:
+            raise ArgumentRefused(f"a set can't hold this value: {error}") from None
 
     def __ior__(self, other: AbstractSet[T]) -> Set[T]:  # type: ignore[override,misc]
         return self._changed(self.update, other)
@@ -262,6 +280,13 @@ class Set(StructureHandle[SetCommands], MutableSet[T]):
 def _lookup_key(value: Any) -> Any:
     """Return the value to look up. As in Python, a set stands for the equal frozenset."""
     return frozenset(value) if isinstance(value, set) else checked_key(value)
+
+
+def _has_fixed_hash(value: Any) -> bool:
+    """Return whether the value has the same hash in every process."""
+    if type(value) in (tuple, frozenset) or is_dataclass(value):
+        return all(map(_has_fixed_hash, parts_of(value)))
+    return isinstance(value, int | float | Decimal | UUID | timedelta)
 
 
 def _values_of(others: Iterable[Iterable[Any]]) -> list[Any]:

@@ -4,7 +4,7 @@ Nothing large is copied for it. Before a command uses a structure for the first 
 small ones as copies, a large dict or list as it is. The commands then change a layer above the dict
 (geraft.replicated.layered_dict). The other structures are kept by the thread that encodes, some at a time.
 
-The values in a dict must never be changed in place, only replaced.
+The values in a dict or list must never be changed in place, only replaced. Code of users gets copies of them.
 """
 
 from __future__ import annotations
@@ -89,12 +89,12 @@ class FrozenAttributes:
         if self._frozen:
             owner, attribute = self._frozen[-1]
             content = getattr(owner, attribute)
-            if not isinstance(content, LayeredDict):
+            if type(content) is list:
                 owner._is_frozen = False
-            elif content.merge(changes_max):
+            elif isinstance(content, LayeredDict):  # else a command has replaced it
+                if not content.merge(changes_max):
+                    return False
                 self._replace(owner, attribute, content.frozen)
-            else:
-                return False
             self._frozen.pop()
         return not self._frozen
 
@@ -104,8 +104,8 @@ class FrozenAttributes:
             content = getattr(owner, attribute)
             if isinstance(content, LayeredDict):
                 self._replace(owner, attribute, content.copy())
-            elif owner._is_frozen:
-                owner.items, owner._is_frozen = content.copy(), False
+            elif type(content) is list:
+                owner.thaw()
         self._frozen.clear()
 
     def _replace(self, owner: Any, attribute: str, content: Any) -> None:

@@ -51,10 +51,13 @@ class SortedSetState(Collection):
             self.seed("scores", member)
             self.seed("_places", member)
         self.item_changes(member)
-        if member in self.scores:
-            self._order.remove(self._places[member])
+        order, earlier = member_order(member), self._places.get(member)
+        if earlier is not None:
+            self._order.remove(earlier)
+            if earlier[1] != order:  # such as 7.0 after 7: a dict would keep the first, and `restored` would sort by it
+                del self.scores[member]
         self.scores[member] = score
-        place = self._places[member] = score, member_order(member), member
+        place = self._places[member] = score, order, member
         self._order.add(place)
 
     def remove(self, member: Any) -> Any:

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, TypeVar
 from weakref import ref
 
 from geraft.errors import Refused, WrongKind
-from geraft.objects.methods import Method, command, query
+from geraft.objects.methods import LINK, Method, command, query
 from geraft.objects.replicated import ReplicatedObject
 from geraft.objects.snapshots import ADD, apply_piece
 from geraft.objects.values import ClassMismatch, new_packer, unpack_stream
@@ -26,6 +26,9 @@ from geraft.structures.hashes import (
     hashed_parts,
     make_item_hash,
 )
+from geraft.structures.loans import Loans
+from geraft.structures.own_code import add_boundary, is_built_in
+from geraft.structures.pages import KeyWindow
 from geraft.structures.snapshots import BEGIN, FORMAT, FrozenAttributes, StructuresSnapshot
 from geraft.watches.applied import listen_to_leader
 from geraft.watches.changes import KeyChanges
@@ -36,6 +39,10 @@ SECONDS_MAX = 1e9
 """The longest time to live: about 31 years."""
 STALE_DEADLINES_MIN = 64
 """The heap of deadlines is cleaned when it has this many outdated ones, or as many as valid ones if that is more."""
+HASH_METHOD = 1 << 31
+"""Set in state_hash_version, also in that of a subclass, as releases before 0.3.0 hashed equal states differently."""
+DELETED = "_geraft_deleted"
+"""The attribute of a snapshot that names the attributes and structures of __init__ that no longer exist."""
 
 
 class Structure:
@@ -108,7 +115,7 @@ class Structure:
     def _hashed_parts(self) -> dict[str, Any]:
         whole = {
             key: value
-            for key, value in vars(self).items()
+            for key, value in sorted(vars(self).items())  # their order depends on when the node was restored
             if key[0] != "_" and key != self.items_attribute and key not in self.unhashed
         }
         return hashed_parts(whole)
@@ -145,7 +152,8 @@ S = TypeVar("S", bound=Structure)
 UNSAVED_ATTRIBUTES = frozenset(
     {
         *("_held", "_due", "_due_max", "_last_number", "_watched", "_geraft_beside", "_counted", "_touched", "_sum"),
-        *("_pack", "_snapshot", "_frozen"),
+        *("_pack", "_snapshot", "_frozen", "_geraft_loans", "_geraft_windows"),
+        *("_geraft_initial_attributes", "_geraft_initial_names"),
     }
 )
 """Attributes that snapshots contain in another form, or that are not part of the state."""
@@ -168,6 +176,22 @@ class StructureState(ReplicatedObject):
 
     _geraft_date = 0.0
     """Date and time of the last applied entry, in Unix time, from feature level 2 on."""
+    _geraft_loans: Loans | None = None
+    """The values that a running command of a subclass shares with the structures, below feature level 3."""
+    _geraft_windows: dict[Structure, list[KeyWindow]] | None = None
+    """The windows of a running command of a subclass, by structure; None while no such command runs."""
+    _geraft_initial_attributes: frozenset[str] | None = None
+    """The attributes that __init__ has set; None until a command of a subclass or a snapshot could delete one."""
+    state_hash_version = 1 | HASH_METHOD
+
+    def __init_subclass__(cls, **others: Any) -> None:
+        super().__init_subclass__(**others)
+        if LINK in vars(cls):
+            return  # a stand-in
+        default = StructureState.state_hash_version
+        versions = (vars(base).get("state_hash_version", default) for base in cls.__mro__)
+        cls.state_hash_version = next((one for one in versions if one != default), default) | HASH_METHOD
+        add_boundary(cls)
 
     def __init__(self) -> None:
         self._held: dict[str, Structure] = {}
@@ -186,6 +210,8 @@ class StructureState(ReplicatedObject):
         """The snapshot that is being encoded; it ends when nothing refers to it."""
         self._frozen: FrozenAttributes | None = None
         """What the last snapshot has frozen, until all of it is merged."""
+        self._geraft_initial_names: set[str] = set()
+        """The structures that were added before the object followed a log: by __init__."""
 
     @query
     def names(self, prefix: str = "", after: str = "") -> dict[str, str]:
@@ -203,7 +229,7 @@ class StructureState(ReplicatedObject):
     @classmethod
     def _geraft_keys_of(cls, method: Method[..., Any], arguments: Sequence[Any]) -> list[Key] | None:
         """Return the names of the structures as keys for access rules; None for commands of a user's subclass."""
-        if not method.function.__module__.startswith("geraft.structures."):
+        if not is_built_in(method.function):
             return None
         changes = method.noun == "command"
         given = dict(zip(method.parameters, arguments, strict=False))
@@ -226,8 +252,7 @@ class StructureState(ReplicatedObject):
         return keys if all(type(key.name) is str for key in keys) else None
 
     def _geraft_check(self, method: Method[..., Any], arguments: Sequence[Any]) -> bool:
-        is_ours = method.function.__module__.startswith("geraft.structures.")
-        return not is_ours or check_arguments(self._held, method, arguments)
+        return not is_built_in(method.function) or check_arguments(self._held, method, arguments)
 
     def _geraft_listen(self) -> bool:
         """Notify waiting callers of this process of changes, if the leader runs in another process; return whether it
@@ -257,6 +282,8 @@ class StructureState(ReplicatedObject):
         if type(name) is not str or not name:
             raise Refused(f"the name of a structure must be text, not {name!r}")
         added = self._held[name] = kind()
+        if not self.context._on_node:
+            self._geraft_initial_names.add(name)
         if name in self._watched:
             added.record_changes_in(self._watched[name])
         return added
@@ -275,6 +302,13 @@ class StructureState(ReplicatedObject):
             held.remove(one)
         self._drop_if_empty(name)
         return len(found)
+
+    def _windows_of(self, held: Structure) -> list[KeyWindow]:
+        """Return the windows for make_page. A command has its own, as those of readers differ between nodes."""
+        if self._geraft_windows is not None:
+            return self._geraft_windows.setdefault(held, [])
+        windows: list[KeyWindow] = vars(held).setdefault("_windows", [])
+        return windows
 
     def _next_number(self) -> int:
         """Return a number higher than all before it. Numbers recur only after the cluster was restored or recovered."""
@@ -405,6 +439,12 @@ class StructureState(ReplicatedObject):
             while not self._frozen.merge(CHANGED_MAX):
                 pass
         attributes = {key: value for key, value in vars(self).items() if key not in UNSAVED_ATTRIBUTES}
+        deleted = (
+            sorted((self._geraft_initial_attributes or frozenset()) - vars(self).keys()),
+            sorted(name for name in self._geraft_initial_names if name not in self._held),
+        )
+        if any(deleted):
+            attributes[DELETED] = deleted
         snapshot = StructuresSnapshot(self, attributes, check_hashes=check_hashes)
         self._snapshot, self._frozen = ref(snapshot), snapshot.frozen
         return snapshot
@@ -421,7 +461,9 @@ class StructureState(ReplicatedObject):
             raise ClassMismatch(
                 f"the snapshot has form {form!r}, which this geraft doesn't know: restart with a newer one"
             )
-        attributes, owner = vars(self), None
+        self._geraft_initial_attributes = frozenset(vars(self))
+        initial, self._held = self._held, {}
+        attributes, owner, restored = vars(self), None, set()
         for record, name, value in records:
             if record == BEGIN:
                 if value not in kinds:
@@ -433,7 +475,17 @@ class StructureState(ReplicatedObject):
             else:
                 if record == ADD and owner is not None and name in owner.chosen_keys:
                     owner.seed(name, next((key for key in value[::2] if type(key) is not str), ""))
+                elif owner is None:
+                    restored.add(name)
                 apply_piece(attributes, record, name, value)
+        # What __init__ has made stays, as a newer class may have more of it, unless it was deleted. Earlier releases
+        # pass DELETED on from snapshot to snapshot, so it may name something that exists again.
+        deleted_attributes, deleted_names = vars(self).pop(DELETED, ((), ()))
+        for name in set(deleted_attributes) - restored:
+            vars(self).pop(name, None)
+        for name, found in initial.items():
+            if name not in deleted_names:
+                self._held.setdefault(name, found)
         for name, found in self._held.items():
             found.restored()
             self._due += [(deadline, name, what) for what, deadline in found.deadlines.items()]

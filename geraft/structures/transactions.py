@@ -40,10 +40,11 @@ class TransactionCommands(DictCommands, QueueCommands):
             self._find(QueueState, name)
             check_priority(priority)
             check_seconds(delay_seconds)
-        if not self.dicts_change(guards, changes):
+        commands = type(self)  # `run` saves the copies that a call from Python makes
+        if not commands.dicts_change.run(self, guards, changes):
             return False
         for name, values, priority, delay_seconds in puts:
-            self.queue_put(name, values, priority, delay_seconds)
+            commands.queue_put.run(self, name, values, priority, delay_seconds)
         return True
 
 

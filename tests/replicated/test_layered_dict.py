@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from geraft.objects.bounded import EQUAL_HASHES_MAX, has_room
+from geraft.objects.bounded import EQUAL_HASHES_MAX
 from geraft.replicated.layered_dict import LayeredDict, first_keys
 from geraft.replicated.seeded_dict import SeededDict
+from geraft.structures.argument_checks import has_room
 
 KEYS = [*range(12), True, 2.0, "a", "b", None, (1, "x")]
 

@@ -153,6 +153,20 @@ def test_second_snapshot_may_begin_before_the_first_one_is_made() -> None:
         assert b"".join(make()) == whole
 
 
+def test_second_snapshot_may_begin_after_a_command_replaced_a_frozen_dict(
+    between_steps: list[Callable[[], None]],
+) -> None:
+    cluster = MemoryCluster(Structures)
+    store = cluster.object()
+    store.queue_take.many([("q", b"%d" % number, 60.0, 0, 60.0) for number in range(5)])
+    expected = cluster.app.snapshot()
+    first = cluster.app.begin_snapshot()
+    store.queue_put("q", ["assigned"])
+    second = cluster.app.begin_snapshot()
+    assert b"".join(first()) == expected
+    assert b"".join(second()) == cluster.app.snapshot() != expected
+
+
 def test_commands_are_undone_while_a_snapshot_is_made(between_steps: list[Callable[[], None]]) -> None:
     cluster = MemoryCluster(Structures)
     store = cluster.object()
