@@ -15,7 +15,8 @@ from contextlib import contextmanager
 from typing import Any, Generic, Self, TypeVar, cast
 
 from geraft.app import LogTime
-from geraft.errors import Refused
+from geraft.common.versions import FEATURE_LEVEL
+from geraft.errors import ConfigError, Refused
 from geraft.objects.app import ObjectApp
 from geraft.objects.replicated import ReplicatedObject
 from geraft.runtime.status import NodeStatus
@@ -31,11 +32,15 @@ class MemoryCluster(Generic[Object]):
 
     Arguments and answers are converted to bytes and back, values that can't be sent are refused, and the changes of a
     method that raises are undone. make: the class, or a function that makes the object. Time stands still except
-    through pass_time and run_by.
+    through pass_time and run_by. feature_level: by default the newest, as in a cluster founded by this release.
     """
 
-    def __init__(self, make: Callable[[], Object]) -> None:
+    def __init__(self, make: Callable[[], Object], *, feature_level: int = FEATURE_LEVEL) -> None:
+        if not 1 <= feature_level <= FEATURE_LEVEL:
+            raise ConfigError(f"feature_level must be from 1 to {FEATURE_LEVEL}, not {feature_level!r}")
         self.app = ObjectApp(make)
+        self.app.feature_level_raised(feature_level)
+        self._feature_level = feature_level
         self.index = 0
         self.seconds = 0.0
         self.wall_clock: Callable[[], float] | None = None
@@ -79,6 +84,7 @@ class MemoryCluster(Generic[Object]):
         finally:
             with self._lock:
                 self.app.restore(before)
+                self.app.feature_level_raised(self._feature_level)  # a snapshot of the app does not contain it
                 self.seconds, self.unreachable = seconds, unreachable
 
     # What a node or a client does for the object
@@ -129,6 +135,9 @@ class MemoryCluster(Generic[Object]):
             explanation="leads, in memory" if leads else str(self.unreachable),
             apply_error="",
             peers=(),
+            feature_level=self._feature_level,
+            feature_level_supported=FEATURE_LEVEL,
+            feature_level_allowed=self._feature_level,
         )
 
     def read_index(self, timeout_seconds: float = 0.0) -> int:

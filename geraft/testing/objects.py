@@ -14,6 +14,7 @@ from enum import Enum
 from typing import Any, NamedTuple, TypeVar
 from uuid import UUID
 
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import ArgumentRefused, ConfigError, GeraftError
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import CHECK_METHODS, read_call
@@ -39,6 +40,7 @@ class _Recorder:
 
     def __init__(self, factory: Callable[[], Any]) -> None:
         self.app = ObjectApp(factory)
+        self.app.feature_level_raised(FEATURE_LEVEL)
         self.calls = Calls([], [])
 
     def apply(self, command: bytes, timeout_seconds: float = 0.0) -> bytes:

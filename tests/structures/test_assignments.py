@@ -8,19 +8,12 @@ from contextlib import contextmanager
 from queue import Empty
 from typing import Any
 
-import pytest
-
 import geraft
 from geraft.errors import OutcomeUnknown
 from geraft.structures import Message, Queue, QueueGroup, Structures
 from geraft.structures.queue_state import ASSIGNED_SECONDS
 from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
-
-
-@pytest.fixture(autouse=True)
-def level(cluster: Any) -> None:
-    cluster.app.feature_level_raised(2)
 
 
 @contextmanager
@@ -153,10 +146,11 @@ def test_worker_takes_messages_itself_while_members_have_an_earlier_release() ->
     assert found[0].value == "taken"
 
 
-def test_worker_takes_messages_itself_below_feature_level_2(cluster: Any, store: Structures) -> None:
-    cluster.app.feature_level_raised(1)
+def test_worker_takes_messages_itself_below_feature_level_2() -> None:
+    cluster = MemoryCluster(Structures, feature_level=1)
+    store = cluster.object()
     asked = count_commands(cluster, b"queue_take")
-    queue = cluster.store().queue("tasks")
+    queue = cluster.object().queue("tasks")
     with waiting(queue, lambda: wait_until("it has asked", lambda: asked)) as found:
         assert store.names() == {}
         store.queue("tasks").put("taken")

@@ -36,9 +36,8 @@ class Judged(SimpleRaftApp):
     """Structures with the model of one of them. Snapshots contain both, so missing state is detected."""
 
     def __init__(self, kind: type[Model]) -> None:
-        self.held = MemoryCluster(Structures)
+        self.held = MemoryCluster(Structures, feature_level=kind.feature_level)
         self.model = kind()
-        self.held.app.feature_level_raised(kind.feature_level)
 
     def process_write(self, request: bytes, entry_index: int) -> bytes:
         answers = [self.carry_out(command, entry_index) for command in unpack(request)]

@@ -195,6 +195,7 @@ def test_a_subclass_keeps_its_own_attributes_in_snapshots() -> None:
     shop.set_price("tea", 300)
     shop.dict("d")["a"] = 1
     late.app.restore(cluster.app.snapshot())
+    late.app.feature_level_raised(cluster.status().feature_level)
     assert late.object().price("tea") == (300, 1)
     assert late.object().dict("d").copy() == {"a": 1}
     with cluster.rolled_back():
@@ -227,6 +228,7 @@ def test_deadlines_are_equal_after_a_snapshot(cluster: Any) -> None:
             store.dict_set(name, number % 7, number, 3.0 + number % 5)
     late = OneApp()
     late.app.restore(cluster.app.snapshot())
+    late.app.feature_level_raised(cluster.status().feature_level)
     late.index, late.seconds = cluster.index, cluster.seconds
     states = set()
     for _ in range(25):

@@ -193,6 +193,7 @@ def test_no_slot_is_repeated_when_the_date_goes_back(cluster: Any, seed: int) ->
 
 def test_job_registered_with_a_fast_clock_runs_after_its_correction(cluster: Any) -> None:
     now = [2_000_000_000.0]
+    cluster.app.feature_level_raised(1)
     cluster.wall_clock = lambda: now[0]
     store = cluster.store()
     store.once_begin("job")

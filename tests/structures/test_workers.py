@@ -22,12 +22,6 @@ class Unshowable(Exception):
     __repr__ = __str__
 
 
-@pytest.fixture(autouse=True)
-def level(cluster: Any) -> None:
-    """From feature level 2 on, messages are assigned to workers that wait."""
-    cluster.app.feature_level_raised(2)
-
-
 FAULTS: list[type[BaseException]] = [ValueError, SystemExit, KeyboardInterrupt, GeneratorExit, Unshowable]
 
 

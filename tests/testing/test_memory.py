@@ -1,10 +1,15 @@
-"""MemoryCluster in tests that sleep, or that replace the clock."""
+"""MemoryCluster: its time, its feature level, and rolling it back."""
 
 from __future__ import annotations
 
-from geraft.errors import NoLeader
+import pytest
+
+import geraft
+from geraft.common.versions import FEATURE_LEVEL
+from geraft.errors import ConfigError, NoLeader
 from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
+from geraft.testing.objects import record
 from geraft.web import readiness
 
 
@@ -39,3 +44,29 @@ def test_readiness_is_that_of_a_node() -> None:
     assert readiness(cluster)[0] == 200
     cluster.unreachable = NoLeader("cut off")
     assert readiness(cluster) == (503, {"ready": False, "node": "n1", "explanation": "cut off"})
+
+
+class Levels(geraft.ReplicatedObject):
+    @geraft.command
+    def level(self) -> int:
+        return self.context.feature_level
+
+
+def test_test_doubles_run_at_the_newest_feature_level() -> None:
+    levels = [MemoryCluster(Levels).object().level()]
+    record(Levels, lambda recorded: levels.append(recorded.level()))
+    assert levels == [FEATURE_LEVEL, FEATURE_LEVEL]
+
+
+@pytest.mark.parametrize("level", range(1, FEATURE_LEVEL + 1))
+def test_feature_level_stays_after_a_rollback(level: int) -> None:
+    cluster = MemoryCluster(Levels, feature_level=level)
+    with cluster.rolled_back():
+        assert cluster.object().level() == level
+    assert cluster.object().level() == cluster.status().feature_level == level
+
+
+@pytest.mark.parametrize("level", [0, FEATURE_LEVEL + 1])
+def test_unknown_feature_level_is_refused(level: int) -> None:
+    with pytest.raises(ConfigError, match="feature_level"):
+        MemoryCluster(Levels, feature_level=level)

@@ -35,9 +35,8 @@ class ClockJumps:
         self._servers = servers
         self._chance = random.Random(f"clock jumps {world.seed}")
         self._date_seconds = 0.0
-        self._memory = MemoryCluster(Structures)
+        self._memory = MemoryCluster(Structures, feature_level=CLOCK_LEVEL)
         self._memory.wall_clock = lambda: self._date_seconds
-        self._memory.app.feature_level_raised(CLOCK_LEVEL)
         self._jobs = self._memory.object()
         self._slots: set[int] = set()
         self._last_slot = 0
