@@ -419,12 +419,13 @@ class CallHandler:
 
     def _read_confirmed(self, effect: ReadConfirmed) -> None:
         timings = self._driver.timings
+        read_index = max(effect.read_index, self.levels.raised_index)
         for token in effect.tokens:
             if timings is not None:
                 timings.read_confirmed(token)
             if self._index_calls:
-                self._answer_index_calls(token, effect.read_index)
-            self._callers.reads.confirmed(token, effect.read_index)
+                self._answer_index_calls(token, read_index)
+            self._callers.reads.confirmed(token, read_index)
         self.run_ready_reads()
 
     def _answer_index_calls(self, token: int, read_index: int) -> None:

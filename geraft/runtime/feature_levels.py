@@ -71,6 +71,15 @@ class FeatureLevels:
         term, _, level = self._appended
         return max(self._cluster_level(), level if term == self._raft.term else 0)
 
+    @property
+    def raised_index(self) -> int:
+        """Index of the entry with which this leader raised the level in its term; 0 if it has not.
+
+        Linearizable reads wait for it, so a caller that asks a new cluster gets the level that its write will have.
+        """
+        term, index, _ = self._appended
+        return index if term == self._raft.term else 0
+
     def heard(self, support: MemberSupport) -> None:
         """Record what a member supports."""
         id, known = support.sender, self._members.get(support.sender)

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Iterator
 
 import pytest
-from runtime_parts import QUICK, Journal, wait_until
+from runtime_parts import ALONE, QUICK, Journal, TamedStorage, wait_until
 
 from geraft import MakeSnapshot, RaftNode
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
 from geraft.core.snapshots import Snapshot
-from geraft.errors import Refused
+from geraft.errors import ReadTimeout, Refused
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import sessions
 from geraft.replicated.encoding import encode_level
 from geraft.runtime.applier import Applier, ApplyWork, IgnoredSnapshotEvents, InstallWork
 from geraft.storage import MemoryStorage
+from geraft.testing.cluster import free_addresses
 
 
 class Levelled(Journal):
@@ -177,3 +179,22 @@ def test_app_with_feature_level_raised_is_copied_and_never_folded() -> None:
 
 def _no_write(command: bytes, index: int) -> bytes:
     pytest.fail("no command for the app")
+
+
+@pytest.mark.slow
+def test_read_waits_for_the_entry_with_which_the_leader_raises_the_level() -> None:
+    """Otherwise the first call of a new cluster could be refused for a level that none of its writes will have."""
+    app, storage = Levelled(), TamedStorage()
+    config = dataclasses.replace(ALONE, feature_level_max=1)
+    with RaftNode(app, storage, id="n1", bootstrap={"n1": free_addresses(1)[0]}, config=config) as node:
+        node.apply(b"a", 30)
+        storage.write_gate.close()
+        try:
+            node.tune(feature_level_max=2)
+            assert storage.write_gate.held.wait(30)
+            with pytest.raises(ReadTimeout):
+                node.read(b"", "linearizable", 0.3)
+        finally:
+            storage.write_gate.open()
+        assert node.read(b"", "linearizable", 30) == b"2"
+        assert app.commands == [b"a", b"level 2"]
