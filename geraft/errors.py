@@ -139,6 +139,10 @@ class WrongKind(Refused, TypeError):
     """The structure of that name is of another kind, or holds a value of another type. Nothing was changed."""
 
 
+class FeatureLevelTooLow(Refused):
+    """The command or one of its arguments needs a higher feature level than the cluster has. Nothing was written."""
+
+
 class FeedTaken(Rejected):
     """This consumer lost its feed: another consumer opened it, the feed was dropped, or the cluster was recovered from
     a backup or a single store."""

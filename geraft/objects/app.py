@@ -27,6 +27,7 @@ from geraft.objects.bounded import (
 from geraft.objects.calls import (
     BATCH,
     CHECK_METHODS,
+    CLUSTER_LEVEL,
     FAILED,
     LOST,
     NEWEST_VERSION_USED,
@@ -55,6 +56,7 @@ from geraft.objects.snapshots import (
     save,
 )
 from geraft.objects.values import DECODE_ERRORS, ClassMismatch, Malformed, Unserializable, unseal
+from geraft.objects.versions import why_level_too_low
 from geraft.replicated.background_work import STEP_SECONDS, BackgroundWork
 from geraft.replicated.unknown_commands import UnknownCommandGuard
 from geraft.rights import Key
@@ -303,7 +305,8 @@ class ObjectApp(SimpleRaftApp):
             try:
                 call = read_call(request, unpack_bounded)
                 if call[0] == CHECK_METHODS:
-                    return pack_value([self._why_not(sealed) for sealed in call[1:]])
+                    level = self._context.feature_level
+                    return pack_value([level if one == CLUSTER_LEVEL else self._why_not(one) for one in call[1:]])
                 if call[0] == NEWEST_VERSION_USED:
                     return pack_value(self._context.versions.get(call[1], 0))
                 method = self._find("query", call)
@@ -337,13 +340,17 @@ class ObjectApp(SimpleRaftApp):
         return keys
 
     def _why_not(self, sealed: Any) -> str:
-        """Return the reason why this node can't run a method, "" if it can."""
+        """Return the reason why a method must not be written for this node, "" if there is none.
+
+        The feature level is checked here, and never when an entry is applied: release 0.2.0 wrote commands of level 2
+        at level 1, and acknowledged them.
+        """
         try:
-            if sealed not in self._methods:
-                self._look_up(sealed)
+            method, length = self._methods.get(sealed) or self._look_up(sealed)
         except (Malformed, ClassMismatch) as error:
             return str(error)
-        return ""
+        needed, level = self.kind._geraft_level_of(method.before(length - 1)), self._context.feature_level
+        return why_level_too_low(needed, level) if needed > level else ""
 
     def _find(self, noun: str, call: list[Any]) -> Method[..., Any]:
         """Return the called method. Raises Malformed, and ClassMismatch if a newer or older class would have it."""

@@ -32,6 +32,9 @@ BATCH = seal("at once")
 CHECK_METHODS = seal("what is known")
 """Starts a read request that asks whether the node's class has the given methods."""
 
+CLUSTER_LEVEL = seal("feature level")
+"""Stands for a method in such a request, and is answered with the feature level; before release 0.3.0, with text."""
+
 NEWEST_VERSION_USED = seal("what is used")
 """Starts a read request for the newest version in which a command was ever called, 0 if it never was."""
 

@@ -8,9 +8,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, cast
 from weakref import WeakSet
 
-from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, GeraftError, ReadFailed, Refused
+from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, FeatureLevelTooLow, GeraftError, ReadFailed, Refused
 from geraft.objects.batch_sender import BatchSender
 from geraft.objects.calls import (
+    CLUSTER_LEVEL,
     pack_batch,
     pack_call,
     pack_method_check,
@@ -20,7 +21,7 @@ from geraft.objects.calls import (
 )
 from geraft.objects.command_future import CommandFuture
 from geraft.objects.methods import Arguments, Command, CommandCall, Method, Query, QueryCall, all_or_raise
-from geraft.objects.versions import AGAIN_SECONDS, VersionSelector, call_as, capabilities_of
+from geraft.objects.versions import AGAIN_SECONDS, VersionSelector, call_as, capabilities_of, why_level_too_low
 from geraft.threads.native import fork_lock, monotonic
 from geraft.threads.single_flight import SingleFlight
 from geraft.threads.waiters import check_timeout
@@ -225,12 +226,14 @@ class ClusterLink:
             sealed = self._way.sealed[method] = seal_method(self._kind._geraft_name, method)
         return sealed
 
-    def choose(self, method: Method[..., Any]) -> Method[..., Any]:
+    def choose(self, method: Method[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Method[..., Any]:
         """Return the version of a command that the cluster can run now. Raises Refused if there is none.
 
         An entry that the nodes' class lacks would block all of them, as no node may skip it. So a caller with a newer
         class must not write one by mistake. Of many first calls at the same time, one asks the members.
         """
+        if self._kind._geraft_level_of(method) > 1:
+            return self._choose_by_level(method, method.count_given(args, kwargs))
         if self._has_chosen:  # after the first call, only commands that some members lack get here
             return self._choose(method)
         seconds = DEFAULT_CALL_SECONDS if self._timeout_seconds is None else self._timeout_seconds
@@ -241,6 +244,46 @@ class ClusterLink:
             return method if self.seal(method) in self.known else self._choose(method)
         self._has_chosen = True
         return chosen[0]
+
+    def _choose_by_level(self, method: Method[..., Any], count: int) -> Method[..., Any]:
+        """Return the command with as many parameters as the cluster's feature level allows, at least `count`.
+
+        Only one node is asked, as every member that gets entries supports the level. Raises FeatureLevelTooLow.
+        """
+        shorter, until = self._way.shorter.get(method, (method, 0.0))
+        if monotonic() < until and len(shorter.parameters) >= count:
+            return shorter
+        forms = [method.before(length) for length in range(len(method.parameters), count - 1, -1)]
+        request = pack_method_check([CLUSTER_LEVEL, *map(self.seal, forms)])
+        try:  # a lease read may precede the entry that sets the level of a new cluster
+            level, *reasons = self._ask(request, "linearizable")
+            why_not = dict(zip(forms, reasons, strict=True))
+        except (TypeError, ValueError) as error:
+            raise self._holds_another(error) from None
+        needed = self._kind._geraft_level_of(forms[-1])
+        if type(level) is not int:
+            level = self._level_in_status(needed)
+        for form in forms:
+            if self._kind._geraft_level_of(form) <= level and not why_not[form]:
+                if form is method:
+                    self._way.known.add(self.seal(method))  # for good, as the level never falls
+                else:
+                    self._way.shorter[method] = form, monotonic() + AGAIN_SECONDS
+                return form
+        if needed > level:
+            call = (
+                method.attribute if count == method.required else f"{method.attribute} with {forms[-1].parameters[-1]}"
+            )
+            raise FeatureLevelTooLow(f"{call} was not written: {why_level_too_low(needed, level)}")
+        raise Refused(f"the cluster can't run {method.attribute}, so nothing was written: {why_not[forms[-1]]}")
+
+    def _level_in_status(self, needed: int) -> int:
+        """Return the feature level if the asked node runs a release before 0.3.0, whose app does not report it."""
+        cluster = self._way.cluster
+        if max(cluster.status().feature_level, 1) < needed:
+            self.catch_up()  # a node that has just started may not have applied the entry that raised the level
+        level: int = max(cluster.status().feature_level, 1)
+        return level
 
     def _choose(self, method: Method[..., Any]) -> Method[..., Any]:
         older = self._older(method)
@@ -266,7 +309,8 @@ class ClusterLink:
         shorter, until = self._way.shorter.get(method, (method, 0.0))
         if monotonic() < until:
             return shorter
-        commands = [one for one in self._kind._geraft_methods.values() if one.noun == "command"]
+        methods = self._kind._geraft_methods.values()
+        commands = [one for one in methods if one.noun == "command" and self._kind._geraft_level_of(one) == 1]
         of_leader, of_others = self._why_not(commands)
         known = (one for one in commands if not of_leader[one] and not of_others[one])
         self._way.known.update(self.seal(one) for one in known if not self._older(one))
@@ -295,7 +339,10 @@ class ClusterLink:
         return of_leader, {one: max((each[place] for each in told), default="") for place, one in enumerate(methods)}
 
     def _ask_leader(self, request: bytes) -> Any:
-        options: dict[str, Any] = {"consistency": "lease"}  # only the leader answers such reads
+        return self._ask(request, "lease")  # only the leader answers such reads
+
+    def _ask(self, request: bytes, consistency: str) -> Any:
+        options: dict[str, Any] = {"consistency": consistency}
         if self._timeout_seconds is not None:
             options["timeout_seconds"] = self._timeout_seconds
         try:
@@ -340,7 +387,7 @@ class RemoteCommand(CommandCall[P, R]):
         """Return the call in a version that the cluster can run now. Raises Refused if there is none."""
         if self._sealed in self._known:
             return call
-        method = self._link.choose(self._method)
+        method = self._link.choose(self._method, args, kwargs)
         if method is self._method:
             return call
         return pack_call(self._link.seal(method), method, call_as(method, self._method, args, kwargs))

@@ -146,6 +146,11 @@ class ReplicatedObject:
         """
         return None
 
+    @classmethod
+    def _geraft_level_of(cls, method: Method[..., Any]) -> int:
+        """Return the feature level that a call with all parameters of the method needs; 1 for the methods of users."""
+        return 1
+
     def _geraft_check(self, method: Method[..., Any], arguments: Sequence[Any]) -> bool:
         """Raise Refused for a call that must not run on this state. Classes of users do that in their commands.
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from geraft.common.versions import FEATURE_LEVELS
 from geraft.errors import GeraftError, Refused
 from geraft.objects.calls import pack_method_check, read_answer
 from geraft.objects.methods import Method
@@ -38,6 +39,14 @@ def capabilities_of(cluster: Any) -> MemberCapabilities:
 
 class ParameterMissing(Refused):
     """Some members lack a parameter that the call passes. Nothing was written."""
+
+
+def why_level_too_low(needed: int, level: int) -> str:
+    """Return why a call must not be written at this feature level, and the remedy."""
+    return (
+        f"it needs feature level {needed}, and the cluster has level {level}. The level rises once every member runs"
+        f" geraft {FEATURE_LEVELS[needed].release} or later and no feature_level_max holds it; see geraft status"
+    )
 
 
 class VersionSelector:
