@@ -14,6 +14,7 @@ store            Structures, the app: one method for each kind of structure
 state            StructureState: names, deadlines and state hash on the nodes
 snapshots        the state after one entry, encoded while later commands change it
 argument_checks  checks of the arguments of commands before a command runs
+levels           the feature level that introduced each command and parameter
 hashes           the share of a structure in the hash of the state
 own_code         the boundary between the structures and the commands of a subclass; copies has the copies of values
 loans            the values that such a command shares with the structures below feature level 3

@@ -9,7 +9,7 @@ from math import inf
 from queue import Empty
 from typing import Any, Generic, TypeVar
 
-from geraft.errors import NothingHappened, OutcomeUnknown
+from geraft.errors import FeatureLevelTooLow, NothingHappened, OutcomeUnknown
 from geraft.objects.versions import ParameterMissing
 from geraft.structures.handle import call_store
 from geraft.structures.lease_renewer import ATTEMPT_SECONDS, Lease, renewer_of
@@ -93,7 +93,7 @@ class AssignedTake(Generic[T]):
         wanted = queue.name, lease.claim, lease.seconds, queue.attempts_max
         try:
             answer = call_store(queue.store.queue_take, *wanted, wait_seconds)
-        except ParameterMissing:  # during an upgrade
+        except (FeatureLevelTooLow, ParameterMissing):
             answer = call_store(queue.store.queue_take, *wanted)
         if len(answer) > 1:
             lease.renewed(asked_at, answer[0])

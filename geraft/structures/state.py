@@ -26,6 +26,7 @@ from geraft.structures.hashes import (
     hashed_parts,
     make_item_hash,
 )
+from geraft.structures.levels import level_of
 from geraft.structures.loans import Loans
 from geraft.structures.own_code import add_boundary, is_built_in
 from geraft.structures.pages import KeyWindow
@@ -250,6 +251,10 @@ class StructureState(ReplicatedObject):
         except (KeyError, IndexError, TypeError):
             return None
         return keys if all(type(key.name) is str for key in keys) else None
+
+    @classmethod
+    def _geraft_level_of(cls, method: Method[..., Any]) -> int:
+        return level_of(method)
 
     def _geraft_check(self, method: Method[..., Any], arguments: Sequence[Any]) -> bool:
         return not is_built_in(method.function) or check_arguments(self._held, method, arguments)

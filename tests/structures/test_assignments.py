@@ -138,6 +138,7 @@ class EarlierStructures(Structures, name="Structures"):
 
 def test_worker_takes_messages_itself_while_members_have_an_earlier_release() -> None:
     cluster = MemoryCluster(EarlierStructures)
+    cluster.app.feature_level_raised(1)
     asked = count_commands(cluster, b"queue_take")
     store = Structures.over(cluster)
     with waiting(store.queue("tasks"), lambda: wait_until("it has asked", lambda: asked)) as found:
