@@ -19,7 +19,7 @@ from celery.utils.functional import _regen
 from celery.utils.log import get_logger
 from kombu.utils.encoding import bytes_to_str
 
-from geraft.errors import NothingHappened
+from geraft.errors import FeatureLevelTooLow, NothingHappened
 from geraft.structures import Dict, Structures
 from geraft_jobs.places import Place, place_of, store_at
 from geraft_jobs.transport import Outbox, outbox, place_of_client
@@ -256,16 +256,20 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def _send_once(self, group: str, send: Callable[[], object]) -> None:
         """Send the body of the chord, or its error, unless that was done before.
 
-        If the broker is this cluster, the messages and the mark are one log entry. With another broker, a worker that
-        dies between the two steps causes a second sending.
+        If the broker is this cluster, the messages and the mark are one log entry. With another broker, or below feature
+        level 2, a worker that dies between the two steps causes a second sending.
         """
         client, store = self.app.connection_for_write(), self.store
         key, seconds = f"{group} sent", self.chord_expires or None
-        if client.transport_cls != "geraft" or place_of_client(client) != self.place:
+
+        def under_lock(send: Callable[[], object]) -> None:
             with store.lock(f"{self._name} chord lock {group}"):
                 if key not in self._chords:
                     send()
                     self._chords.set(key, True, ttl_seconds=seconds)
+
+        if client.transport_cls != "geraft" or place_of_client(client) != self.place:
+            under_lock(send)
             return
         held_back = Outbox(store, [])
         token = outbox.set(held_back)
@@ -281,4 +285,11 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
                 for queue, text, priority in held_back.puts:
                     transaction.put(queue, text, priority=priority)
 
-        store.transact(change)
+        def put_each() -> None:
+            for queue, text, priority in held_back.puts:
+                store.queue(queue).put(text, priority=priority)
+
+        try:
+            store.transact(change)
+        except FeatureLevelTooLow:
+            under_lock(put_each)

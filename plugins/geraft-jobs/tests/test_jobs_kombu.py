@@ -236,8 +236,10 @@ def test_results_groups_and_chords(cluster: OneCluster, app: Celery) -> None:
     assert app.backend.get_task_meta(result.id, cache=False)["status"] == "PENDING"
 
 
-def test_a_chord_sends_its_body_once_whatever_its_parts_do_again(cluster: OneCluster, app: Celery) -> None:
+@pytest.mark.parametrize("level", [1, 2])
+def test_a_chord_sends_its_body_once_whatever_its_parts_do_again(cluster: OneCluster, app: Celery, level: int) -> None:
     """A part runs again if its worker died before it was acknowledged."""
+    cluster.app.feature_level_raised(level)
     backend, total = app.backend, app.tasks["total"]
     body = total.s()
     body.freeze()
