@@ -97,6 +97,15 @@ def test_type_checker_finds_packages_installed_from_a_clone(tree: Path, tmp_path
         assert "package_dir =\n    = ." in plugin.read_text(), plugin
 
 
+def test_each_plugin_requires_geraft_and_other_plugins_of_its_own_release() -> None:
+    """A plugin is tested with no earlier release, so an installer must not combine it with one."""
+    for plugin in ROOT.glob("plugins/*/setup.cfg"):
+        settings = plugin.read_text()
+        (version,) = re.findall(r"^version = (.*)$", settings, re.MULTILINE)
+        required = dict(re.findall(r"^    (geraft(?:-\w+)?)([<>=].*)?$", settings, re.MULTILINE))
+        assert "geraft" in required and set(required.values()) == {f">={version}"}, plugin
+
+
 def test_links_of_the_readme_have_targets() -> None:
     targets = re.findall(r"\]\(([^)#]+)[^)]*\)", (ROOT / "README.md").read_text())
     assert len(targets) > 10
