@@ -28,8 +28,8 @@ def release() -> ModuleType:
 
 @pytest.fixture
 def tree(tmp_path: Path) -> Path:
-    (tmp_path / "geraft").mkdir()
-    (tmp_path / "geraft" / "versions.py").write_text('"""A house."""\n\n__version__ = "0.1.0"\n')
+    (tmp_path / "geraft" / "common").mkdir(parents=True)
+    (tmp_path / "geraft" / "common" / "versions.py").write_text('"""A house."""\n\n__version__ = "0.1.0"\n')
     (tmp_path / "CHANGELOG.md").write_text(CHANGES)
     git(tmp_path, "init", "--quiet")
     commit(tmp_path)
@@ -48,7 +48,7 @@ def commit(tree: Path) -> None:
 
 def test_a_release_gets_its_version_and_its_part_of_the_changelog(release: ModuleType, tree: Path) -> None:
     release.cut(tree, "0.2.0", TODAY)
-    assert '__version__ = "0.2.0"' in (tree / "geraft" / "versions.py").read_text()
+    assert '__version__ = "0.2.0"' in (tree / "geraft" / "common" / "versions.py").read_text()
     assert (tree / "CHANGELOG.md").read_text() == (
         "# Changelog\n\n## [Unreleased]\n\n## [0.2.0] - 2026-12-24\n\n### Added\n\n- A door.\n"
     )
