@@ -245,7 +245,9 @@ class FeatureLevels:
 def _release_of(support: MemberSupport) -> str:
     if support.level is None:
         return "an earlier release"
-    return support.release or "a release before 0.1.0"
+    if not support.level:
+        return support.release or "a release before 0.1.0"
+    return support.release or FEATURE_LEVELS[support.level].release  # messages name only the level
 
 
 def _why_excluded(support: MemberSupport, level: int) -> str:

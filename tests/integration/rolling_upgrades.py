@@ -1,6 +1,6 @@
 """Upgrades a cluster of a released commit, node by node, while clients write and the leader moves. Nothing may be lost.
 
-    python tests/integration/rolling_upgrades.py --runs 10 32fb3bf 614f0cd
+    python tests/integration/rolling_upgrades.py --runs 10 32fb3bf 614f0cd 72b142d
 
 After each step all nodes have the same commands in the same order. At the end every acknowledged write is in the state
 once, and none twice. Ends with 1 if any run fails. Needs a clone with its history.
@@ -29,7 +29,7 @@ from geraft.testing.cluster import free_addresses, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = Path(__file__).resolve().parent / "programs"
-RELEASED = ("32fb3bf", "614f0cd")
+RELEASED = ("32fb3bf", "614f0cd", "72b142d")
 """The commits that count as released."""
 START_SECONDS = 60.0
 STEP_SECONDS = 90.0
@@ -276,12 +276,13 @@ def roll(directory: Path, old: Path, seed: int) -> dict[str, int]:
 
 
 def there_and_back(directory: Path, old: Path, seed: int) -> dict[str, int]:
-    """Run an upgrade with the feature level held at 1, and then a downgrade of each node."""
+    """Run an upgrade with the feature level of the old release held, and then a downgrade of each node."""
     with upgrading(directory, old, ROOT, seed) as upgrade:
+        level = max(upgrade.client.status().feature_level_supported, 1)  # 0.1.0 does not report it
         for id in upgrade.members:
-            upgrade.replace(id, ROOT, "feature_level_max=1")
+            upgrade.replace(id, ROOT, f"feature_level_max={level}")
         upgrade.move_leader()
-        upgrade.wait_for_level(1)
+        upgrade.wait_for_level(level)
         for id in upgrade.members:
             upgrade.replace(id, old)
             upgrade.move_leader()

@@ -7,8 +7,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from rolling_upgrades import RELEASED, ROOT, export, roll, there_and_back, upgrading
+from rolling_upgrades import RELEASED, ROOT, Upgrade, export, roll, there_and_back, upgrading
 
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import MemberTooOld
 from geraft.feeds.feed import drop_request
 from geraft.testing.cluster import wait_until
@@ -37,10 +38,34 @@ def test_rolling_upgrade_under_load_applies_each_write_once(
     assert all(roll(tmp_path, released[commit], seed=1).values())
 
 
-def test_nodes_can_be_downgraded_to_0_1_0_while_the_feature_level_is_held(
+@pytest.mark.parametrize("commit", RELEASED[1:])
+def test_nodes_can_be_downgraded_while_the_feature_level_is_held(
+    commit: str, released: dict[str, Path], tmp_path: Path
+) -> None:
+    assert all(there_and_back(tmp_path, released[commit], seed=1).values())
+
+
+def test_member_of_0_2_0_gets_no_entries_of_a_higher_level_until_its_upgrade(
     released: dict[str, Path], tmp_path: Path
 ) -> None:
-    assert all(there_and_back(tmp_path, released["614f0cd"], seed=1).values())
+    upgrade = Upgrade(tmp_path, released["72b142d"], ROOT, seed=1)
+    client, late = upgrade.client, upgrade.members["n3"]
+    try:
+        for id in ("n1", "n2"):
+            upgrade.nodes[id].start(ROOT)
+        index = client.commit(b"at the newest level")
+        upgrade.nodes["n3"].start(upgrade.old)
+
+        def refusals() -> list[str]:
+            leader = client.status(upgrade.members[client.cluster_info().leader_id])
+            return [peer.refusal for peer in leader.peers if peer.refusal]
+
+        (refusal,) = wait_until("the leader excludes n3", refusals)
+        assert f"n3 runs 0.2.0, and the cluster has feature level {FEATURE_LEVEL}: it gets no entries" in refusal
+        assert client.status(late).last_log_index < index
+        upgrade.replace("n3", ROOT)
+    finally:
+        upgrade.end()
 
 
 def test_entries_that_a_level_0_member_would_misread_are_rejected_until_its_upgrade(
