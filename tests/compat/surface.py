@@ -132,7 +132,7 @@ def facts_of_names(names: set[str]) -> Iterator[str]:
         yield f"{name}: is there"
         if inspect.isclass(value) or inspect.isroutine(value):
             yield from _facts_of_class(name, value) if inspect.isclass(value) else _facts_of_call(name, value)
-        elif isinstance(value, int | float | str):
+        elif isinstance(value, int | float | str) and name != "geraft:__version__":
             yield f"{name}: is {_shown(value)}"
 
 

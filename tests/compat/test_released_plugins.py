@@ -6,8 +6,7 @@ import configparser
 import os
 import subprocess
 import sys
-import tarfile
-from io import BytesIO
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -15,27 +14,16 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-RELEASE = "614f0cd"
+RELEASES = ("614f0cd", "72b142d")
 PLUGINS = ("audit", "django", "flask", "jobs", "otel", "prometheus", "web")
 REWORDED = "test_a_load_balancer_is_told_why_a_node_can_not_be_opened"
-"""This test looks for a path in a public message, which no longer contains paths."""
+"""This test of 614f0cd looks for a path in a public message, which no longer contains paths."""
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The plugins of the release, and the pages that their tests read."""
-    archive = subprocess.run(
-        ["git", "archive", RELEASE, "plugins", "docs", "README.md", "setup.cfg"],
-        cwd=ROOT,
-        capture_output=True,
-        check=False,
-    )
-    if archive.returncode:
-        pytest.skip(f"needs the history of the repository: {archive.stderr.decode().strip()}")
-    directory = tmp_path_factory.mktemp("released")
-    with tarfile.open(fileobj=BytesIO(archive.stdout)) as opened:
-        opened.extraction_filter = getattr(tarfile, "data_filter", None)  # since 3.11.4
-        opened.extractall(directory)
+@pytest.fixture(scope="module", params=RELEASES)
+def released(request: pytest.FixtureRequest, export: Callable[..., Path]) -> Path:
+    """The plugins of a release, and the pages that their tests read."""
+    directory = export(request.param, "plugins", "docs", "README.md", "setup.cfg")
     for plugin in (directory / "plugins").iterdir():
         describe(plugin)
     return directory

@@ -32,8 +32,8 @@ def parts() -> list[tuple[str, str]]:
     return found
 
 
-def test_both_releases_that_programs_rely_on_have_stores() -> None:
-    assert {"32fb3bf", "614f0cd"} <= set(RELEASES)
+def test_all_releases_that_programs_rely_on_have_stores() -> None:
+    assert {"32fb3bf", "614f0cd", "72b142d"} <= set(RELEASES)
 
 
 @pytest.mark.essential
