@@ -1,0 +1,236 @@
+"""What this release writes at a held feature level, the release of that level applies with the same outcome."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import msgpack
+import pytest
+from replay_structures import replay
+from structures_tour import use_everything
+
+import geraft
+from geraft.app import LogTime
+from geraft.client import Client
+from geraft.common.versions import FEATURE_LEVEL, FEATURE_LEVELS
+from geraft.errors import FeatureLevelTooLow
+from geraft.objects.calls import BATCH, read_call
+from geraft.objects.values import unseal
+from geraft.structures import Structures
+from geraft.structures.levels import INTRODUCED
+from geraft.testing.cluster import free_addresses
+from geraft.testing.memory import MemoryCluster
+
+pytestmark = pytest.mark.slow
+
+HERE = Path(__file__).resolve().parent
+COMMITS = {1: "614f0cd", 2: "72b142d"}
+"""The released commit of each feature level that can be held."""
+Export = Callable[..., Path]
+
+COMMANDS = """
+import json
+from geraft.structures import Structures
+print(json.dumps({one.name: one.parameters for one in Structures._geraft_methods.values() if one.noun == "command"}))
+"""
+NODE = """
+import sys
+import geraft
+from geraft.structures import Structures
+directory, address, level_max = sys.argv[1:]
+config = geraft.Config(feature_level_max=int(level_max)) if int(level_max) else geraft.Config()
+with geraft.open(directory, Structures, id="n1", members={"n1": address}, config=config, timeout_seconds=30) as store:
+    print(store.counter("starts").add(), store.queue("jobs").qsize(), flush=True)
+    sys.stdin.read()
+"""
+CALLER = """
+import sys
+from geraft.client import Client
+from geraft.errors import Refused
+from geraft.structures import Structures
+with Client(sys.argv[1], timeout_seconds=30) as client:
+    jobs = Structures.over(client).queue("jobs")
+    jobs.put_many(["a", "b", "c"])
+    jobs.take().acknowledge()
+    try:
+        jobs.clear()
+    except Refused as refused:
+        print(refused)
+"""
+
+
+def environment_of(source: Path) -> dict[str, str]:
+    own = {name: value for name, value in os.environ.items() if not name.startswith("GERAFT_")}
+    return {**own, "PYTHONPATH": str(source), "PYTHONSAFEPATH": "1", "GERAFT_PLUGINS_OFF": "all"}
+
+
+def run(source: Path, *arguments: str | Path, input: bytes = b"") -> bytes:
+    """Run Python with the geraft of these sources, and return its output."""
+    done = subprocess.run(
+        [sys.executable, *arguments],
+        env=environment_of(source),
+        input=input,
+        capture_output=True,
+        timeout=100,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr.decode()[-3000:]
+    return done.stdout
+
+
+@contextmanager
+def released_node(source: Path, directory: Path, address: str, level_max: int) -> Iterator[None]:
+    """Run a node of the structures with the geraft of these sources. level_max: 0 to leave the setting out."""
+    command = [sys.executable, "-c", NODE, str(directory), address, str(level_max)]
+    with subprocess.Popen(command, env=environment_of(source), stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
+        try:
+            assert node.stdout is not None and node.stdout.readline(), "the node did not start"
+            yield
+            node.communicate(timeout=60)
+        finally:
+            node.kill()
+
+
+def parameters_up_to(level: int) -> dict[str, list[str]]:
+    allowed: dict[str, list[str]] = {}
+    for number in sorted(INTRODUCED):
+        for name, parameters in INTRODUCED[number].items() if number <= level else ():
+            allowed.setdefault(name, []).extend(parameters.split())
+    return allowed
+
+
+def log_of_the_tour(level: int, monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, Any]]:
+    cluster = MemoryCluster(Structures)
+    cluster.app.feature_level_raised(level)
+    entries: list[tuple[int, Any]] = []
+    for hook in ("process_write", "time_passed"):
+        apply = getattr(cluster.app, hook)
+
+        def record(content: bytes | LogTime, index: int, apply: Callable[..., Any] = apply) -> Any:
+            entries.append((index, content))
+            return apply(content, index)
+
+        monkeypatch.setattr(cluster.app, hook, record)
+    use_everything(cluster.object(), cluster.pass_time)
+    return list(entries)
+
+
+def calls_in(command: bytes) -> Iterator[tuple[str, int]]:
+    """Yield the name and the number of arguments of each call."""
+    sealed, *parts = read_call(command)
+    if sealed == BATCH:
+        for part in parts:
+            yield from calls_in(part)
+    else:
+        yield unseal(sealed)[2], len(parts)
+
+
+def test_each_level_that_can_be_held_has_a_released_commit() -> None:
+    assert list(COMMITS) == [level.number for level in FEATURE_LEVELS[1:-1]]
+
+
+@pytest.mark.parametrize("level", COMMITS)
+def test_levels_list_the_commands_of_their_releases(level: int, export: Export) -> None:
+    assert json.loads(run(export(COMMITS[level], "geraft"), "-c", COMMANDS)) == parameters_up_to(level)
+
+
+@pytest.mark.parametrize("level", COMMITS)
+def test_release_replays_the_log_and_snapshots_of_its_level(
+    level: int, export: Export, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def released(entries: list[Any], snapshot: bytes | None) -> Any:
+        given = msgpack.packb([level, entries, snapshot])
+        return msgpack.unpackb(run(export(COMMITS[level], "geraft"), HERE / "replay_structures.py", input=given))
+
+    entries = log_of_the_tour(level, monkeypatch)
+    written = {call for _, content in entries if isinstance(content, bytes) for call in calls_in(content)}
+    assert written == {(name, len(parameters)) for name, parameters in parameters_up_to(level).items()}
+
+    ours, theirs = replay(level, entries, None), released(entries, None)
+    assert theirs["answers"] == ours["answers"]
+    if theirs["hash version"] == ours["hash version"]:  # as between members
+        assert theirs["hashes"] == ours["hashes"]
+    # Each release restores both snapshots, and must find the same state, also after all leases have ended.
+    last_index, (elapsed_seconds, wall_seconds, generation) = entries[-1]
+    later = [(last_index + step, (elapsed_seconds + step, wall_seconds + step, generation)) for step in (1, 7200)]
+    assert replay(level, later, theirs["snapshot"])["hashes"] == replay(level, later, ours["snapshot"])["hashes"]
+    assert released(later, ours["snapshot"])["hashes"] == released(later, theirs["snapshot"])["hashes"]
+
+
+@pytest.mark.parametrize("level", COMMITS)
+def test_node_returns_to_the_release_of_the_held_level(level: int, export: Export, tmp_path: Path) -> None:
+    (address,) = free_addresses(1)
+
+    def start_release() -> bytes:
+        return run(export(COMMITS[level], "geraft"), "-c", NODE, tmp_path / "n1", address, "0")
+
+    assert start_release() == b"1 0\n"
+    config = geraft.Config(feature_level_max=level)
+    with geraft.open(tmp_path / "n1", Structures, id="n1", config=config, timeout_seconds=30) as store:
+        jobs = store.queue("jobs")
+        jobs.put_many(range(5))
+        jobs.take().acknowledge()
+        store.node.take_snapshot()
+        jobs.take().acknowledge()
+        if level > 1:
+            assert jobs.clear() == 3
+            jobs.put_many(range(3))
+    assert start_release() == b"2 3\n"
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_0_2_0_refuses_a_store_of_a_higher_level_and_leaves_it_whole(
+    has_snapshot: bool, export: Export, tmp_path: Path
+) -> None:
+    (address,) = free_addresses(1)
+    with geraft.open(tmp_path / "n1", Structures, id="n1", members={"n1": address}, timeout_seconds=30) as store:
+        store.counter("starts").add()
+        if has_snapshot:
+            store.node.take_snapshot()
+    with pytest.raises(AssertionError, match=f"feature level {FEATURE_LEVEL}: geraft 0.2.0 supports levels up to 2"):
+        run(export(COMMITS[2], "geraft"), "-c", NODE, tmp_path / "n1", address, "0")
+    with geraft.open(tmp_path / "n1", Structures, id="n1", timeout_seconds=30) as store:
+        assert store.counter("starts").value == 1
+
+
+@pytest.mark.parametrize(("commit", "level_max"), [("614f0cd", 0), ("72b142d", 1)])
+@pytest.mark.parametrize("through", ["client", "directory"])
+def test_caller_keeps_to_level_1_with_a_leader_of_an_earlier_release(
+    commit: str, level_max: int, through: str, export: Export, tmp_path: Path
+) -> None:
+    (address,) = free_addresses(1)
+    with ExitStack() as stack:
+        stack.enter_context(released_node(export(commit, "geraft"), tmp_path / "n1", address, level_max))
+        if through == "client":
+            store = Structures.over(stack.enter_context(Client(address)))
+        else:
+            store = stack.enter_context(geraft.open(tmp_path / "n1", Structures, id="n1"))
+        jobs = store.queue("jobs")
+        jobs.put_many(["a", "b"])
+        jobs.take().acknowledge()
+        with pytest.raises(FeatureLevelTooLow, match="needs feature level 2, and the cluster has level 1"):
+            jobs.clear()
+    assert run(export(COMMITS[1], "geraft"), "-c", NODE, tmp_path / "n1", address, "0") == b"2 1\n"
+
+
+def test_caller_uses_level_2_with_a_leader_of_0_2_0(export: Export, tmp_path: Path) -> None:
+    (address,) = free_addresses(1)
+    with released_node(export(COMMITS[2], "geraft"), tmp_path / "n1", address, 0), Client(address) as client:
+        jobs = Structures.over(client).queue("jobs")
+        jobs.put_many(["a", "b"])
+        assert jobs.clear() == 2
+
+
+def test_caller_of_0_2_0_keeps_to_level_1_with_a_node_of_this_release(export: Export, tmp_path: Path) -> None:
+    (address,) = free_addresses(1)
+    config = geraft.Config(feature_level_max=1)
+    with geraft.open(tmp_path / "n1", Structures, id="n1", members={"n1": address}, config=config):
+        assert b"it needs feature level 2" in run(export(COMMITS[2], "geraft"), "-c", CALLER, address)
+    assert run(export(COMMITS[1], "geraft"), "-c", NODE, tmp_path / "n1", address, "0") == b"1 2\n"
