@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from geraft.errors import (
     CommandTooLarge,
+    FeatureLevelTooLow,
     GeraftError,
     LeaseLost,
     NothingHappened,
@@ -91,7 +92,7 @@ def answer_to(error: BaseException) -> Answer | None:
     traceback and answers with status 500.
     """
     if isinstance(error, Refused):
-        return None if isinstance(error, WrongKind) else Answer(409, {}, str(error))
+        return None if isinstance(error, WrongKind | FeatureLevelTooLow) else Answer(409, {}, str(error))
     for kind, status, seconds, sentence in ANSWERS:
         if isinstance(error, kind):
             headers = {"Retry-After": str(seconds)} if seconds else {}

@@ -256,8 +256,8 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def _send_once(self, group: str, send: Callable[[], object]) -> None:
         """Send the body of the chord, or its error, unless that was done before.
 
-        If the broker is this cluster, the messages and the mark are one log entry. With another broker, or below feature
-        level 2, a worker that dies between the two steps causes a second sending.
+        If the broker is this cluster, the messages and the mark are one log entry. With another broker, or below
+        feature level 2, a worker that dies between the two steps causes a second sending.
         """
         client, store = self.app.connection_for_write(), self.store
         key, seconds = f"{group} sent", self.chord_expires or None
