@@ -107,8 +107,7 @@ def parameters_up_to(level: int) -> dict[str, list[str]]:
 
 
 def log_of_the_tour(level: int, monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, Any]]:
-    cluster = MemoryCluster(Structures)
-    cluster.app.feature_level_raised(level)
+    cluster = MemoryCluster(Structures, feature_level=level)
     entries: list[tuple[int, Any]] = []
     for hook in ("process_write", "time_passed"):
         apply = getattr(cluster.app, hook)

@@ -29,8 +29,7 @@ class HeldCluster(MemoryCluster[Any]):
     """A cluster at feature level 1. written: its log as Python source. reads: the number of read requests."""
 
     def __init__(self, kind: type[Structures] = Structures) -> None:
-        super().__init__(kind)
-        self.app.feature_level_raised(1)
+        super().__init__(kind, feature_level=1)
         self.written: list[str | None] = []
         self.reads = 0
 
