@@ -339,3 +339,23 @@ def test_hash_of_a_large_state_is_computed_beside_the_writes() -> None:
             write(one, delete("new"))
             assert one.state_hash(3, False) == made
     assert app.state_hash(4, False) == same.state_hash(4, False)
+
+
+def test_snapshot_may_begin_while_the_changes_beside_an_earlier_one_are_merged(monkeypatch: pytest.MonkeyPatch) -> None:
+    app, later = KeyValueApp(), []
+
+    class Overlapping(BackgroundWork):
+        def pause_if_due(self) -> None:
+            if not later:
+                later.append(app.begin_snapshot())
+                write(app, put("during", b"1"))
+
+    monkeypatch.setattr("geraft.kv.app.CHANGES_MERGED_AT_ONCE", 1)
+    monkeypatch.setattr("geraft.kv.app.BackgroundWork", Overlapping)
+    make = app.begin_snapshot()
+    for key in "abc":
+        write(app, put(key, b"1"))
+    assert b"".join(make()) == b""
+    write(app, put("after", b"1"))
+    assert [pair.key for pair in pb.Snapshot.FromString(b"".join(later[0]())).pairs] == ["a", "b", "c"]
+    assert [key for key, _ in pairs_of(app)] == ["a", "after", "b", "c", "during"]

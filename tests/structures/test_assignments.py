@@ -11,6 +11,8 @@ from typing import Any
 import geraft
 from geraft.errors import OutcomeUnknown
 from geraft.structures import Message, Queue, QueueGroup, Structures
+from geraft.structures.assignments import AssignedTake
+from geraft.structures.lease_renewer import renewer_of
 from geraft.structures.queue_state import ASSIGNED_SECONDS
 from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
@@ -157,3 +159,16 @@ def test_worker_takes_messages_itself_below_feature_level_2() -> None:
         store.queue("tasks").put("taken")
         wait_until("the worker has it", lambda: found)
     assert found[0].value == "taken"
+
+
+def test_first_lease_of_an_assigned_message_is_short_on_both_sides(cluster: Any, store: Structures) -> None:
+    """The worker may have died while it waited. A living one must not rely on more than the cluster has granted."""
+    queue = store.queue("tasks", lease_seconds=3600)
+    take = AssignedTake(queue, 1)
+    assert take.look() is None
+    queue.put("a task")
+    (message,) = take.look() or ()
+    renewer_of(store).forget(message._lease)
+    assert message._lease.seconds_left < ASSIGNED_SECONDS
+    cluster.pass_time(ASSIGNED_SECONDS)
+    assert queue.sizes() == (1, 0, 0, 0)

@@ -96,3 +96,26 @@ def test_hash_of_large_structures_is_computed_beside_commands(
             hash = hash()
         assert hash == expected
     assert gradually or not any(kind.items_attribute for kind in map(type, cluster.app._state._held.values()))
+
+
+def test_deleted_structure_leaves_the_hash() -> None:
+    cluster = MemoryCluster(Structures)
+    store = cluster.object()
+    store.dict("d")["key"] = 1
+    before = cluster.app.state_hash(0, False)
+    store.delete("d")
+    assert before != cluster.app.state_hash(0, False) == hash_of_copy(cluster)
+
+
+def test_clock_that_is_set_back_changes_the_hash_and_no_earlier_snapshot() -> None:
+    now = [1_900_000_000.0]
+    cluster = MemoryCluster(Structures)
+    cluster.wall_clock = lambda: now[0]
+    cluster.object().once_begin("job")
+    expected, before = cluster.app.snapshot(), cluster.app.state_hash(0, False)
+    make = cluster.app.begin_snapshot()
+    now[0] -= 3600
+    cluster.pass_time(1.0)
+    after = cluster.app.state_hash(0, False)
+    assert b"".join(make()) == expected
+    assert before != after == hash_of_copy(cluster)

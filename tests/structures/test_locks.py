@@ -426,3 +426,22 @@ def test_leases_acquired_at_different_times_are_renewed_by_one_command(monkeypat
     renewed.clear()
     let_pass(15.0)
     assert renewed == [names] * keeper.RENEWALS_PER_LEASE
+
+
+def test_renewed_lease_is_counted_from_the_request(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cluster may have renewed it long before its answer arrives."""
+    now = [100.0]
+    monkeypatch.setattr(keeper, "monotonic", lambda: now[0])
+    apply = cluster.apply
+
+    def answer_late(command: bytes, *limit: float) -> Any:
+        answer = apply(command, *limit)
+        now[0] += 5.0
+        return answer
+
+    lease = keeper.Lease("lock", "l", 11.0, True, None)
+    lease.renewed(now[0], cluster.store().claim("lock", "l", lease.claim, lease.seconds))
+    cluster.apply = answer_late
+    now[0] = 103.0
+    keeper.LeaseRenewer(cluster.store())._renew([lease])
+    assert now[0] + lease.seconds_left == pytest.approx(103.0 + 11.0 * keeper.SAFE_FRACTION)

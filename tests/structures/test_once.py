@@ -246,3 +246,16 @@ def test_cron_slots_are_unique_at_daylight_saving_changes() -> None:
     assert parse_schedule("@daily", zone).after(noon) == parse_schedule("0 0 * * *", zone).after(noon)
     with pytest.raises(ConfigError, match="no cron line"):
         parse_schedule("61 * * * *", zone)
+
+
+def test_slot_is_taken_once_after_the_clock_was_set_back_by_seconds(cluster: Any) -> None:
+    """The step is too small to count as one, but the slot is earlier than the last one taken."""
+    now = [1_800_000_030.0]
+    cluster.wall_clock = lambda: now[0]
+    store = cluster.store()
+    store.once_begin("job")
+    now[0] -= 30
+    cluster.pass_time(1.0)
+    now[0] += 10
+    assert len(store.once_take("job", now[0], b"a", 5.0)) == 2
+    assert store.once_take("job", now[0], b"b", 5.0) == []

@@ -165,3 +165,13 @@ def test_clients_of_earlier_releases_read_everything(store: Structures) -> None:
         if position < 4000:
             store.dict_set("dict", f"late {position}", 1)
     assert [key for key in dict.fromkeys(found) if type(key) is int] == list(range(4000))
+
+
+def test_reader_does_not_use_the_window_of_a_reader_that_began_after_removals(store: Structures) -> None:
+    """The same position means a later key there, so the reader would miss keys."""
+    numbers = fill(store, "dict", list(range(4000)))
+    early, late = iter(numbers), iter(numbers)
+    found = [next(early) for _ in range(1000)]
+    store.dict_pop.many([("dict", gone) for gone in range(10)])
+    assert [next(late) for _ in range(1500)] == list(range(10, 1510))
+    assert [*found, *early] == list(range(4000))
