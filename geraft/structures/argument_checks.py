@@ -39,7 +39,7 @@ def check_arguments(structures: Mapping[str, Any], method: Method[..., Any], arg
         if not judge(argument):
             raise Refused(f"{method.name}: {name} is of a wrong type, or too large ({type(argument).__name__})")
     given = dict(zip(method.parameters, arguments, strict=False))
-    is_cacheable = method.name != "claim" or type(given["limit"]) is int
+    is_cacheable = method.name != "claim" or type(given.get("limit", 0)) is int
     if not is_cacheable and "barrier" in given["kind"]:
         raise Refused(f"a barrier is for a whole number of callers, not for {given['limit']!r}")
     try:

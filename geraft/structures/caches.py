@@ -10,7 +10,7 @@ from geraft.objects.methods import command, query
 from geraft.replicated.layered_dict import first_keys
 from geraft.structures.dict_state import DictState, add_numbers, seconds_left, set_time_to_live
 from geraft.structures.handle import StructureHandle, call_store, checked_key, checked_ttl
-from geraft.structures.state import StructureState, check_seconds, register_structure
+from geraft.structures.state import StructureState, check_seconds, describe_argument, register_structure
 
 V = TypeVar("V")
 
@@ -116,7 +116,8 @@ class CacheCommands(StructureState):
 
 def _check_limits(maxsize: int, cull_frequency: int) -> None:
     if type(maxsize) is not int or type(cull_frequency) is not int or maxsize < 0 or cull_frequency < 0:
-        raise Refused(f"maxsize and cull_frequency must be 0 or more, not {maxsize!r} and {cull_frequency!r}")
+        given = " and ".join(map(describe_argument, (maxsize, cull_frequency)))
+        raise Refused(f"maxsize and cull_frequency must be 0 or more, not {given}")
 
 
 class Cache(StructureHandle[CacheCommands], Generic[V]):

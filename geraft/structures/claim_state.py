@@ -8,7 +8,7 @@ from typing import Any
 from geraft.errors import Refused, WrongKind
 from geraft.objects.methods import command, query
 from geraft.structures.lease_state import BROKEN, GONE, WAITING, ClaimStatus, LeaseCommands, Leased, check_claim
-from geraft.structures.state import StructureState, check_seconds, register_structure
+from geraft.structures.state import StructureState, check_seconds, describe_argument, register_structure
 from geraft.watches.notifications import notify
 
 HAS_ACTION = "acts"
@@ -176,7 +176,7 @@ class ClaimCommands(LeaseCommands):
     ) -> ClaimStatus:
         """Hold a claim, or with `wait` queue for it, under a lease of `seconds`. Renews an existing claim."""
         if kind not in _classes:
-            raise WrongKind(f"wrong kind: {kind!r} is nothing that can be claimed")
+            raise WrongKind(f"wrong kind: {describe_argument(kind)} is nothing that can be claimed")
         check_claim(claim)
         check_seconds(seconds)
         held = self._find_or_add(_classes[kind], name)

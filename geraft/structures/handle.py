@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Generic, ParamSpec, TypeVar
 
 from geraft.errors import ArgumentRefused, ReadFailed, Refused, WrongKind
-from geraft.structures.state import SECONDS_MAX, StructureState
+from geraft.structures.state import SECONDS_MAX, StructureState, describe_argument
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -29,7 +29,7 @@ class StructureHandle(Generic[Store]):
 
     def __init__(self, store: Store, name: str) -> None:
         if type(name) is not str or not name:
-            raise ArgumentRefused(f"the name of a {self.kind} must be text, not {name!r}")
+            raise ArgumentRefused(f"the name of a {self.kind} must be text, not {describe_argument(name)}")
         self.store = store
         self.name = name
 

@@ -19,7 +19,7 @@ from geraft.structures.handle import StructureHandle, call_store, checked_second
 from geraft.structures.lease_renewer import Lease, LeasedItem, renewer_of
 from geraft.structures.lease_state import GONE, WAITING, ClaimStatus, LeaseCommands, Leased, check_claim
 from geraft.structures.schedules import Schedule, parse_schedule
-from geraft.structures.state import StructureState, check_seconds, register_structure
+from geraft.structures.state import StructureState, check_seconds, describe_argument, register_structure
 from geraft.structures.workers import ends_process
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, finish
@@ -157,7 +157,7 @@ class OnceCommands(LeaseCommands):
         check_slot(slot)
         check_seconds(apart_seconds)
         if type(running_max) is not int:
-            raise Refused(f"running_max must be a whole number, not {running_max!r}")
+            raise Refused(f"running_max must be a whole number, not {describe_argument(running_max)}")
         held = self._find(OnceState, name) or OnceState()
         last = held.latest(self.context.time.wall_seconds)
         refused = is_taken(last, slot, apart_seconds) or 0 < running_max <= len(held.running)
@@ -187,7 +187,7 @@ class OnceCommands(LeaseCommands):
 def check_slot(slot: float) -> None:
     """Raises Refused for a slot that is not a number."""
     if type(slot) not in (int, float):
-        raise Refused(f"a slot must be a Unix time, not {slot!r}")
+        raise Refused(f"a slot must be a Unix time, not {describe_argument(slot)}")
 
 
 def is_taken(last: float, slot: float, apart_seconds: float) -> bool:

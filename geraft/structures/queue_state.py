@@ -13,7 +13,7 @@ from geraft.errors import Refused
 from geraft.objects.methods import command, query
 from geraft.structures.lease_state import GONE, WAITING, ClaimStatus, LeaseCommands, Leased, check_claim
 from geraft.structures.pages import StructurePage, make_page
-from geraft.structures.state import StructureState, check_seconds, register_structure
+from geraft.structures.state import StructureState, check_seconds, describe_argument, register_structure
 from geraft.watches.notifications import notify
 
 READY, DELAYED, TAKEN = range(3)
@@ -348,4 +348,4 @@ class QueueCommands(LeaseCommands):
 def check_priority(priority: float) -> None:
     """Raises Refused unless the priority has an order. Call it before any change."""
     if type(priority) not in (int, float) or math.isnan(priority):
-        raise Refused(f"a priority must be a number, not {priority!r}")
+        raise Refused(f"a priority must be a number, not {describe_argument(priority)}")

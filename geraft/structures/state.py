@@ -14,7 +14,7 @@ from geraft.errors import Refused, WrongKind
 from geraft.objects.methods import LINK, Method, command, query
 from geraft.objects.replicated import ReplicatedObject
 from geraft.objects.snapshots import ADD, apply_piece
-from geraft.objects.values import ClassMismatch, new_packer, unpack_stream
+from geraft.objects.values import PLAIN, ClassMismatch, new_packer, unpack_stream
 from geraft.replicated.layered_dict import seeded
 from geraft.replicated.state_hash import CHANGED_MAX, IncrementalStateHash, encode_hash
 from geraft.rights import Key
@@ -285,7 +285,7 @@ class StructureState(ReplicatedObject):
         if found is not None:
             raise WrongKind(f"wrong kind: {name!r} is a {found.kind}, and no {kind.kind}")
         if type(name) is not str or not name:
-            raise Refused(f"the name of a structure must be text, not {name!r}")
+            raise Refused(f"the name of a structure must be text, not {describe_argument(name)}")
         added = self._held[name] = kind()
         if not self.context._on_node:
             self._geraft_initial_names.add(name)
@@ -508,4 +508,11 @@ def last_key(items: dict[Any, Any]) -> Any:
 def check_seconds(seconds: float) -> None:
     """Raises Refused unless this is a valid time to live. Call it before any change."""
     if type(seconds) not in (int, float) or not 0 <= seconds <= SECONDS_MAX:  # also refuses NaN
-        raise Refused(f"a time must be a number of seconds from 0 to {SECONDS_MAX:.0f}, not {seconds!r}")
+        raise Refused(
+            f"a time must be a number of seconds from 0 to {SECONDS_MAX:.0f}, not {describe_argument(seconds)}"
+        )
+
+
+def describe_argument(value: Any) -> str:
+    """Return an invalid argument for an error message. The repr of a container may differ between nodes."""
+    return repr(value) if type(value) in PLAIN else f"a value of the type {type(value).__name__}"

@@ -136,3 +136,31 @@ def test_last_key_is_found_fast_after_many_deletions(app: ObjectApp) -> None:
     for number in reversed(range(100_000)):
         assert read_answer(app.process_write(pop, 2)) == [number]
         assert read_answer(app.process_write(pop_last, 2)) == [number, None]
+
+
+def test_claim_without_its_optional_arguments_is_applied(app: ObjectApp) -> None:
+    short = Structures._geraft_methods["claim"].before(4)
+    answer = app.process_write(pack([seal_method("Structures", short), "lock", "l", b"x", 5]), 1)
+    assert read_answer(answer) == [0, 1]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        call("dict_set", frozenset("ab"), "key", 1, 0),
+        call("dict_set", "d", "key", 1, {"a", "b"}),
+        call("queue_put", "q", [1], {"a", "b"}, 0, 0),
+        call("cache_set", "c", {}, 0, {"a", "b"}, {"a", "b"}),
+        call("once_take", "job", {"a", "b"}, b"x", 5),
+        call("once_take_later", "job", 1, b"x", 5, 0, {"a", "b"}),
+        call("claim", frozenset("ab"), "l", b"x", 5, True, 0, True, None),
+    ],
+)
+def test_refusal_does_not_show_a_set_whose_order_differs_between_nodes(command: bytes) -> None:
+    with pytest.raises(Refused, match=r"a value of the type \w*set"):
+        ObjectApp(Structures).process_write(command, 1)
+
+
+def test_handle_does_not_show_a_set_whose_order_differs_between_nodes() -> None:
+    with pytest.raises(TypeError, match="a value of the type set"):
+        Structures().dict({"a", "b"})
