@@ -13,9 +13,10 @@ app             DatabaseApp: the state machine, with one database file per node
 writer          executes the statements of the log on that file
 queries         answers queries beside the writer
 authorizers     deny actions of statements that can't be replicated, and functions and tables for queries
-functions       replacements of SQL functions: time and random numbers from the log, searches in linear time
+functions       replacements of SQL functions: time and random numbers from the log
 schema_rules    rules that depend on the tables in the database
-internal_table  hides the table in which a node stores its own records
+stored_times    keeps 'now' out of indexes and generated columns
+level_2         guards that only entries of feature level 2 have
 limits          what a call may read, return and add
 light_calls     which calls are costly, so that the leader executes them first
 snapshots       copies of the database file, and their installation

@@ -37,7 +37,7 @@ from geraft.sql.snapshots import (
     install_copy,
     remove_database,
 )
-from geraft.sql.statements import LOCAL_SQLITE_VERSION, read_statements
+from geraft.sql.statements import read_statements
 from geraft.sql.writer import StatementWriter
 from geraft.storage.sqlite_file import WalGuard
 
@@ -88,7 +88,7 @@ class DatabaseApp(DiskRaftApp):
     reads_in_callers = False  # a query may take long
     leader_first: LeaderFirst | None = None
     """Set by the node that runs this app."""
-    state_hash_version = LOCAL_SQLITE_VERSION  # another version may return other results or store other rows
+    state_hash_version = 2  # the same for all versions of SQLite, so that nodes with different ones are compared
 
     def __init__(self) -> None:
         self.path = ""
@@ -121,10 +121,7 @@ class DatabaseApp(DiskRaftApp):
                     connection.execute("PRAGMA journal_mode = WAL").fetchone()
                 sync(os.path.dirname(path))
             with contextlib.ExitStack() as stack:
-                connection = stack.enter_context(contextlib.closing(connect(path, "rw")))
-                limit_memory(connection)
-                for setting in SETTINGS:
-                    connection.execute(f"PRAGMA {setting}")
+                connection = stack.enter_context(contextlib.closing(self._connect()))
                 (mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
                 if mode != "wal":
                     raise StorageFailed(
@@ -135,7 +132,7 @@ class DatabaseApp(DiskRaftApp):
                 connection.execute(CREATE_INTERNAL_TABLE)
                 records = dict(connection.execute(f"SELECT name, value FROM {INTERNAL_TABLE}"))
                 self._wal_guard = WalGuard(path)
-                self._writer = StatementWriter(connection, path)
+                self._writer = StatementWriter(connection, path, self._connect)
                 self._writer.unknown_commands.reason = records.get(UNKNOWN_COMMAND_RECORD, b"").decode()
                 stack.pop_all()
         except (sqlite3.Error, OSError) as error:
@@ -148,6 +145,16 @@ class DatabaseApp(DiskRaftApp):
         self._queries = QueryRunner(path, lambda: self._writer.longest_call_bytes)
         self._restore_records(records)
         return records
+
+    def _connect(self) -> sqlite3.Connection:
+        """Open a connection for the writer."""
+        with contextlib.ExitStack() as stack:
+            connection = stack.enter_context(contextlib.closing(connect(self.path, "rw")))
+            limit_memory(connection)
+            for setting in SETTINGS:
+                connection.execute(f"PRAGMA {setting}")
+            stack.pop_all()
+        return connection
 
     def _restore_records(self, records: Mapping[str, bytes]) -> None:
         """Take over the app's own records. The feature level is 1 until feature_level_raised is called."""

@@ -5,16 +5,17 @@ or changes the process.
 
 On feature level 1 writes are checked against lists of refused names. From level 2 on writes are checked against lists
 of allowed names, as queries always are. The texts of refused writes are results of log entries, the same on all nodes,
-so those of level 1 never change.
+so those of a released level never change.
 """
 
 from __future__ import annotations
 
+import re
 import sqlite3
 
-from geraft.sql.internal_table import LISTS_OF_TABLES, SCHEMA_TABLES, SCHEMA_VIEW, TABLES_VIEW, VIEWS
-from geraft.sql.schema_rules import ID_TRIGGER, module_of
-from geraft.sql.statements import INTERNAL_PREFIX, SCHEMA_PRAGMAS, STORED_PRAGMAS, keyword_of
+from geraft.sql.level_2 import LISTS_OF_TABLES, SCHEMA_TABLES, SCHEMA_VIEW, TABLES_VIEW, VIEWS
+from geraft.sql.schema_rules import ID_TRIGGER, OWN_IDS_ERROR, SchemaRules, module_of
+from geraft.sql.statements import DEFER_PRAGMA, INTERNAL_PREFIX, SCHEMA_PRAGMAS, STORED_PRAGMAS, code_of, keyword_of
 
 # Functions. Check those of a new SQLite release before adding them. --------------------------------------------------
 
@@ -103,20 +104,9 @@ def foreign_modules(connection: sqlite3.Connection) -> frozenset[str]:
     return frozenset(found - MODULES - EPONYMOUS_MODULES)
 
 
-def _deny_table(table: str, by: str) -> str:
-    """Reason why a statement may not read a table that shows the node's internal one; "" if it may.
-
-    by: the view or trigger that reads it, "" for the statement itself.
-    """
-    if table in VIEWS:
-        return ""
-    if table.startswith(INTERNAL_PREFIX):
-        return f"names that begin with {INTERNAL_PREFIX} belong to the node"
-    if table in SCHEMA_TABLES and not by:
-        return ""  # SQLite reads its schema: in the statement, rewrite_schema_names has replaced this name
-    if table in LISTS_OF_TABLES:
-        return f"{table} can only be read by a statement itself, and without arguments"
-    return ""
+RESERVED_NAMES = f"names that begin with {INTERNAL_PREFIX} belong to the node"
+LISTS_OF_CONNECTION = frozenset({"pragma_table_list", "sqlite_temp_master", "sqlite_temp_schema"})
+"""Tables whose rows, or their order, depend on what the connection has executed before."""
 
 
 class WriteAuthorizer:
@@ -126,7 +116,8 @@ class WriteAuthorizer:
     change of the feature level, install it again: SQLite then prepares all statements again.
     """
 
-    def __init__(self, connection: sqlite3.Connection) -> None:
+    def __init__(self, connection: sqlite3.Connection, schema: SchemaRules) -> None:
+        self._schema = schema
         self.refusal = ""
         """Why the last denied statement was denied."""
         self.creates_tables = False
@@ -155,7 +146,7 @@ class WriteAuthorizer:
                 return sqlite3.SQLITE_OK
             if action in (sqlite3.SQLITE_CREATE_TABLE, sqlite3.SQLITE_CREATE_VTABLE):
                 self.creates_tables = True
-            elif self._is_internal(action, first or "", second or "", database or ""):
+            elif self._is_exempt(action, first or "", second or "", database or ""):
                 return sqlite3.SQLITE_OK
             reason = self._deny_unlisted(action, (first or "").lower(), (second or "").lower(), by)
         reason = reason or self._deny(action, first or "", second or "", database or "")
@@ -188,14 +179,27 @@ class WriteAuthorizer:
             return "rootpage can't be replicated: where a table lies in the file depends on the node"
         return ""
 
-    def _is_internal(self, action: int, first: str, second: str, database: str) -> bool:
-        """Whether SQLite does by itself what statements may not do, such as dropping the id triggers of a table."""
+    def _is_exempt(self, action: int, first: str, second: str, database: str) -> bool:
+        """Whether the action is allowed although the lists deny it: SQLite does it by itself, or it is harmless."""
+        if self.level > 2:
+            if action == sqlite3.SQLITE_READ and self._is_table_of_user(first.lower()):
+                return True
+            if action == sqlite3.SQLITE_PRAGMA and first.lower() == DEFER_PRAGMA:
+                return True
+            if first in ("pragma_quick_check", "quick_check") and keyword_of(self._sql or "") == "ALTER":
+                return True  # ADD COLUMN checks the stored rows
         if action == sqlite3.SQLITE_PRAGMA:
             return first == "page_size" and not second and module_of(self._sql or "") in R_TREES
         if action == sqlite3.SQLITE_DROP_TEMP_TRIGGER:
             return self._only_sqlite_reads_schema and first.startswith(ID_TRIGGER)
         is_temporary = action == sqlite3.SQLITE_DELETE and database == "temp" and first.startswith("sqlite_temp_")
         return is_temporary and self._only_sqlite_reads_schema
+
+    def _is_table_of_user(self, table: str) -> bool:
+        """Whether a name of SQLite's own means a table of the user. After the name of another schema it does not."""
+        if table not in self._schema.table_names or not (table in self._foreign_modules or table.startswith("pragma_")):
+            return False
+        return re.search(rf"\.\s*{re.escape(table)}\b", code_of(self._sql or ""), re.I) is None
 
     @property
     def _only_sqlite_reads_schema(self) -> bool:
@@ -212,14 +216,22 @@ class WriteAuthorizer:
             and second not in REFUSED_FUNCTIONS
         ):
             return f"{second}() can't be replicated: it is none of the functions that are the same on every node"
-        if action == sqlite3.SQLITE_READ:
-            if first in self._foreign_modules:
-                return f"{first} can't be replicated: {DEPENDS_ON_NODE}"
-            return _deny_table(first, by)
-        if action == sqlite3.SQLITE_PRAGMA and INTERNAL_PREFIX in second:
-            return f"names that begin with {INTERNAL_PREFIX} belong to the node"
         if action in (sqlite3.SQLITE_TRANSACTION, sqlite3.SQLITE_SAVEPOINT):
             return "a statement can't begin or end a transaction: each call is one"
+        if action == sqlite3.SQLITE_READ and first in self._foreign_modules:
+            return f"{first} can't be replicated: {DEPENDS_ON_NODE}"
+        if action == sqlite3.SQLITE_READ and first.startswith(INTERNAL_PREFIX) and first not in VIEWS:
+            return RESERVED_NAMES
+        if self.level == 2:
+            if action == sqlite3.SQLITE_READ and first in LISTS_OF_TABLES and (by or first not in SCHEMA_TABLES):
+                return f"{first} can only be read by a statement itself, and without arguments"
+            return RESERVED_NAMES if action == sqlite3.SQLITE_PRAGMA and INTERNAL_PREFIX in second else ""
+        if (action == sqlite3.SQLITE_READ and first in LISTS_OF_CONNECTION) or (
+            action == sqlite3.SQLITE_PRAGMA and first == "table_list"
+        ):
+            return f"{first} can't be replicated: {DEPENDS_ON_NODE}"
+        if action == sqlite3.SQLITE_UPDATE and second == "rowid" and first.startswith("sqlite_"):
+            return OWN_IDS_ERROR
         return ""
 
 
@@ -228,34 +240,29 @@ class QueryAuthorizer:
 
     refusal = ""
     """Why the last denied statement was denied."""
-    value_bytes_max = 0
-    """Size limit of values that is set on the connection."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._foreign_modules = foreign_modules(connection)
 
     def __call__(self, action: int, first: str | None, second: str | None, database: str | None, by: str | None) -> int:
-        reason = self._deny(action, (first or "").lower(), second and second.lower(), (by or "").lower())
+        reason = self._deny(action, (first or "").lower(), second and second.lower())
         if not reason:
             return sqlite3.SQLITE_OK
         self.refusal = reason
         return sqlite3.SQLITE_DENY
 
-    def _deny(self, action: int, first: str, second: str | None, by: str) -> str:
-        if by in VIEWS:
-            return ""
+    def _deny(self, action: int, first: str, second: str | None) -> str:
         if action == sqlite3.SQLITE_READ:
             if first in self._foreign_modules:
                 return f"{first} is not part of the database"
-            return _deny_table(first, by)
+            return RESERVED_NAMES if first.startswith(INTERNAL_PREFIX) else ""
         if action == sqlite3.SQLITE_FUNCTION:
             if second not in DETERMINISTIC_FUNCTIONS and second not in QUERY_ONLY_FUNCTIONS:
                 return f"queries can't call {second}(): it is not on the list of allowed functions"
         elif action in (sqlite3.SQLITE_ATTACH, sqlite3.SQLITE_DETACH):
             return "queries can't use ATTACH and DETACH: other files are not replicated"
-        elif action == sqlite3.SQLITE_PRAGMA:
-            if first not in READ_PRAGMAS and (first not in QUERY_ONLY_PRAGMAS or second is not None):
+        elif action == sqlite3.SQLITE_PRAGMA and first not in READ_PRAGMAS:
+            is_allowed = first in QUERY_ONLY_PRAGMAS and second is None
+            if not is_allowed:
                 return f"queries can't use PRAGMA {first}: open a connection of your own with Database.connect"
-            if INTERNAL_PREFIX in (second or ""):
-                return f"names that begin with {INTERNAL_PREFIX} belong to the node"
         return ""

@@ -12,7 +12,7 @@ from geraft.app import AppHandle
 from geraft.errors import ArgumentRefused, ConfigError, Refused
 from geraft.objects.link import Cluster, ClusterLink
 from geraft.sql.result import Result
-from geraft.sql.scripts import line_of, split_script
+from geraft.sql.scripts import DEFER_KEYS, line_of, split_script
 from geraft.sql.snapshots import connect
 from geraft.sql.statements import (
     LOCAL_SQLITE_VERSION,
@@ -131,14 +131,23 @@ class Database(AppHandle):
     def executescript(self, script: str) -> list[Result]:
         """Execute all statements of a script or none. BEGIN and COMMIT around them, as in a dump, are ignored.
 
-        Rows of a dump are inserted in an order that satisfies foreign keys. A dump can't contain virtual tables. An
-        error has a note with the line of the failed statement.
+        Rows of a dump are inserted in an order that satisfies foreign keys. A dump can't contain virtual tables, and no
+        other script can turn foreign keys off. An error has a note with the line of the failed statement.
         """
         statements = split_script(script)
+        if statements[:1] != [DEFER_KEYS]:
+            return self._write_script(script, statements)
+        try:
+            return self._write_script(script, statements[1:])  # feature level 2 can't defer keys, and few rows need it
+        except sqlite3.IntegrityError as error:
+            if error.sqlite_errorcode != sqlite3.SQLITE_CONSTRAINT_FOREIGNKEY:
+                raise
+            return self._write_script(script, statements)[1:]
 
+    def _write_script(self, script: str, statements: list[str]) -> list[Result]:
         def name_of(place: int) -> str:
             line = line_of(script, statements, place - 1)
-            return f"the statement on line {line} of the script" if line else f"statement {place} of the script"
+            return f"the statement on line {line} of the script" if line else "a statement of the script"
 
         return self._write([make_statement(one) for one in statements], name_of) if statements else []
 

@@ -3,6 +3,9 @@
 SQLite does not report which rows a statement changes, so no hash can be updated per write. Most checks therefore hash
 the results of the statements and a sample of the rows; the sample moves from check to check, so that it covers all rows
 in time. Only after a difference, the whole database is hashed, beside the writes.
+
+Nodes with different versions of SQLite are compared too. So the hashes cover the content of search indexes and R-trees,
+and not the shadow tables in which each version arranges it in its own way.
 """
 
 from __future__ import annotations
@@ -15,31 +18,51 @@ from zlib import crc32
 import msgpack
 
 from geraft.replicated.state_hash import mix_checksum
-from geraft.sql.statements import INTERNAL_PREFIX
+from geraft.sql.schema_rules import ascii_lower, module_of, shadow_tables
+from geraft.sql.statements import INTERNAL_PREFIX, quoted
 
 SAMPLE_ROWS = 200
 GOLDEN_RATIO = 2654435769
 """2**32 divided by the golden ratio. Its multiples modulo 2**32 are evenly distributed (Fibonacci hashing)."""
 SCHEMA = "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE tbl_name <> ? AND tbl_name NOT LIKE 'sqlite_stat_'"
+_TERMS = {
+    "fts3": "fts4aux(main, {})",
+    "fts4": "fts4aux(main, {})",
+    "fts5": "fts5vocab(main, {}, 'row')",
+}
+"""Virtual tables that list the terms of a search index with their frequencies, for each module."""
 
 
 def hash_database(database: sqlite3.Connection) -> bytes:
     """Hash the schema and all rows, independent of their order. Changes the text_factory of the connection."""
+    total, tables, virtual_tables = _read_schema(database)
     database.text_factory = bytes
-    schema = database.execute(SCHEMA, (INTERNAL_PREFIX,)).fetchall()
-    total = _sum_of_hashes(schema)
-    for table in _quoted_tables(schema):
+    for table in tables:
         total = (total + _sum_of_hashes(database.execute(f"SELECT * FROM {table}"))) * GOLDEN_RATIO % 2**64
+    for table, module in virtual_tables:
+        total = (total + _hash_virtual_table(database, table, module)) * GOLDEN_RATIO % 2**64
     return total.to_bytes(8, "big")
+
+
+def _hash_virtual_table(database: sqlite3.Connection, table: str, module: str) -> int:
+    """Hash the terms of a search index or the rows of an R-tree; 0 if the table is damaged or its module is missing."""
+    try:
+        if module in _TERMS:
+            terms = f"temp.{quoted(f'terms of {table}')}"
+            database.execute(f"CREATE VIRTUAL TABLE {terms} USING {_TERMS[module].format(table)}")
+            table = terms
+        return _sum_of_hashes(database.execute(f"SELECT * FROM {table}"))
+    except sqlite3.DatabaseError as error:
+        if error.sqlite_errorcode not in (sqlite3.SQLITE_CORRUPT_VTAB, sqlite3.SQLITE_ERROR):
+            raise
+        return 0
 
 
 def hash_sample(database: sqlite3.Connection, entry_index: int) -> int:
     """Hash the schema and a few rows. The index of the log entry selects the same rows on every node."""
+    total, tables, _ = _read_schema(database)
     given, database.text_factory = database.text_factory, bytes
     try:
-        schema = database.execute(SCHEMA, (INTERNAL_PREFIX,)).fetchall()
-        tables = _quoted_tables(schema)
-        total = _sum_of_hashes(schema)
         if tables:
             table, place = divmod(entry_index * GOLDEN_RATIO % 2**32 * len(tables), 2**32)
             total += _sum_of_hashes(_sample(database, tables[table], place))
@@ -53,19 +76,23 @@ def _sample(database: sqlite3.Connection, table: str, place: int) -> Iterable[tu
     ends = f"SELECT (SELECT min(rowid) FROM {table}), (SELECT max(rowid) FROM {table})"
     with contextlib.suppress(sqlite3.OperationalError, TypeError):  # no row id, or another column has its name
         first, last = database.execute(ends).fetchone()
-        start = first + (last - first) * place // 2**32
+        start = max(first, first - SAMPLE_ROWS + (last - first + SAMPLE_ROWS) * place // 2**32)  # no row is rare
         return database.execute(f"SELECT * FROM {table} WHERE rowid >= ? ORDER BY rowid LIMIT {SAMPLE_ROWS}", (start,))
     return database.execute(f"SELECT * FROM {table} LIMIT {SAMPLE_ROWS}")
 
 
-def _quoted_tables(schema: Iterable[tuple[bytes | None, ...]]) -> list[str]:
-    """Quoted names of all tables but virtual ones, whose rows are in shadow tables that are listed too."""
-    names = sorted(
-        name
-        for kind, name, _, sql in schema
-        if kind == b"table" and name is not None and not (sql or b"").upper().startswith(b"CREATE VIRTUAL")
-    )
-    return ['"' + name.decode(errors="replace").replace('"', '""') + '"' for name in names]
+def _read_schema(database: sqlite3.Connection) -> tuple[int, list[str], list[tuple[str, str]]]:
+    """Return the hash of the schema, the quoted names of the tables with rows to hash, and those of the virtual tables
+    with their modules."""
+    shadows = shadow_tables(database)
+    schema = database.execute(f"{SCHEMA} ORDER BY name", (INTERNAL_PREFIX,)).fetchall()
+    tables, virtual_tables = [], []
+    for kind, name, _, sql in schema:
+        if kind == "table" and sql.upper().startswith("CREATE VIRTUAL"):
+            virtual_tables.append((quoted(name), module_of(sql)))
+        elif kind == "table" and (ascii_lower(name) not in shadows or name.endswith(("_content", "_docsize"))):
+            tables.append(quoted(name))
+    return _sum_of_hashes(row for row in schema if ascii_lower(row[2]) not in shadows), tables, virtual_tables
 
 
 def _sum_of_hashes(rows: Iterable[tuple[object, ...]]) -> int:

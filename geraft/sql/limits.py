@@ -20,7 +20,7 @@ from geraft.sql.statements import BLANK
 MIB = 1024 * 1024
 
 VALUE_BYTES_MAX = 128 * MIB
-"""Size limit of a value or row that a statement reads or makes, and of all results of a call.
+"""Size limit of all results of a call. On feature level 2 also of a value or row that a write reads or makes.
 
 Twice the size of the longest call so far, if that is larger, so that all stored values can be read and changed.
 """

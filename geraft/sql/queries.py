@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import islice
 from time import monotonic
 
 import msgpack
@@ -12,71 +15,90 @@ import msgpack
 from geraft.errors import Refused
 from geraft.sql import limits
 from geraft.sql.authorizers import QueryAuthorizer
-from geraft.sql.functions import LinearTextFunctions
-from geraft.sql.internal_table import hide_internal_table, rewrite_schema_names
 from geraft.sql.result import Result, Row
 from geraft.sql.snapshots import connect
-from geraft.sql.statements import REFUSED_KEYWORDS, ROWS_MAX, Statement, keyword_of, pack_error, pack_packed_result
+from geraft.sql.statements import (
+    BLANK,
+    INTERNAL_PREFIX,
+    REFUSED_KEYWORDS,
+    ROWS_MAX,
+    Parameters,
+    Statement,
+    for_any_python,
+    keyword_of,
+    pack_error,
+    pack_packed_result,
+    pragma_of,
+)
 
 QUERY_SECONDS = 60.0
 """Time limit of a query, as few threads answer queries."""
 STEPS_PER_CHECK = 1_000_000
 """Steps of SQLite's virtual machine between two checks of the time limit."""
 IDLE_CONNECTIONS_MAX = 8
-FETCH_ROWS = 15
-"""Rows fetched before their size is checked. MessagePack has a header of one byte for up to 15 items."""
 TOO_MANY_ROWS = f"an answer has {ROWS_MAX:,} rows at most: add a LIMIT, or read the file of a node (Database.connect)"
+
+_LISTS_OF_TABLES = {"sqlite_master": "tbl_name", "sqlite_schema": "tbl_name", "pragma_table_list": "name"}
+"""Tables of SQLite that list the node's internal table, with the column that names it."""
+_WITH = re.compile(rf"{BLANK}with\b(?:{BLANK}recursive\b)?", re.I | re.S)
 
 
 def fetch_result(cursor: sqlite3.Cursor, bytes_max: int | None = None) -> Result:
     """Fetch all rows, which ends the statement. Raises Refused for too many rows or bytes.
 
-    bytes_max: limit for the size of all rows, as measured by packed_size; None for no limit.
+    bytes_max: limit for the size of all rows in an answer; None for no limit.
     """
-    fetch_rows = ROWS_MAX + 1 if bytes_max is None else FETCH_ROWS
-    try:
-        rows = more = cursor.fetchmany(fetch_rows)
-        bytes_left = size_max = bytes_max or 0
-        while len(more) == fetch_rows and len(rows) <= ROWS_MAX and bytes_left >= 0:
-            bytes_left -= packed_size(more)
-            more = cursor.fetchmany(fetch_rows)
-            rows += more
-    except BaseException:
-        cursor.close()  # else the statement stays open, and its tables locked, as long as the traceback is referenced
-        raise
-    if len(rows) > ROWS_MAX:
-        cursor.close()
-        raise Refused(TOO_MANY_ROWS)
-    if size_max and rows and bytes_left < packed_size(more):
-        cursor.close()
-        raise Refused(limits.TOO_MUCH_ANSWERED)
+    rows: list[Row] = []
+    if cursor.description is not None:
+        _fetch(cursor, sys.maxsize if bytes_max is None else bytes_max, rows)
     return Result(_columns_of(cursor), rows, cursor.rowcount, cursor.lastrowid or None)
 
 
-def fetch_packed_answer(cursor: sqlite3.Cursor, bytes_max: int) -> bytes:
-    """Fetch all rows in the encoding of pack_results, with few rows as Python objects at a time.
-
-    Raises Refused for too many rows or bytes.
-    """
-    parts, count, bytes_left = [], 0, bytes_max
+def _fetch(cursor: sqlite3.Cursor, bytes_left: int, rows: list[Row] | None = None) -> list[bytes]:
+    """Return the encoded rows, and add them to rows. Fetches one at a time, as each may have a gigabyte."""
+    parts: list[bytes] = []
     pack = msgpack.Packer(buf_size=4096).pack  # allocating the default buffer takes longer than a small answer
     try:
-        while more := cursor.fetchmany(FETCH_ROWS):
-            packed: bytes = pack(more)
-            parts.append(packed[1:])
-            count += len(more)
+        for row in islice(cursor, ROWS_MAX):
+            parts.append(packed := pack(row))
             bytes_left -= len(packed)
-            if count > ROWS_MAX:
-                raise Refused(TOO_MANY_ROWS)
             if bytes_left < 0:
                 raise Refused(limits.TOO_MUCH_ANSWERED)
-            if len(more) < FETCH_ROWS:
-                break
+            if rows is not None:
+                rows.append(row)
+        if cursor.fetchone() is not None:
+            raise Refused(TOO_MANY_ROWS)
+        if bytes_left < (len(parts) + 14) // 15:  # the limit includes a byte for each 15 rows
+            raise Refused(limits.TOO_MUCH_ANSWERED)
     except BaseException:
-        cursor.close()
+        cursor.close()  # else the statement stays open, and its tables locked, as long as the traceback is referenced
         raise
-    columns, rowcount, lastrowid = _columns_of(cursor), cursor.rowcount, cursor.lastrowid or None
-    return pack_packed_result(pack(columns), parts, count, pack(rowcount), pack(lastrowid))
+    return parts
+
+
+def _execute(connection: sqlite3.Connection, sql: str, parameters: Parameters) -> sqlite3.Cursor:
+    """Begin a query, in which SQLite's lists of tables leave out the internal table.
+
+    Common table expressions take the names of the lists, so the text of the query stays as it is. A query that uses
+    more of a list than its rows, such as its arguments, reads the list itself.
+    """
+    lowered = sql.lower()
+    if "sqlite_" in lowered or "table_list" in lowered:
+        if pragma_of(sql) == ("table_list", False):
+            sql = lowered = "select * from pragma_table_list"
+        lists = ", ".join(
+            f"{name} AS (SELECT * FROM main.{name} WHERE {column} <> '{INTERNAL_PREFIX}')"
+            for name, column in _LISTS_OF_TABLES.items()
+            if name in lowered
+        )
+        if lists:
+            own = _WITH.match(sql)
+            try:
+                return connection.execute(f"WITH {lists} {f', {sql[own.end() :]}' if own else sql}", parameters)
+            except sqlite3.OperationalError as error:
+                if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_ERROR:
+                    raise
+    return connection.execute(sql, parameters)
 
 
 def _columns_of(cursor: sqlite3.Cursor) -> list[str]:
@@ -98,7 +120,6 @@ class QueryRunner:
         """longest_call_bytes: returns the size of the longest call so far, for limits.value_limit_bytes."""
         self._path = path
         self._longest_call_bytes = longest_call_bytes
-        self._built_in = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)  # for all threads
         self._idle: list[tuple[sqlite3.Connection, QueryAuthorizer]] = []
         self._closed = False
 
@@ -112,21 +133,17 @@ class QueryRunner:
         except IndexError:
             connection, authorizer = self._connect()
         authorizer.refusal = ""
-        value_bytes_max = limits.value_limit_bytes(self._longest_call_bytes())
-        if authorizer.value_bytes_max != value_bytes_max:
-            authorizer.value_bytes_max = value_bytes_max
-            limits.apply_limits(connection, value_bytes_max)
         deadline = monotonic() + QUERY_SECONDS
         connection.set_progress_handler(lambda: monotonic() > deadline, STEPS_PER_CHECK)
         try:
-            cursor = connection.execute(rewrite_schema_names(query.sql), query.parameters)
-            answer = fetch_packed_answer(cursor, value_bytes_max)
+            cursor = _execute(connection, *for_any_python(query._replace(many=False))[:2])
+            rows = _fetch(cursor, limits.value_limit_bytes(self._longest_call_bytes()))
+            pack = msgpack.Packer(buf_size=4096).pack
+            answer = pack_packed_result(pack(_columns_of(cursor)), rows, pack(cursor.rowcount), pack(None))
         except (sqlite3.Error, OverflowError, Refused) as error:
             code = getattr(error, "sqlite_errorcode", None)
             if authorizer.refusal:
                 error = Refused(authorizer.refusal)
-            elif code == sqlite3.SQLITE_TOOBIG:
-                error = Refused(limits.TOO_BIG)
             elif code == sqlite3.SQLITE_INTERRUPT:
                 error = Refused(
                     f"a query may take {QUERY_SECONDS:.0f} s on a node: for longer ones read its file"
@@ -146,8 +163,7 @@ class QueryRunner:
         if self._closed:
             raise RuntimeError("the node has ended")
         connection = connect(self._path, "ro")
-        hide_internal_table(connection)
-        LinearTextFunctions(connection, self._built_in)
+        limits.apply_limits(connection, limits.SQLITE_VALUE_BYTES_MAX)
         connection.execute("PRAGMA query_only = ON")
         connection.execute("PRAGMA foreign_keys = ON")  # so that queries of this PRAGMA return what holds for writes
         authorizer = QueryAuthorizer(connection)
@@ -160,4 +176,3 @@ class QueryRunner:
         with suppress(IndexError):  # the list is empty; other threads take from it too
             while True:
                 self._idle.pop()[0].close()
-        self._built_in.close()

@@ -1,11 +1,14 @@
 """Rules for writes that depend on the tables in the database. They hold from feature level 2 on.
 
-SchemaRules enforces three of them for the writer:
+SchemaRules enforces these for the writer:
 
 - No row gets the largest possible id. After such a row SQLite draws ids at random, different ones on each node.
 - Statements that write can't name shadow tables, in which search indexes and R-trees keep their rows. A trigger, index
   or foreign key that fails there crashes the process, and the entry would crash every node again after each restart.
 - Each entry runs with the statistics on disk, as the query planner chooses the order of rows by them.
+- From feature level 3 on, no index or generated column depends on the time (stored_times.py).
+
+Nothing here adds a trigger to a shadow table: it would change how the index works, or crash the process.
 """
 
 from __future__ import annotations
@@ -14,16 +17,22 @@ import re
 import sqlite3
 import string
 from contextlib import suppress
+from typing import Any
 
 from geraft.errors import Refused
+from geraft.sql.functions import DeterministicFunctions
+from geraft.sql.light_calls import LIGHT_KEYWORDS, Program, read_program
 from geraft.sql.statements import (
     BYTE_ORDER_MARK,
     CACHE_MAX,
     INTERNAL_PREFIX,
     NOT_CODE,
     check_sqlite_reads_the_same,
+    code_of,
     is_read_only,
+    quoted,
 )
+from geraft.sql.stored_times import DEFINITIONS, StoredTimes, use_of_now_error
 
 # Shadow tables -------------------------------------------------------------------------------------------------------
 
@@ -50,7 +59,6 @@ _BEFORE_TABLE = (
     r"|rename\s+to)\s*(?:\bmain\s*\.\s*)?"
 )
 """What precedes the name of a table that a statement changes or refers to, but not one that it only reads."""
-_QUOTED_WORD = re.compile(r"[\"'`\[](\w+)[\"'`\]]")
 _ASCII_LOWER = {ord(letter): letter.lower() for letter in string.ascii_uppercase}
 _ORDINARY_TABLES = "SELECT name FROM main.sqlite_master WHERE type = 'table' AND rootpage > 0"
 """Names of the ordinary tables. Virtual ones are left out: FTS4 takes its settings from the rights of the statement
@@ -81,12 +89,7 @@ def module_of(sql: str) -> str:
 
 def _module_and_options(sql: str) -> tuple[str, str]:
     """The module as module_of returns it, and the text behind it without strings and comments."""
-
-    def unquoted(found: re.Match[str]) -> str:
-        name = _QUOTED_WORD.fullmatch(found[0])
-        return f" {name[1]} " if name else " "
-
-    code = NOT_CODE.sub(unquoted, sql)
+    code = code_of(sql)
     found = _MODULE.search(code)
     return (found[1].lower(), code[found.end() :]) if found else ("", "")
 
@@ -137,10 +140,11 @@ LARGEST_ID_ERROR = "a row has the largest id there is, after which SQLite draws 
 ID_TRIGGER = f"{INTERNAL_PREFIX}_ids"
 """Prefix of the names of the triggers that reject the largest id."""
 SCRATCH_TABLE = f"{INTERNAL_PREFIX}_nothing"
-"""Temporary table of the writer. When an entry begins it holds only the row with id 0; id 1 reports a largest id."""
-_LARGEST_ID_NOTED = f"SELECT 1 FROM temp.{SCRATCH_TABLE} WHERE id = 1"
+"""Temporary table of the writer, by which it resets last_insert_rowid() and changes()."""
+OWN_IDS_ERROR = "statements that write can't name the ids of rows in tables of SQLite's own"
 _FAIL = f"SELECT RAISE(FAIL, '{LARGEST_ID_ERROR}')"  # cheaper than ABORT, and the writer undoes the whole entry anyway
-_NOTE = f"INSERT OR IGNORE INTO {SCRATCH_TABLE} VALUES (1)"
+_SUFFIXES_WITH_IDS = ("_content", "_docsize", "_rowid")
+"""Those of the shadow tables from which virtual tables get the ids of their rows."""
 _ID_ALIASES = ("rowid", "oid", "_rowid_")
 _ID_TRIGGERS = "SELECT name, lower(tbl_name) FROM sqlite_temp_master WHERE type = 'trigger'"
 _USER_TABLES = f"""
@@ -152,30 +156,27 @@ _USER_TABLES = f"""
 def _create_id_triggers(connection: sqlite3.Connection, shadow_tables: frozenset[str]) -> None:
     """Create triggers that reject the largest id, for each table with row ids that has none yet.
 
-    The triggers are temporary, so no statement sees them and no snapshot contains them. Those of shadow_tables (names
-    in lower case) must not fail in the middle of a statement: they insert a row into SCRATCH_TABLE, which the writer
-    reads after the statement.
+    The triggers are temporary, so no statement sees them and no snapshot contains them. shadow_tables get none.
     """
     triggers = connection.execute(_ID_TRIGGERS).fetchall()
     tables = {table for _, table in triggers}
     number = max((int(name.rpartition("_")[2]) for name, _ in triggers), default=0)
     for (table,) in connection.execute(_USER_TABLES).fetchall():
-        if ascii_lower(table) in tables:
+        if ascii_lower(table) in tables or ascii_lower(table) in shadow_tables:
             continue
-        quoted = _quoted(table)
-        id, key = _id_columns(connection, table, quoted)
+        name = quoted(table)
+        id, key = _id_columns(connection, table)
         if not id:
             continue
-        action = _NOTE if ascii_lower(table) in shadow_tables else _FAIL
         condition = f"new.{id} = {ID_MAX}"
-        if connection.execute(f"SELECT 1 FROM main.{quoted} WHERE {id} = {ID_MAX}").fetchone() is not None:
+        if connection.execute(f"SELECT 1 FROM main.{name} WHERE {id} = {ID_MAX}").fetchone() is not None:
             # The row was written on feature level 1. As long as it exists, the table takes no other row.
-            condition = f"EXISTS (SELECT 1 FROM main.{quoted} WHERE {id} = {ID_MAX})"
+            condition = f"EXISTS (SELECT 1 FROM main.{name} WHERE {id} = {ID_MAX})"
         for event in ("INSERT", f"UPDATE OF {', '.join([*_ID_ALIASES, *key])}"):
             number += 1
             connection.execute(
-                f"CREATE TEMP TRIGGER {ID_TRIGGER}_{number} AFTER {event} ON main.{quoted} WHEN {condition}"
-                f" BEGIN {action}; END"
+                f"CREATE TEMP TRIGGER {ID_TRIGGER}_{number} AFTER {event} ON main.{name} WHEN {condition}"
+                f" BEGIN {_FAIL}; END"
             )
 
 
@@ -185,29 +186,31 @@ def _drop_id_triggers(connection: sqlite3.Connection) -> None:
             connection.execute(f"DROP TRIGGER temp.{name}")
 
 
-def _id_columns(connection: sqlite3.Connection, table: str, quoted: str) -> tuple[str, list[str]]:
+def _id_columns(connection: sqlite3.Connection, table: str) -> tuple[str, list[str]]:
     """The name by which statements reach the row id, "" if the table has none; and the column that is its alias."""
     columns = connection.execute("SELECT name, type, pk FROM pragma_table_xinfo(?, 'main')", (table,)).fetchall()
     taken = {name.lower() for name, _, _ in columns}
     keys = [(name, kind) for name, kind, place in columns if place]
-    key = [_quoted(name) for name, kind in keys if len(keys) == 1 and kind.lower() == "integer"]
+    key = [quoted(name) for name, kind in keys if len(keys) == 1 and kind.lower() == "integer"]
     id = next((name for name in _ID_ALIASES if name not in taken), "")
     if not id:
         return (key[0] if key else ""), key
     try:
-        connection.execute(f"SELECT {id} FROM main.{quoted} LIMIT 0")
+        connection.execute(f"SELECT {id} FROM main.{quoted(table)} LIMIT 0")
     except sqlite3.OperationalError:
         return "", []  # WITHOUT ROWID
     return id, key
 
 
-def _quoted(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
-
-
 # The rules -----------------------------------------------------------------------------------------------------------
 
 _NAMES_ROW_ID = re.compile(r"(?<![\w$])(?:rowid|_rowid_|oid)(?![\w$])", re.I | re.A)
+_INSERTS_OWN_ROW_ID = re.compile(
+    r"\binto\s+(?:main\s*\.\s*)?sqlite_(?:sequence|stat\d)\s*(?:as\b[^(]*+)?\([^()]*\b(?:rowid|_rowid_|oid)\b", re.I
+)
+_CREATES_TABLE = re.compile(r"\s*create\s+table\b", re.I)
+_CALLS_PRINTF = re.compile(r"\b(?:printf|format)\s*\(", re.I)
+_PLAIN = Program()
 _RELOAD_SCHEMA = (
     "SAVEPOINT forget",
     f"CREATE TABLE temp.{INTERNAL_PREFIX}_forgotten (a)",
@@ -217,22 +220,45 @@ _RELOAD_SCHEMA = (
 """Makes SQLite read the schema and the statistics from the database again, as after a restart."""
 
 
+def _remember(cache: dict[str, Any], sql: str, value: object) -> None:
+    if len(sql) < CACHE_MAX:
+        if len(cache) >= CACHE_MAX:
+            cache.clear()
+        cache[sql] = value
+
+
+def _calls_printf(sql: str) -> bool:
+    lowered = sql.lower()
+    return ("printf" in lowered or "format" in lowered) and _CALLS_PRINTF.search(code_of(sql)) is not None
+
+
 class SchemaRules:
     """Enforces the rules of this module on the connection of the writer.
 
-    The writer calls begin() before each entry, check() before each statement, and check_result() after it if
-    needs_result_check() says so.
+    The writer calls begin() before each entry. For each statement it calls check() and program_of() before, and
+    check_result() after it.
     """
 
-    def __init__(self, connection: sqlite3.Connection) -> None:
+    def __init__(self, connection: sqlite3.Connection, functions: DeterministicFunctions) -> None:
         self._connection = connection
+        self._functions = functions
+        self._stored_times = StoredTimes(connection, functions, f"{ID_TRIGGER}_time")
+        self._level = 2
         self._is_current = False  # whether the fields below describe the present schema
         self._has_triggers = False
         self._schema_changed = False  # by the entry that runs
         self._statistics_changed = False
+        self._schema_reads = 0
+        self.table_names: frozenset[str] = frozenset()
+        """Names of all tables and views in lower case."""
         self._shadow_tables: frozenset[str] = frozenset()
         self._changed_tables = ChangedTables(self._shadow_tables)
+        self._id_tables: list[str] = []  # quoted names of the shadow tables that draw ids
+        self._had_largest_id = False  # whether one of them has it from feature level 1
+        self._rows_before: dict[str, int] = {}  # of such tables, before the running statement
+        self._calls_printf = False
         self._checked: dict[str, bool] = {}  # statements that passed, and whether they change statistics
+        self._programs: dict[str, Program] = {}
 
     @property
     def is_outdated(self) -> bool:
@@ -255,12 +281,11 @@ class SchemaRules:
         changes_statistics = self._checked.get(sql)
         if changes_statistics is None:
             changes_statistics = self._check(sql, keyword)
-            if len(sql) < CACHE_MAX:
-                if len(self._checked) >= CACHE_MAX:
-                    self._checked.clear()
-                self._checked[sql] = changes_statistics
+            _remember(self._checked, sql, changes_statistics)
         if changes_statistics:
             self._statistics_changed = True
+        if self._had_largest_id:
+            self._rows_before = self._count_beside_largest_id()
         if keyword == "ALTER":
             self._schema_changed = True
             _drop_id_triggers(self._connection)  # ALTER would parse each of them
@@ -274,35 +299,61 @@ class SchemaRules:
         lowered = sql.lower()
         names_statistics = "sqlite_stat" in lowered
         if (names_statistics or "sqlite_sequence" in lowered) and not is_read_only(sql):
-            if _NAMES_ROW_ID.search(sql):
-                raise Refused("statements that write can't name the ids of rows in tables of SQLite's own")
-            if names_statistics and keyword == "CREATE" and "trigger" in lowered:
+            code, names_id = (sql, _NAMES_ROW_ID) if self._level == 2 else (code_of(sql), _INSERTS_OWN_ROW_ID)
+            if names_id.search(code):
+                raise Refused(OWN_IDS_ERROR)
+            if keyword == "CREATE" and "sqlite_stat" in code.lower() and "trigger" in code.lower():
                 raise Refused("a trigger can't write the statistics of SQLite")
         return names_statistics or keyword == "ANALYZE"
 
-    def needs_result_check(self, keyword: str) -> bool:
-        """Whether a statement that begins with this keyword may have broken a rule that its text does not show."""
-        return bool(self._shadow_tables) or keyword in ("CREATE", "ALTER", "DROP")
+    def program_of(self, sql: str, keyword: str, parameters: Any, many: bool) -> Program:
+        """Return what the statement uses. Call it under its authorizer, as it may connect virtual tables."""
+        if (program := self._programs.get(sql)) is not None:
+            return program
+        if keyword not in LIGHT_KEYWORDS:
+            return Program(uses_virtual_table=bool(self._shadow_tables))
+        program = _PLAIN
+        if self._shadow_tables or self._calls_printf or _calls_printf(sql):
+            try:
+                # SQLite does not prepare an EXPLAIN again after a change of the schema, so the text changes with it.
+                versioned = f"/* {self._schema_reads} */ {sql}"
+                program = read_program(self._connection, versioned, next(iter(parameters), ()) if many else parameters)
+            except (sqlite3.Error, OverflowError, TypeError, ValueError):
+                return Program(uses_virtual_table=True)  # the statement is going to fail, or to do nothing
+        _remember(self._programs, sql, program)
+        return program
 
-    def check_result(self, keyword: str, *, creates_tables: bool) -> None:
-        """Raise Refused if the effect of the statement that just ran breaks a rule."""
-        if creates_tables or keyword in ("CREATE", "ALTER", "DROP"):
+    def check_result(self, sql: str, keyword: str, program: Program, *, creates_tables: bool) -> None:
+        """Raise an error if the effect of the statement that just ran breaks a rule."""
+        is_definition = keyword in ("CREATE", "ALTER", "DROP")
+        if creates_tables or is_definition:
             self._schema_changed = True
             before = self._shadow_tables
             self._read_schema()
             new = self._shadow_tables - before
             if new and (reference := _find_reference(self._connection, new)):
                 raise Refused(reference)
-        if self._shadow_tables and self._connection.execute(_LARGEST_ID_NOTED).fetchone() is not None:
-            raise Refused(LARGEST_ID_ERROR)
+        builds_index = keyword in ("CREATE", "ALTER", "REINDEX")
+        if self._functions.used_now and builds_index and self._level > 2 and not _CREATES_TABLE.match(code_of(sql)):
+            raise use_of_now_error()
+        if program.uses_virtual_table and not is_definition:
+            for table, rows in self._count_beside_largest_id().items():
+                if rows > self._rows_before.get(table, 0):
+                    raise Refused(LARGEST_ID_ERROR)
+
+    def _count_beside_largest_id(self) -> dict[str, int]:
+        """Count the rows of each shadow table that has the largest id."""
+        count = f"SELECT (SELECT count(*) FROM main.{{0}}) FROM main.{{0}} WHERE rowid = {ID_MAX}"
+        return {table: rows for table in self._id_tables for (rows,) in self._connection.execute(count.format(table))}
 
     def entry_undone(self) -> None:
         """Note that the entry was rolled back, and its changes of the schema with it."""
         if self._schema_changed:
             self._is_current = False
 
-    def invalidate(self) -> None:
-        """Read the schema again before the next entry."""
+    def enable(self, level: int) -> None:
+        """Follow the rules of this feature level, and read the schema again before the next entry."""
+        self._level = level
         self._is_current = False
 
     def disable(self) -> None:
@@ -312,12 +363,27 @@ class SchemaRules:
             self._has_triggers = False
             _drop_id_triggers(self._connection)
 
+    def close(self) -> None:
+        self._stored_times.close()
+
     def _read_schema(self) -> None:
         self._shadow_tables = shadow_tables(self._connection)
         self._changed_tables = ChangedTables(self._shadow_tables)
         self._checked.clear()
+        self._programs.clear()
+        self._schema_reads += 1
+        schema = self._connection.execute(DEFINITIONS).fetchall()
+        self.table_names = frozenset(ascii_lower(name) for kind, name, _, _ in schema if kind in ("table", "view"))
+        self._calls_printf = any(_calls_printf(sql) for *_, sql in schema)
+        existing = self._shadow_tables & {ascii_lower(name) for (name,) in self._connection.execute(_ORDINARY_TABLES)}
+        self._id_tables = [quoted(name) for name in existing if name.endswith(_SUFFIXES_WITH_IDS)]
+        self._rows_before = self._count_beside_largest_id()
+        self._had_largest_id = bool(self._rows_before)
         self._has_triggers = True
+        self._stored_times.drop_triggers()
         _create_id_triggers(self._connection, self._shadow_tables)
+        if self._level > 2:
+            self._stored_times.create_triggers(schema)
         statistics = "SELECT 1 FROM main.sqlite_master WHERE name = 'sqlite_stat1'"
         if self._schema_changed and self._connection.execute(statistics).fetchone() is not None:
             self._statistics_changed = True

@@ -6,19 +6,22 @@ import re
 import sqlite3
 from contextlib import closing
 from graphlib import CycleError, TopologicalSorter
-from itertools import groupby
+from itertools import chain
 
 from geraft.errors import ArgumentRefused, Refused
 from geraft.sql.statements import (
     INTERNAL_PREFIX,
+    NOT_CODE,
+    code_of,
     is_blank,
     keyword_of,
+    pragma_of,
     without_byte_order_marks,
     without_leading_comments,
 )
 
-STATEMENT_CHARACTERS_MAX = 1_000_000
-"""Longest statement that SQLite accepts in its default build."""
+DEFER_KEYS = "PRAGMA defer_foreign_keys = ON; -- the tables of this dump refer to each other"
+"""First statement of a dump for whose rows no order satisfies all foreign keys for certain."""
 
 _ENDS = re.compile(
     r"""'(?:[^']++|'')*+'|"(?:[^"]++|"")*+"|`(?:[^`]++|``)*+`|\[[^\]]*+(?:\]|$)|--[^\n]*+|/\*.*?(?:\*/|$)|;""", re.S
@@ -32,7 +35,15 @@ _SHADOW_SUFFIXES = frozenset(
 )
 """Suffixes of shadow tables, in which virtual tables keep their rows."""
 _ROW = re.compile(rf"INSERT INTO {_NAME} VALUES\s*(?=\()", re.I)
-_KEYS_OFF = re.compile(r"PRAGMA foreign_keys\s*=\s*OFF\s*;", re.I)
+_NOT_LITERAL = re.compile(r"\b(?!(?:x|null|replace|char|unistr)\b)[^\W\d]", re.I)
+"""Start of a word that dumps don't use for values."""
+_KEYS_OFF = re.compile(r"\s*pragma\s+foreign_keys\s*=\s*off\s*;", re.I)
+_BEGIN = re.compile(r"\s*begin(?:\s+(?:deferred|immediate|exclusive))?(?:\s+transaction(?:\s+\w+)?)?\s*;", re.I)
+_COMMIT = re.compile(r"\s*(?:commit|end)(?:\s+transaction(?:\s+\w+)?)?\s*;?\s*$", re.I)
+_STATISTICS = re.compile(r"\s*(?:analyze\s+sqlite_(?:master|schema)|insert\s+into\s+sqlite_stat\d\s+values)\b", re.I)
+_INDEX_OR_VIEW = re.compile(r"\s*create\s+(?:unique\s+index|index|view)\b", re.I)
+_AFTER_ROWS = re.compile(r"\s*(?:create\s+trigger|(?:delete\s+from|insert\s+into)\s+sqlite_sequence)\b", re.I)
+"""Statements of a dump that would have an effect on rows which follow them."""
 _KEYWORDS = frozenset(
     (
         *("ALTER", "ANALYZE", "ATTACH", "BEGIN", "COMMIT", "CREATE", "DELETE", "DETACH", "DROP", "END", "EXPLAIN"),
@@ -52,9 +63,9 @@ class ScriptRefused(ArgumentRefused, sqlite3.OperationalError):
 def split_script(script: str) -> list[str]:
     """Split a script into statements.
 
-    A dump loses its BEGIN and COMMIT, and its rows are put into an order that satisfies foreign keys. Raises
-    ScriptRefused for a part that is not a statement, such as an incomplete one at the end, and Refused for a dump with
-    virtual tables.
+    BEGIN and COMMIT around it are left out. The rows of a dump are put into an order that satisfies foreign keys; any
+    other script keeps its order. Raises ScriptRefused for a part that is not a statement, such as an incomplete one at
+    the end. Raises Refused for a dump with virtual tables, and for another script that turns foreign keys off.
     """
     if not isinstance(script, str):
         raise ArgumentRefused(f"a script is text, not {script!r}")
@@ -73,11 +84,20 @@ def split_script(script: str) -> list[str]:
     for place, one in enumerate(statements):
         if keyword_of(one) not in _KEYWORDS:
             raise ScriptRefused(_describe_invalid(script, statements, place))
-    first = 1 if statements and _KEYS_OFF.match(statements[0]) else 0  # dumps of the sqlite3 shell begin with it
-    ends = first + 1 < len(statements) and keyword_of(statements[-1]) in ("COMMIT", "END")
-    if ends and keyword_of(statements[first]) == "BEGIN":
-        return _parents_first([one for one in statements[first + 1 : -1] if not _is_internal(one)])
-    return statements
+    keys_off = bool(statements and _KEYS_OFF.match(code_of(statements[0])))  # as in dumps of the sqlite3 shell
+    inner = statements[keys_off:]
+    is_transaction = len(inner) > 1 and _BEGIN.match(code_of(inner[0])) and _COMMIT.match(code_of(inner[-1]))
+    if is_transaction:
+        inner = inner[1:-1]
+        _check_no_virtual_tables(inner)
+        if (dump := _order_dump(inner)) is not None:
+            return dump
+    if keys_off:
+        raise Refused(
+            "PRAGMA foreign_keys is always on, on every node, and this script is not a dump: with foreign keys it could"
+            " delete or change rows that refer to others. Nothing of the script was executed"
+        )
+    return inner
 
 
 def _describe_invalid(script: str, statements: list[str], place: int) -> str:
@@ -103,61 +123,57 @@ def line_of(script: str, statements: list[str], place: int) -> int:
     return script.count("\n", 0, position + len(statement) - len(without_leading_comments(statement))) + 1
 
 
-def _is_internal(statement: str) -> bool:
-    """Whether the statement creates or fills a node's internal table, which the database file of another cluster
-    contains.
-    """
-    found = _TABLE.match(statement) or _ROW.match(statement)
-    return found is not None and _normalized(found[1]) == INTERNAL_PREFIX
-
-
-def _parents_first(statements: list[str]) -> list[str]:
-    """Reorder the statements of a dump so that rows come after the rows that they refer to.
-
-    A dump has its tables in alphabetical order, for a database that does not check foreign keys during the import.
-    """
-    tables: list[str] = []
-    rows: list[tuple[str, str]] = []
-    others: list[str] = []
-    for one in statements:
-        row = _ROW.match(one)
-        if _TABLE.match(one) and not others:
-            tables.append(one)
-        elif row is not None and _normalized(row[1]) != "sqlite_sequence":
-            if others:
-                return statements  # not a dump, so the order has a meaning
-            rows.append((_normalized(row[1]), one))
-        elif "writable_schema" in one[:50] or _creates_shadow_table(one, others):
+def _check_no_virtual_tables(statements: list[str]) -> None:
+    """Raise Refused for a dump that writes the schema entry or the shadow tables of a virtual table."""
+    virtual_tables: set[str] = set()
+    for one in map(without_leading_comments, statements):
+        if found := _VIRTUAL_TABLE.match(one):
+            virtual_tables.add(_normalized(found[1]))
+        owner, _, suffix = _normalized(found[1]).rpartition("_") if (found := _TABLE.match(one)) else ("", "", "")
+        if pragma_of(one)[0] == "writable_schema" or (owner in virtual_tables and suffix in _SHADOW_SUFFIXES):
             raise Refused(
                 "a dump can't contain virtual tables, such as those of full-text search: drop them in a copy of the"
                 " old database, and create them here"
             )
-        else:
+
+
+def _order_dump(statements: list[str]) -> list[str] | None:
+    """Return the statements of a dump with each row after the rows that it refers to; None if they are no dump.
+
+    A dump fills only tables that it creates, with literal values and before their triggers exist. So neither the order
+    of its tables nor the check of foreign keys changes its result. The internal table, which the file of another
+    cluster contains, is left out.
+    """
+    tables: dict[str, str] = {}
+    rows: dict[str, list[str]] = {}
+    others: list[str] = []
+    has_all_rows = False
+    for one in statements:
+        bare = without_leading_comments(one)
+        if (table := _TABLE.match(bare)) and (name := _normalized(table[1])) not in tables:
+            tables[name], rows[name] = one, []
+        elif (row := _ROW.match(bare)) and (name := _normalized(row[1])) in tables:
+            if has_all_rows or _NOT_LITERAL.search(NOT_CODE.sub(" ", bare[row.end() :])):
+                return None
+            rows[name].append(one)
+        elif _AFTER_ROWS.match(code := code_of(one)):
+            has_all_rows = True
             others.append(one)
-    refer_to = _references(tables)
+        elif _STATISTICS.match(code) or _INDEX_OR_VIEW.match(code):
+            others.append(one)
+        else:
+            return None
+    internal = {tables.pop(INTERNAL_PREFIX, ""), *rows.pop(INTERNAL_PREFIX, ())}
+    refer_to = _references(list(tables.values()))
     if not refer_to:
-        return statements
-    others_of = {table: parents - {table} for table, parents in refer_to.items()}
+        return [one for one in statements if one not in internal]
+    parents = {name: sorted(refer_to.get(name, set()) & tables.keys() - {name}) for name in tables}
     try:
-        order = {table: place for place, table in enumerate(TopologicalSorter(others_of).static_order())}
+        first, order = [], list(TopologicalSorter(parents).static_order())
     except CycleError:
-        order = {}  # the tables refer to each other: keep the given order, which may be valid for these rows
-    rows.sort(key=lambda row: order.get(row[0], 0))
-    filled: list[str] = []
-    for table, group in groupby(rows, key=lambda row: row[0]):
-        of_table = [row for _, row in group]
-        filled += _joined(of_table) if table in refer_to.get(table, ()) else of_table
-    return [*tables, *filled, *others]
-
-
-def _creates_shadow_table(statement: str, before: list[str]) -> bool:
-    """Whether an earlier CREATE VIRTUAL TABLE has created this table. Dumps of older Python versions contain both."""
-    found = _TABLE.match(statement)
-    if found is None:
-        return False
-    name, _, kind = _normalized(found[1]).rpartition("_")
-    virtual = (made[1] for one in before if (made := _VIRTUAL_TABLE.match(one)) is not None)
-    return kind in _SHADOW_SUFFIXES and name in map(_normalized, virtual)
+        first, order = [DEFER_KEYS], list(tables)
+    filled = (_joined(rows[name]) if name in refer_to.get(name, ()) else rows[name] for name in order)
+    return [*first, *tables.values(), *chain.from_iterable(filled), *others]
 
 
 def _references(tables: list[str]) -> dict[str, set[str]]:
@@ -176,10 +192,11 @@ def _references(tables: list[str]) -> dict[str, set[str]]:
 
 
 def _joined(rows: list[str]) -> list[str]:
-    """Join the INSERTs into one, as a row may refer to a later one. Unchanged if the statement would be too long."""
-    first, *others = (row.rstrip("; \n") for row in rows)
-    whole = ",".join([first, *(_ROW.sub("", row, count=1) for row in others)]) + ";"
-    return [whole] if len(whole) <= STATEMENT_CHARACTERS_MAX else rows
+    """Join the INSERTs into one, as a row may refer to a later one."""
+    if len(rows) < 2:
+        return rows
+    first, *others = (without_leading_comments(row).removesuffix(";") for row in rows)
+    return [",".join([first, *(_ROW.sub("", row, count=1) for row in others)]) + ";"]
 
 
 def _normalized(name: str) -> str:

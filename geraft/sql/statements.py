@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import msgpack
@@ -61,6 +62,7 @@ text.
 """
 BYTE_ORDER_MARK = "\ufeff"
 _NOT_CODE_OR_MARK = re.compile(f"{NOT_CODE.pattern}|{BYTE_ORDER_MARK}", re.S)
+_QUOTED_WORD = re.compile(r"[\"'`\[](\w+)[\"'`\]]")
 _BLANK = re.compile(BLANK, re.S)
 _EMPTY_BEFORE = re.compile(rf"(?:{BLANK};)+", re.S)
 _CHANGING = re.compile(r"\b(?:insert|update|delete|replace)\b", re.IGNORECASE)
@@ -82,6 +84,8 @@ SCHEMA_PRAGMAS = frozenset(
     }
 )
 """Describe the schema, the same on every node. Their argument in parentheses is not a value to set."""
+DEFER_PRAGMA = "defer_foreign_keys"
+"""Has foreign keys checked at the end of the call. From feature level 3 on."""
 
 
 def keyword_of(sql: str) -> str:
@@ -156,8 +160,8 @@ def _check(sql: str, keyword: str) -> None:
         name, _ = pragma_of(sql)
         if name == "foreign_keys":
             raise Refused("PRAGMA foreign_keys is always on, on every node")
-        if name not in STORED_PRAGMAS | SCHEMA_PRAGMAS:
-            raise Refused(f"PRAGMA {name} can't be replicated: it would change one connection of one node, if anything")
+        if name not in STORED_PRAGMAS | SCHEMA_PRAGMAS | {DEFER_PRAGMA}:
+            raise pragma_refusal(name)
     lowered = sql.lower()
     if INTERNAL_PREFIX in lowered:
         raise Refused(
@@ -168,6 +172,24 @@ def _check(sql: str, keyword: str) -> None:
             "INITIALLY DEFERRED can't be replicated: many calls are committed at once, and a key that is missing at the"
             " end would take all of them along"
         )
+
+
+def pragma_refusal(name: str) -> Refused:
+    return Refused(f"PRAGMA {name} can't be replicated: it would change one connection of one node, if anything")
+
+
+def quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def code_of(sql: str) -> str:
+    """The statement without comments and texts. A single word in any kind of quotes may be a name, and stays."""
+
+    def unquoted(found: re.Match[str]) -> str:
+        name = _QUOTED_WORD.fullmatch(found[0])
+        return f" {name[1]} " if name else " "
+
+    return NOT_CODE.sub(unquoted, sql)
 
 
 def _without_texts(sql: str) -> str:
@@ -232,6 +254,57 @@ def make_statement(sql: str, parameters: Any = (), *, many: bool = False) -> Sta
     return Statement(sql, [_parameters(row) for row in parameters] if many else _parameters(parameters), many)
 
 
+_IN_NAME = r"[\w$\x80-\U0010ffff]"
+_PLACEHOLDER = re.compile(
+    rf"{NOT_CODE.pattern}|(\?\d*|(?:[:@#]|(?<!{_IN_NAME})\$)(?:{_IN_NAME}|::)++(?:\([^\s)]*+\))?)", re.S | re.A
+)
+
+
+def for_any_python(statement: Statement) -> Statement:
+    """Return a statement that all versions of Python execute as Python 3.11 executes the given one.
+
+    Python 3.14 rejects a list of parameters for named placeholders, which earlier versions bind by position.
+    """
+    sql, parameters, many = statement
+    if not (":" in sql or "@" in sql or "$" in sql or "#" in sql):
+        return statement
+    rows = parameters if many else [parameters]
+    if not any(row and type(row) is list for row in rows):
+        return statement
+    sql, keys = (_cached_keys if len(sql) < CACHE_MAX else _keys_of)(sql)
+    if keys:
+        rows = [
+            dict(zip(keys, row, strict=True)) if type(row) is list and len(row) == len(keys) else row for row in rows
+        ]
+    return Statement(sql, rows if many else rows[0], many)
+
+
+def _keys_of(sql: str) -> tuple[str, list[str]]:
+    """Return the statement and the keys of its placeholders in order. If no dict can fill them, number them instead."""
+    names = dict.fromkeys(found[1] for found in _PLACEHOLDER.finditer(sql) if found[1])
+    keys = [name[1:] for name in names if name[0] != "?"]
+    if not keys or len(set(keys)) == len(names):
+        return sql, keys
+    numbers: dict[str, int] = {}
+    highest = 0
+
+    def numbered(found: re.Match[str]) -> str:
+        nonlocal highest
+        name = found[1]
+        if name and name[0] == "?":
+            highest = max(highest, int(name[1:100] or highest + 1))
+        elif name:
+            if name not in numbers:
+                numbers[name] = highest = highest + 1
+            return f"?{numbers[name]}"
+        return found[0]
+
+    return _PLACEHOLDER.sub(numbered, sql), []
+
+
+_cached_keys = lru_cache(CACHE_MAX)(_keys_of)
+
+
 # Bytes ---------------------------------------------------------------------------------------------------------------
 
 
@@ -290,15 +363,9 @@ def pack_results(results: Iterable[Result]) -> bytes:
     return _pack([_RESULTS, *((one.columns, one.rows, one.rowcount, one.lastrowid) for one in results)])
 
 
-def pack_packed_result(columns: bytes, rows: list[bytes], count: int, rowcount: bytes, lastrowid: bytes) -> bytes:
-    """Encode one result as pack_results does, from parts that are encoded already.
-
-    rows: encoded rows without a header, count of them in total.
-    """
-    if count < 16:
-        length = bytes([0x90 | count])
-    else:
-        length = b"\xdc" + count.to_bytes(2, "big") if count < 2**16 else b"\xdd" + count.to_bytes(4, "big")
+def pack_packed_result(columns: bytes, rows: list[bytes], rowcount: bytes, lastrowid: bytes) -> bytes:
+    """Encode one result as pack_results does, from parts that are encoded already."""
+    length = msgpack.Packer(buf_size=16).pack_array_header(len(rows))
     return b"".join([bytes([0x92, _RESULTS, 0x94]), columns, length, *rows, rowcount, lastrowid])
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
+from collections.abc import Callable
 from itertools import count
 from typing import NamedTuple
 from zlib import crc32
@@ -16,12 +17,13 @@ from geraft.replicated.unknown_commands import UnknownCommandGuard
 from geraft.sql import limits
 from geraft.sql.authorizers import WriteAuthorizer
 from geraft.sql.functions import DeterministicFunctions
-from geraft.sql.internal_table import hide_internal_table, rewrite_schema_names, show_internal_table
+from geraft.sql.level_2 import LinearTextFunctions, hide_internal_table, rewrite_schema_names, show_internal_table
 from geraft.sql.light_calls import (
     ATTEMPT_SECONDS,
     CHECKS,
     CONFIRMED_PART,
     LEADER_MARGIN,
+    LEVEL_3_BUDGETS,
     LIGHT_BUDGETS,
     LIGHT_KEYWORDS,
     REFUSED_ANSWER,
@@ -29,6 +31,7 @@ from geraft.sql.light_calls import (
     Deadline,
     OverBudget,
     TooCostly,
+    TrialEnded,
     deadline,
 )
 from geraft.sql.limits import GrowthLimit, creates_column_index
@@ -36,13 +39,17 @@ from geraft.sql.queries import fetch_result, packed_size
 from geraft.sql.result import Result
 from geraft.sql.schema_rules import ID_MAX, LARGEST_ID_ERROR, SCRATCH_TABLE, SchemaRules
 from geraft.sql.statements import (
+    DEFER_PRAGMA,
     INTERNAL_PREFIX,
     LOCAL_SQLITE_VERSION,
     MalformedStatements,
     Statement,
     check_replicable,
+    for_any_python,
     pack_error,
     pack_results,
+    pragma_of,
+    pragma_refusal,
     unpack_statements,
 )
 
@@ -102,46 +109,62 @@ class StatementWriter:
     full disk or by the conflict clause ROLLBACK, the earlier entries are executed again.
     """
 
-    def __init__(self, connection: sqlite3.Connection, path: str) -> None:
-        """Take over the connection, which is open on the database at path."""
-        self.connection = connection
-        self._cursor = connection.cursor()
-        """For the node's own statements in each call: creating a cursor takes longer than they do."""
+    def __init__(self, connection: sqlite3.Connection, path: str, connect: Callable[[], sqlite3.Connection]) -> None:
+        """Take over the connection, which is open on the database at path. connect: opens another one like it."""
         self._path = path
-        self._authorizer = WriteAuthorizer(connection)
+        self._connect = connect
         self._functions = DeterministicFunctions()
         self.level = 1
         """Feature level that applies to the next entries."""
         self.longest_call_bytes = 0
-        self._value_bytes_max = 0
-        """Size limit of values in force on the connection; 0 for that of SQLite."""
-        self._light_budget: Budget | None = None  # the one that the last light call needed, if it was not the first
         self._budget: Budget | None = None  # of the running call, if it has to be light
         self._deadline: Deadline | None = None  # of the running attempt
-        self._configured_level = 1  # feature level that the connection is configured for; 0 if unknown
-        self._growth = GrowthLimit(connection)
+        self._uses_virtual_table = False  # whether the running call has
+        self._defers_keys = False  # whether the running call has
         self._uncommitted: list[Entry] = []  # to execute again if the transaction is lost
-        self._data_version = 0  # changes when another connection writes
         self._checks = 0  # by the progress handler in the running call; on feature level 1 in the running statement
-        self._checks_max = CHECKS_MAX
-        self._steps_per_check = STEPS_PER_CHECK
-        self._steps_set_for: tuple[int, Budget | None, bool] = 1, None, False
         self._counts_exactly = False
         self._exact_runs = count()
-        self._schema_rules = SchemaRules(connection)
         self.unknown_commands = UnknownCommandGuard(log)
         self._other_sqlite_version = 0  # the first one of another node that differs from ours
         self.results_checksum: int | None = None
         """Checksum of all results since the last state hash; None before the first one."""
-        connection.execute(f"CREATE TABLE temp.{SCRATCH_TABLE} (id INTEGER PRIMARY KEY)")
-        self._functions.install(connection)
-        connection.set_authorizer(self._authorizer)
-        connection.set_progress_handler(self._check_steps, STEPS_PER_CHECK)
         try:
+            self._take_over(connection)
             self._begin_transaction()
         except BaseException:
             self._functions.close()
             raise
+
+    def _take_over(self, connection: sqlite3.Connection) -> None:
+        """Configure a new connection for feature level 1, and write with it from now on."""
+        self.connection = connection
+        self._cursor = connection.cursor()
+        """For the node's own statements in each call: creating a cursor takes longer than they do."""
+        self._schema_rules = SchemaRules(connection, self._functions)
+        self._authorizer = WriteAuthorizer(connection, self._schema_rules)
+        self._growth = GrowthLimit(connection)
+        self._configured_level = 1  # 0 if unknown
+        self._has_text_functions = False  # those of feature level 2
+        self._value_bytes_max = 0
+        """Size limit of values in force on the connection; 0 for that of SQLite."""
+        self._data_version = 0  # changes when another connection writes
+        self._checks_max = CHECKS_MAX
+        self._steps_per_check = STEPS_PER_CHECK
+        self._steps_set_for: tuple[int, Budget | None, bool] = 1, None, False
+        connection.execute(f"CREATE TABLE temp.{SCRATCH_TABLE} (id INTEGER PRIMARY KEY)")
+        self._functions.install(connection)
+        connection.set_authorizer(self._authorizer)
+        connection.set_progress_handler(self._check_steps, STEPS_PER_CHECK)
+
+    def _begin_entry(self, request: bytes, entry_index: int, time: LogTime) -> Entry:
+        if self._has_text_functions and self.level != 2:  # only a new connection has the built-in functions again
+            old, connection = self.connection, self._connect()
+            self._schema_rules.close()
+            self._take_over(connection)
+            old.close()
+        self.ensure_transaction()
+        return Entry(request, entry_index, time, self.level)
 
     @property
     def longest_call_bytes(self) -> int:
@@ -159,8 +182,7 @@ class StatementWriter:
         Raises errors that the statements did not cause, such as a full disk. Then the entry has had no effect and may
         be executed again.
         """
-        self.ensure_transaction()
-        entry = Entry(request, entry_index, time, self.level)
+        entry = self._begin_entry(request, entry_index, time)
         return self._record(entry, *self._apply(entry))
 
     def execute_light(self, request: bytes, entry_index: int, time: LogTime, leader: LeaderFirst) -> bytes:
@@ -168,26 +190,19 @@ class StatementWriter:
 
         From feature level 2 on.
         """
-        self.ensure_transaction()
-        entry = Entry(request, entry_index, time, self.level)
+        entry = self._begin_entry(request, entry_index, time)
         as_leader = leader if leader.leads else None
-        budgets = iter(LIGHT_BUDGETS)
-        budget = self._light_budget or next(budgets)
-        while True:
+        for budget in LIGHT_BUDGETS if entry.level == 2 else LIGHT_BUDGETS[:LEVEL_3_BUDGETS]:
             try:
-                applied = self._apply(entry, budget, as_leader)
+                return self._record(entry, *self._apply(entry, budget, as_leader))
             except OverBudget as over:
-                if over.takes_many_steps and budget is not self._light_budget:
+                if over.takes_many_steps:
                     break  # the budgets for longer values have fewer steps
-                self._light_budget = None
-            else:
-                if budget is not LIGHT_BUDGETS[0]:
-                    self._light_budget = budget
-                return self._record(entry, *applied)
-            self.ensure_transaction()  # SQLite rolls it back if it interrupts a statement that writes
-            if (following := next(budgets, None)) is None:
-                break
-            budget = following
+                self.ensure_transaction()  # SQLite rolls it back after some errors
+            except TrialEnded:
+                self.ensure_transaction()
+                # Members of release 0.2.0 count more steps for virtual tables, so they may need a verdict.
+                return self._record(entry, *self._apply(entry, None, as_leader if entry.level == 2 else None))
         raise TooCostly(as_leader is not None)
 
     def attempt(self, request: bytes, entry_index: int, time: LogTime, leader: LeaderFirst) -> bytes:
@@ -195,9 +210,8 @@ class StatementWriter:
 
         Raises Exhausted if they take more than ATTEMPT_SECONDS or too much memory.
         """
-        self.ensure_transaction()
-        entry = Entry(request, entry_index, time, self.level)
-        with deadline(self.connection, ATTEMPT_SECONDS) as self._deadline:
+        entry = self._begin_entry(request, entry_index, time)
+        with deadline(self.connection, ATTEMPT_SECONDS, lambda: leader.propose_refusal(entry_index)) as self._deadline:
             try:
                 applied = self._apply(entry, None, leader)
             except MemoryError as error:
@@ -237,6 +251,7 @@ class StatementWriter:
     def close(self) -> None:
         self.discard()
         self.connection.close()
+        self._schema_rules.close()
         self._functions.close()
 
     def ensure_transaction(self) -> None:
@@ -305,7 +320,7 @@ class StatementWriter:
             self._report_other_version(sqlite)
         if level != self._configured_level:
             self._configure(level)
-        self._functions.begin(index, time)
+        self._functions.begin(index, time, level)
         self._budget = budget
         if level < 2:
             return self._run_all(entry, statements)
@@ -327,7 +342,10 @@ class StatementWriter:
         self._limit_steps(len(statements), budget, leader is not None)
         if len(request) > self._longest_call_bytes:
             self.longest_call_bytes = len(request)
-        value_bytes = self._full_value_bytes if budget is None else budget.value_bytes
+        if budget is not None:
+            value_bytes = budget.value_bytes
+        else:
+            value_bytes = self._full_value_bytes if level == 2 else limits.SQLITE_VALUE_BYTES_MAX
         if self._value_bytes_max != value_bytes:
             self._value_bytes_max = value_bytes
             limits.apply_limits(self.connection, value_bytes)
@@ -340,6 +358,7 @@ class StatementWriter:
         execute = self._cursor.execute
         execute("SAVEPOINT entry")
         results: list[Result] = []
+        self._uses_virtual_table = False
         try:
             execute(RESET_LAST_ID)
             bytes_left = self._full_value_bytes if entry.level > 1 else None
@@ -348,6 +367,12 @@ class StatementWriter:
                 if bytes_left is not None and result.rows:
                     bytes_left -= packed_size(result.rows)
                 results.append(result)
+            if self._uses_virtual_table:
+                if self._budget is not None:
+                    raise TrialEnded
+                self._flush_virtual_tables()
+            if self._defers_keys:
+                self._check_deferred_keys()
             if pages_max and not self._growth.is_within(pages_max):
                 raise _database_full()
             answer = pack_results(results)
@@ -360,13 +385,35 @@ class StatementWriter:
             return self._apply_exactly(entry, self._budget, leader)
         except BaseException as error:
             self._undo_entry()
-            failed = _answer_to(error, len(results) + 1 if len(statements) > 1 else 0)
+            failed = _answer_to(error, len(results) + 1 if 1 < len(statements) > len(results) else 0)
             if failed is None:
                 raise
+            if self._uses_virtual_table and self._budget is not None:
+                raise TrialEnded from error
             if leader is not None and not self._is_accepted(leader, entry.entry_index):
                 return REFUSED_ANSWER, False
             return failed, False
         return answer, True
+
+    def _flush_virtual_tables(self) -> None:
+        """Have search indexes write what they keep in memory, so that the limits of the next call don't apply."""
+        self._cursor.execute("SAVEPOINT flush")
+        self._cursor.execute("RELEASE flush")
+
+    def _check_deferred_keys(self) -> None:
+        """Check all foreign keys now, as the commit that SQLite would wait for includes other calls."""
+        self._end_deferral()
+        with contextlib.closing(self.connection.execute("PRAGMA main.foreign_key_check")) as violations:
+            is_violated = violations.fetchone() is not None
+        if is_violated:
+            error = sqlite3.IntegrityError("FOREIGN KEY constraint failed")
+            error.sqlite_errorcode = sqlite3.SQLITE_CONSTRAINT_FOREIGNKEY
+            error.sqlite_errorname = "SQLITE_CONSTRAINT_FOREIGNKEY"
+            raise error
+
+    def _end_deferral(self) -> None:
+        self._defers_keys = False
+        self.connection.execute(f"PRAGMA {DEFER_PRAGMA} = OFF")  # also resets SQLite's count of missing keys
 
     def _is_accepted(self, leader: LeaderFirst, index: int) -> bool:
         """As leader: have the log accept an entry that other nodes may find costly, and return the verdict."""
@@ -379,15 +426,20 @@ class StatementWriter:
     def _configure(self, level: int) -> None:
         """Configure the connection for a feature level."""
         connection = self.connection
-        if level > 1:
+        self.lift_value_limit()
+        self._flush_virtual_tables()
+        if level == 2:
             hide_internal_table(connection)
-            # Stay installed on level 1, where they return the same results.
-            self._functions.install_text_functions(connection)
-            self._schema_rules.invalidate()
         else:
             show_internal_table(connection)
+        # Entries that are executed again after the level has risen have succeeded, and so don't need these functions.
+        if level == self.level == 2 and not self._has_text_functions:
+            self._has_text_functions = True
+            LinearTextFunctions(connection, self._functions.built_in)
+        if level > 1:
+            self._schema_rules.enable(level)
+        else:
             self._schema_rules.disable()
-            self.lift_value_limit()
             self._growth.lift()
             self._limit_steps(1, None, False)
         self._authorizer.level = level
@@ -429,24 +481,36 @@ class StatementWriter:
         )
 
     def _run(self, statement: Statement, result_bytes_max: int | None) -> Result:
-        sql, parameters, many = statement
-        keyword = check_replicable(sql)
+        keyword = check_replicable(statement.sql)
+        sql, parameters, many = for_any_python(statement)
         authorizer, functions, connection = self._authorizer, self._functions, self.connection
+        level = authorizer.level
+        if keyword == "PRAGMA" and pragma_of(sql)[0] == DEFER_PRAGMA:
+            if level < 3:
+                raise pragma_refusal(DEFER_PRAGMA)
+            self._defers_keys = True
         if self._budget is not None and keyword not in LIGHT_KEYWORDS:
             raise TooCostly(is_certain=True)
-        if authorizer.level > 1:
+        if level > 1:
             self._schema_rules.check(sql, keyword)
-        authorizer.begin(sql)
-        if authorizer.level > 1:
-            sql = rewrite_schema_names(sql)
         else:
             self._checks = 0
-        if self._counts_exactly:
+        functions.begin_statement()
+        authorizer.begin(sql)
+        if level == 2:
+            sql = rewrite_schema_names(sql)
+        try:
+            if level > 1:
+                checks = self._checks
+                program = self._schema_rules.program_of(sql, keyword, parameters, many)
+                self._checks = checks
+                if program.uses_printf and self._budget is not None:
+                    raise TooCostly(is_certain=True)
+                self._uses_virtual_table |= program.uses_virtual_table
             # A new text is prepared again, which resets SQLite's step counter. The comment stands in front, as SQLite
             # may store a comment after a definition.
-            sql = f"-- {next(self._exact_runs)}\n{sql}"
-        try:
-            cursor = (connection.executemany if many else connection.execute)(sql, parameters)
+            text = f"-- {next(self._exact_runs)}\n{sql}" if self._counts_exactly else sql
+            cursor = (connection.executemany if many else connection.execute)(text, parameters)
             result = fetch_result(cursor, result_bytes_max)
         except sqlite3.Error as error:
             if self._checks >= self._checks_allowed:
@@ -457,22 +521,32 @@ class StatementWriter:
                 raise Refused(
                     f"it takes more than {CHECKS_MAX * STEPS_PER_CHECK:,} steps: do it in parts, if it ends at all"
                 ) from error
-            refusal = authorizer.refusal or functions.refusal or self._exceeded_limit(error)
-            if refusal:
+            if functions.error is not None and not authorizer.refusal:
+                raise functions.error from error
+            if refusal := authorizer.refusal or self._exceeded_limit(error) or self._describe_outdated_index(error):
                 raise Refused(refusal) from error
             raise
         finally:
             authorizer.begin(None)
         if keyword == "ANALYZE":
             self._delete_internal_statistics()
-        if authorizer.level > 1 and (authorizer.creates_tables or self._schema_rules.needs_result_check(keyword)):
+        if level > 1 and (keyword not in LIGHT_KEYWORDS or authorizer.creates_tables or program.uses_virtual_table):
             checks = self._checks
-            self._schema_rules.check_result(keyword, creates_tables=authorizer.creates_tables)
+            self._schema_rules.check_result(sql, keyword, program, creates_tables=authorizer.creates_tables)
             authorizer.creates_tables = False
             self._checks = checks  # steps of the node's own statements do not count
         if result.lastrowid == ID_MAX:
             raise Refused(LARGEST_ID_ERROR)
         return result
+
+    def _describe_outdated_index(self, error: sqlite3.Error) -> str:
+        """Describe a missing entry of an index that got 'now' before feature level 3; "" for other errors.
+
+        All nodes have such an index alike, so a retry would stop them for good.
+        """
+        if self._functions.used_now and getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_CORRUPT_INDEX:
+            return "an index that was computed from 'now' does not match its table any more: drop that index"
+        return ""
 
     def _exceeded_limit(self, error: sqlite3.Error) -> str:
         """Describe the limit of geraft that caused the error; "" for other errors. Raises _NearLimit."""
@@ -481,9 +555,9 @@ class StatementWriter:
         code = getattr(error, "sqlite_errorcode", None)
         if code == sqlite3.SQLITE_CONSTRAINT_TRIGGER and str(error) == LARGEST_ID_ERROR:
             return LARGEST_ID_ERROR
-        if code == sqlite3.SQLITE_TOOBIG:
-            if self._budget is not None:
-                raise OverBudget(takes_many_steps=False) from error
+        if self._budget is not None and code in (sqlite3.SQLITE_TOOBIG, sqlite3.SQLITE_CORRUPT_VTAB):
+            raise OverBudget(takes_many_steps=False) from error  # a search index may have lost a long value
+        if code == sqlite3.SQLITE_TOOBIG and self._authorizer.level == 2:
             return limits.TOO_BIG
         if code == sqlite3.SQLITE_FULL:
             if not self._counts_exactly:
@@ -537,6 +611,8 @@ class StatementWriter:
             if connection.in_transaction:
                 connection.execute("ROLLBACK TO entry")
                 connection.execute("RELEASE entry")
+            if self._defers_keys:
+                self._end_deferral()
         except sqlite3.Error:
             self._roll_back()
 

@@ -133,7 +133,8 @@ SORT = NUMBERS.format("LIMIT 300") + (
 )
 
 
-def test_sql(tmp_path: Path) -> None:
+@pytest.mark.parametrize("level", [2, 3])
+def test_sql(tmp_path: Path, level: int) -> None:
     long = "a" * 4_000_000
     statements = {
         "a value of 900 MB": [Statement("INSERT INTO t SELECT length(hex(zeroblob(450000000)))")],
@@ -164,7 +165,9 @@ def test_sql(tmp_path: Path) -> None:
         "a sort of gigabytes": [Statement(SORT)],
         "the tokenizer of the process": [Statement("INSERT INTO t SELECT length(fts3_tokenizer('simple'))")],
     }
-    with running(tmp_path, "--app", "level_two:TwoSql") as cluster:
+    if level > 2:  # SQLite's own instr() is not interrupted: the leader stays in it until it is restarted
+        del statements["a search that takes minutes"]
+    with running(tmp_path, "--app", "level_two:TwoSql", "--set", f"feature_level_max={level}") as cluster:
         with patient_client(cluster) as client:
             Database.over(client).execute("CREATE TABLE t (a)")
 

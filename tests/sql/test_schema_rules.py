@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from sql_replicas import Replica, outcome_of
 
+from geraft.common.versions import FEATURE_LEVEL
 from geraft.sql.schema_rules import LARGEST_ID_ERROR
 from geraft.sql.statements import Statement, pack_statements
 
@@ -20,7 +21,9 @@ class Pair:
 
     def __init__(self, directory: Path, *, raised_at: int = 1) -> None:
         self.log: list[bytes] = []
-        self.nodes = [Replica(directory / id, self.log, level=2, raised_at=raised_at) for id in ("n1", "n2")]
+        self.nodes = [
+            Replica(directory / id, self.log, level=FEATURE_LEVEL, raised_at=raised_at) for id in ("n1", "n2")
+        ]
 
     def write(self, *statements: str) -> str:
         """Apply a call on both replicas. Return "done", or the text of the error."""

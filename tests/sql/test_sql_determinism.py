@@ -55,7 +55,7 @@ class Nodes:
         return first
 
 
-@pytest.fixture(params=[1, 2], ids=["level1", "level2"])
+@pytest.fixture(params=[1, 2, 3], ids=["level1", "level2", "level3"])
 def nodes(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Nodes]:
     nodes = Nodes(tmp_path, request.param)
     yield nodes

@@ -135,7 +135,7 @@ histories = st.lists(st.one_of(call, call, call, call, event), max_size=60)
 
 @pytest.mark.slow
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
-@given(histories, st.sampled_from([1, 2]))
+@given(histories, st.sampled_from([1, 2, 3]))
 def test_random_statements_have_the_results_of_sqlite(steps: list[Any], level: int) -> None:
     check(steps, level)
 

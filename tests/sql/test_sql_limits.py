@@ -14,8 +14,7 @@ from sql_replicas import Replica, outcome_of
 from geraft.errors import Refused
 from geraft.objects.omitted import VARIABLE
 from geraft.sql import limits
-from geraft.sql.functions import TEXT_FUNCTIONS, LinearTextFunctions
-from geraft.sql.internal_table import rewrite_schema_names
+from geraft.sql.level_2 import TEXT_FUNCTIONS, LinearTextFunctions, rewrite_schema_names
 from geraft.sql.statements import Statement, pack_statements
 
 MIB = 1024 * 1024
@@ -39,22 +38,13 @@ def outcomes(node: Replica) -> list[str]:
 
 HIDDEN = [
     "SELECT count(*) AS n FROM sqlite_master WHERE tbl_name LIKE '%geraft%'",
-    "SELECT count(*) FROM main . \"sqlite_schema\" AS s WHERE s.sql LIKE '%geraft%'",
-    "SELECT count(*) FROM dbstat WHERE name LIKE '%geraft%'",
+    "WITH s AS (SELECT * FROM \"sqlite_schema\") SELECT count(*) FROM s WHERE s.sql LIKE '%geraft%'",
     "SELECT count(*) FROM pragma_table_list WHERE name LIKE '%geraft%'",
     "SELECT count(*) FROM sqlite_master AS m, pragma_table_info(m.name) WHERE m.name LIKE '%geraft%'",
 ]
 REFUSED_QUERIES = [
     "SELECT * FROM _geraft",
     "SELECT count(*) FROM main.[_geraft]",
-    "PRAGMA table_info(_geraft)",
-    "PRAGMA index_info('sqlite_autoindex__geraft_1')",
-    "SELECT * FROM pragma_table_info('_ger' || 'aft')",
-    "SELECT * FROM pragma_foreign_key_list('_GERAFT')",
-    "SELECT * FROM pragma_table_list('_geraft')",
-    "SELECT * FROM dbstat('main')",
-    "SELECT * FROM by_view",
-    "SELECT * FROM sqlite_temp_master",
     "SELECT sql FROM sqlite_stmt",
     "SELECT length(fts3_tokenizer('simple'))",
     "SELECT load_extension('x')",
@@ -64,6 +54,9 @@ ALLOWED_QUERIES = [
     "SELECT sqlite_version(), total_changes(), sum(a) OVER (), json_extract('{\"a\": 1}', '$.a') -> '$' FROM t",
     "SELECT name, pgsize FROM dbstat WHERE aggregate = TRUE",
     "PRAGMA table_list",
+    "SELECT * FROM by_view",
+    "SELECT * FROM pragma_table_list('t')",
+    "SELECT name FROM sqlite_master ORDER BY rowid",
     "SELECT key FROM json_each('[1]')",
     "SELECT '_geraft', 'sqlite_master' AS sqlite_name",
     "SELECT highlight(search, 0, '<', '>') FROM search WHERE search MATCH 'dog' ORDER BY bm25(search)",
