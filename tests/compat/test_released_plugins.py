@@ -46,7 +46,7 @@ def describe(plugin: Path) -> None:
 def test_a_released_plugin_passes_its_tests(released: Path, name: str) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GERAFT_")}
     plugins = [str(plugin) for plugin in (released / "plugins").iterdir()]
-    environment["PYTHONPATH"] = os.pathsep.join(plugins)
+    environment["PYTHONPATH"] = os.pathsep.join([*plugins, str(ROOT)])
     module = f"import geraft, geraft_{name} as plugin; print(geraft.__file__, plugin.__file__)"
     found = subprocess.run(
         [sys.executable, "-c", module], cwd=released, env=environment, capture_output=True, text=True, check=False
