@@ -229,6 +229,13 @@ class RecoveryRefused(StartRefused):
     """The store holds no log from which a cluster could be recovered."""
 
 
+class ClassEdited(StartRefused):
+    """A command of a replicated object was edited, and would have to apply entries that its earlier code has applied.
+
+    The message names the command and the ways to go on.
+    """
+
+
 class GrpcHubTaken(StartRefused):
     """gRPC's gevent mode belongs to another hub of this process (see docs/gevent.md)."""
 

@@ -49,7 +49,7 @@ COLUMNS = {
     help="Time limit for the answer of each node.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON with all fields.")
-@click.option("--check", is_flag=True, help="Exit with 1 unless a leader with a quorum accepts writes.")
+@click.option("--check", is_flag=True, help="Exit with 1 unless a leader accepts writes and finds no different states.")
 def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: bool, check: bool) -> None:
     """Show the state of each node: of all seeds, and of all members that one of them knows, reachable or not.
 
@@ -78,6 +78,8 @@ def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: 
         raise Failed(explain_silence(nodes))
     if check and not any(map(_leads_a_quorum, nodes)):
         raise Failed("no leader has a quorum: the cluster accepts no writes")
+    if check and (difference := max(node.get("state_difference", "") for node in nodes)):
+        raise Failed(difference)
 
 
 def _leads_a_quorum(node: dict[str, Any]) -> bool:

@@ -42,13 +42,21 @@ if TYPE_CHECKING:
 
 def record_created(raft: RaftState, made: SnapshotCreated) -> None:
     """Record a durable snapshot of the app, unless a newer one is recorded."""
+    snapshot = describe_created(raft, made)
+    if snapshot is None:
+        raft.emit(DiscardSnapshot(index=made.index, fetched=False))
+        return
+    raft.emit(RecordSnapshot(snapshot=snapshot))
+
+
+def describe_created(raft: RaftState, made: SnapshotCreated) -> Snapshot | None:
+    """Return the record for a snapshot of the app, with the term and members of its entry; None if it is outdated."""
     term = raft.log.term_at(made.index)
     outdated = raft.snapshot is not None and made.index < raft.snapshot.index
     if term is None or made.index > raft.handed_to_app or outdated:
-        raft.emit(DiscardSnapshot(index=made.index, fetched=False))
-        return
+        return None
     configuration_index, configuration = raft.log.configuration_at(made.index)
-    snapshot = Snapshot(
+    return Snapshot(
         last_entry=EntryId(term, made.index),
         configuration=configuration,
         configuration_index=configuration_index,
@@ -56,7 +64,6 @@ def record_created(raft: RaftState, made: SnapshotCreated) -> None:
         checksum=made.checksum,
         sessions=made.sessions,
     )
-    raft.emit(RecordSnapshot(snapshot=snapshot))
 
 
 def note_recorded(raft: RaftState, recorded: SnapshotRecorded) -> None:

@@ -76,9 +76,13 @@ class DeadlineUpdated:
 
 @frozen_dataclass
 class StateHashed:
-    """The app has computed a hash of its state after an entry with a state check."""
+    """The app has computed a hash of its state after an entry with a state check.
+
+    seconds: the duration of an advisory hash.
+    """
 
     made: StateHash
+    seconds: float = 0.0
 
 
 @frozen_dataclass

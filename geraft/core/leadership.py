@@ -86,13 +86,21 @@ class StateHashTally:
 
     next_check_at_seconds, next_full_check_at_seconds: the earliest time of the next check, and of one of whole states.
     settled_at_seconds: by then the servers have answered the last check.
+
+    difference: the report that states differ while no server is quarantined for it; "" if there is none.
+    For advisory checks: checked_at_seconds: the time of the last one, or of the election. checked_ids: the followers
+    that have been connected since. alarmed_ids: the servers of the last logged difference.
     """
 
     __slots__ = (
         "_heard",
         "next_check_at_seconds",
         "agreed",
+        "alarmed_ids",
         "alarmed_index",
+        "checked_at_seconds",
+        "checked_ids",
+        "difference",
         "next_full_check_at_seconds",
         "full_check_index",
         "suspects",
@@ -108,6 +116,10 @@ class StateHashTally:
         self.full_check_index = 0
         self.suspects: set[str] = set()
         self.proven_index = self.alarmed_index = 0
+        self.difference = ""
+        self.checked_at_seconds = now_seconds
+        self.checked_ids: set[str] = set()
+        self.alarmed_ids: set[str] = set()
         self.next_check_at_seconds = self.next_full_check_at_seconds = self.settled_at_seconds = now_seconds
 
     def of(self, index: int) -> dict[str, StateHash]:

@@ -150,7 +150,7 @@ def restart_replication(raft: RaftState, leader: Leadership, id: str) -> None:
 def send_probe(raft: RaftState, leader: Leadership, id: str) -> None:
     """Ask whether the follower's log agrees with ours before its next_index."""
     progress = leader.progress[id]
-    if progress.next_index <= raft.log.base.index:
+    if progress.next_index <= raft.sendable_after:
         offer_snapshot(raft, leader, id)
         return
     prev = _prev_of(raft, progress.next_index)
@@ -188,7 +188,7 @@ def send_entries(raft: RaftState, leader: Leadership, id: str) -> None:
     progress = leader.progress[id]
     settings = raft.settings
     last_index = raft.log.last_entry.index
-    if progress.state is ReplicationState.PIPELINE and progress.next_index <= raft.log.base.index:
+    if progress.state is ReplicationState.PIPELINE and progress.next_index <= raft.sendable_after:
         offer_snapshot(raft, leader, id)
     while (
         progress.state is ReplicationState.PIPELINE
@@ -262,7 +262,7 @@ def note_append_reply(raft: RaftState, leader: Leadership, reply: AppendEntriesR
     if progress.offered is not None and raft.snapshot is not None and progress.match_index >= raft.snapshot.index:
         progress.offered = None
     if progress.state is ReplicationState.SNAPSHOT:
-        if progress.match_index < raft.log.base.index:
+        if progress.match_index < raft.sendable_after:
             return None  # for a message sent before the offer
         progress.state = ReplicationState.PIPELINE
         progress.next_index = progress.match_index + 1
@@ -354,7 +354,7 @@ def _probe_after_loss(progress: FollowerProgress) -> None:
 
 
 def offer_snapshot(raft: RaftState, leader: Leadership, id: str) -> None:
-    """Offer a snapshot, as our log no longer holds the follower's next entry.
+    """Offer a snapshot, as the follower's next entry is no longer in our log, or must not be sent.
 
     Offer the same one until it is fetched or refused.
 
@@ -366,7 +366,7 @@ def offer_snapshot(raft: RaftState, leader: Leadership, id: str) -> None:
         progress.moved_at_seconds = raft.now
         return
     snapshot = progress.offered
-    if snapshot is None or snapshot.index < raft.log.base.index:
+    if snapshot is None or snapshot.index < raft.sendable_after:
         snapshot = raft.snapshot
     if snapshot is None or snapshot.index < raft.log.base.index:
         snapshot = raft.damaged

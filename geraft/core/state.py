@@ -126,11 +126,14 @@ class RaftState:
         self.fetching: Fetch | None = None
         self.fetched_snapshot: Snapshot | None = None  # installed once the app has applied its entries
         self.hashes_state = False  # whether the app can compute a hash of its state
+        self.checks_are_advisory = False  # whether it did not ask for that (advisory_checks.py)
+        self.hash_seconds = 0.0  # duration of the last advisory hash
         self.last_check_index = 0  # the last entry with a state check; 0 if there was none since the start
         self.state_hashes: tuple[StateHash, ...] = ()  # of the last state checks
         self.diverged = False  # the app's state differs from that of a majority, so it receives no entries
         self.wants_replacement_state = False  # it is to be replaced by the state of another server
         self.installed_index = 0  # index of the snapshot installed last
+        self.edited_index = 0  # up to this entry, an earlier code of the app may have applied the log
 
         # State of followers and candidates.
         self.detector = FailureDetector(**settings.detector, now_seconds=now_seconds)
@@ -204,6 +207,18 @@ class RaftState:
     def snapshot(self) -> Snapshot | None:
         """The newest readable snapshot, which followers can be offered."""
         return self.snapshots[-1] if self.snapshots else None
+
+    @property
+    def sendable_after(self) -> int:
+        """The index after which followers get entries; for earlier ones they are offered a snapshot.
+
+        That is the base of the log, unless the app was edited: its present code could give earlier entries other
+        results than were acknowledged.
+        """
+        is_covered = self.edited_index and not self.diverged and self.snapshots
+        if is_covered and self.log.base.index < self.edited_index <= self.snapshots[-1].index:
+            return self.edited_index
+        return self.log.base.index
 
     @property
     def configuration(self) -> Configuration:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from geraft.core import replication
+from geraft.core import advisory_checks, replication
 from geraft.core.effects import CreateSnapshot
 from geraft.core.entries import EntryKind, StateCheck, StateHash, append_state_hash
 from geraft.core.messages import OfferSnapshot
@@ -29,6 +29,7 @@ FULL_CHECK_INTERVAL_SECONDS = 60.0
 def record_own_hash(raft: RaftState, hashed: StateHashed) -> None:
     """Store the hash of our own state."""
     raft.state_hashes = append_state_hash(raft.state_hashes, hashed.made)
+    raft.hash_seconds = hashed.seconds
     if raft.leadership is not None:
         _record(raft, raft.leadership, raft.id, (hashed.made,))
 
@@ -45,7 +46,10 @@ def handle_reply(raft: RaftState, leader: Leadership, reply: HeartbeatReply) -> 
 def _record(raft: RaftState, leader: Leadership, id: str, hashes: tuple[StateHash, ...]) -> None:
     if id == raft.id or id in leader.progress:
         for index in leader.tally.note(id, hashes):
-            _compare(raft, leader, index)
+            if raft.checks_are_advisory:
+                advisory_checks.compare(raft, leader, index, is_complete=_all_answered(raft, leader, index))
+            else:
+                _compare(raft, leader, index)
 
 
 def _compare(raft: RaftState, leader: Leadership, index: int) -> None:
@@ -58,6 +62,8 @@ def _compare(raft: RaftState, leader: Leadership, index: int) -> None:
     agreed = next((one for one in hashes if is_quorum({id for id in heard if heard[id] == one}, groups)), None)
     if agreed is not None and (tally.agreed is None or tally.agreed.index < index):
         tally.agreed = agreed
+    if agreed is not None and index >= tally.alarmed_index:
+        tally.difference = ""
     if _all_answered(raft, leader, index):
         tally.settled_at_seconds = raft.now
     against = hashes if agreed is None else {agreed}
@@ -92,10 +98,11 @@ def _compare_full(
         tally.wanted = StateCheck(agreed=agreed)
     elif agreed is None and tally.alarmed_index < index and _all_answered(raft, leader, index):
         tally.alarmed_index = index
-        raft.alarm(
+        tally.difference = (
             f"the states of {' and '.join(sorted(differing))} differ at entry {index}, and no majority has the same, so"
             " it is unknown which is right: the result of a command depends on more than the log (docs/hazards.md)"
         )
+        raft.alarm(tally.difference)
 
 
 def tick(raft: RaftState, leader: Leadership) -> None:
@@ -104,7 +111,10 @@ def tick(raft: RaftState, leader: Leadership) -> None:
     if not (every and raft.hashes_state) or leader.transfer is not None or raft.now < tally.next_check_at_seconds:
         return
     check, tally.wanted = tally.wanted, None
-    if check is None:
+    if raft.checks_are_advisory:
+        if (check := advisory_checks.due_check(raft, leader)) is None:
+            return
+    elif check is None:
         if raft.log.last_entry.index - raft.last_check_index < every:
             return
         check = StateCheck(agreed=tally.agreed)

@@ -159,6 +159,12 @@ def _node(member: MemberReport, committed: int) -> Iterator[Finding]:
             f"it still has to apply {committed - status['last_applied']:,} committed entries",
             "look at the load of its disk and processors: it applies entries more slowly than clients write them",
         )
+    if difference := status.get("state_difference"):
+        yield Finding(
+            member.id,
+            f"as the leader it finds that {difference}",
+            "test the class with geraft check-app; then replace each member whose state is wrong by a new one",
+        )
     if status["snapshot_error"] and not status["state_error"]:
         yield Finding(
             member.id,

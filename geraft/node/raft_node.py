@@ -213,7 +213,8 @@ class RaftNode(NodeMethods):
         the installed plugins (docs/plugins.md).
 
         Raises StorageError for a store that is locked, corrupt, foreign or too new, and BootstrapRefused, JoinRefused,
-        AddressInUse and GrpcHubTaken. The node then releases its store and port, and can't be started again.
+        AddressInUse, ClassEdited and GrpcHubTaken. The node then releases its store and port, and can't be started
+        again.
 
         If the node already runs in the parent process, as under a development server with a reloader, this object
         reaches it through a Client, as a forked child does.
@@ -742,7 +743,7 @@ def _stop_running() -> None:
     """Release the stores and ports of nodes that were not stopped, when the interpreter exits."""
     for node in list(_running):
         try:
-            node.stop(timeout_seconds=1.0)
+            node.stop(timeout_seconds=2.5 if node._runtime.parts.has_user_code else 1.0)  # more for its last snapshot
         except Exception:
             pass  # the process ends anyway
 

@@ -43,6 +43,7 @@ from geraft.objects.calls import (
     seal_method,
 )
 from geraft.objects.context import QUERY, TIME
+from geraft.objects.default_hash import hash_attributes
 from geraft.objects.methods import Method
 from geraft.objects.omitted import OmittedEntries, explain, way_out
 from geraft.objects.replicated import RESERVED_NAMES, ReplicatedObject
@@ -50,11 +51,14 @@ from geraft.objects.snapshots import (
     GradualSnapshot,
     GradualStateHash,
     check_round_trip,
+    check_unshared,
     encode_context,
+    has_snapshot_methods,
     load,
     own_record_head,
     save,
 )
+from geraft.objects.user_code import UserCode
 from geraft.objects.values import DECODE_ERRORS, ClassMismatch, Malformed, Unserializable, unseal
 from geraft.objects.versions import why_level_too_low
 from geraft.replicated.background_work import STEP_SECONDS, BackgroundWork
@@ -148,6 +152,10 @@ class ObjectApp(SimpleRaftApp):
         if self._state_hash is not None:
             self.state_hash_version = getattr(kind, "state_hash_version", 1)
             self.state_hash = self._hash_state  # type: ignore[method-assign]  # else this app has none
+        self._geraft_default_hash = self._hash_attributes if self._state_hash is None else None
+        self._user_code = UserCode(make, state)
+        self._geraft_has_user_code = bool(self._user_code.unrecorded)
+        self._unrecorded = self._user_code.unrecorded
         self._left_out = UnknownCommandGuard(log)
         self._omitted = OmittedEntries() or None
         self._newest = 0, b""  # the entry that was begun last
@@ -159,6 +167,8 @@ class ObjectApp(SimpleRaftApp):
 
     def _become(self, state: Any, copy: bytes | None) -> None:
         self._go_on_with(state)
+        self._user_code.begin_anew()
+        self._user_code.is_initial = copy is None
         self._knows_any = copy is not None
         """Whether the state contains anything from the log."""
         self._copy: Sequence[bytes] | None = None if copy is None else [copy]
@@ -234,11 +244,16 @@ class ObjectApp(SimpleRaftApp):
             try:
                 result = method.run(*call)
             except Refused:
+                self._record(method, entry_index)
                 self._done(entry_index, request)  # it should have changed nothing; if it did, replay has to repeat that
                 raise
             except BaseException as error:
                 explain(error, entry_index, request)
-                return self._failed(method, error)
+                failure = self._failed(method, error)
+                self._record(method, entry_index)
+                return failure
+            if method in self._unrecorded:
+                self._record(method, entry_index)
             answer = NONE_RESULT if result is None else pack_result(method, result)
             self._knows_any = True
             self._done(entry_index, request)
@@ -293,7 +308,10 @@ class ObjectApp(SimpleRaftApp):
                 answers.append(pack_failure(REFUSED, _shorten(str(refused))))
             except BaseException as error:
                 explain(error, index, request)
-                return self._failed(method, error, place)
+                failure = self._failed(method, error, place)
+                self._record_all(calls, index)
+                return failure
+        self._record_all(calls, index)
         self._knows_any = True
         self._done(index, request if len(ran) == len(calls) else pack_batch(ran))
         return pack_batch_result(answers)
@@ -408,6 +426,7 @@ class ObjectApp(SimpleRaftApp):
                     time_passed(self._state)
                 except BaseException as error:
                     sentence, seconds = self._undone("time_passed", error)
+                    self._record(time_passed, entry_index)
                     log.error(
                         "%s: %s. It was undone, which took %.3f s, and is called again with the next entry: until then"
                         " nothing expires",
@@ -417,9 +436,12 @@ class ObjectApp(SimpleRaftApp):
                         exc_info=error,
                     )
                 else:
+                    if time_passed in self._unrecorded:
+                        self._record(time_passed, entry_index)
                     self._done(entry_index, time)
                     return
             self._context.time = time
+            self._context.index = self._context.index or entry_index  # a snapshot does not contain the index
             since = self._since
             if since and since[-1][0] == 0:
                 since[-1] = 0, time
@@ -454,6 +476,44 @@ class ObjectApp(SimpleRaftApp):
                 self._is_hashing = False
 
         return complete
+
+    def _hash_attributes(self) -> bytes | None:
+        with self._lock:
+            if self._half_changed:
+                self._undo()
+            return hash_attributes(self._state, self._make)
+
+    # Edits of the class; see UserClassApp
+
+    def _record(self, method: object, index: int) -> None:
+        """Record the code that has run for this entry. If that fails, the entry is undone and retried."""
+        if method in self._unrecorded:
+            self._half_changed = True
+            self._user_code.note(method, index)
+            self._half_changed = False
+
+    def _record_all(self, calls: list[tuple[Method[..., Any], list[Any]]], index: int) -> None:
+        if self._unrecorded:
+            for method in {method for method, _ in calls}:
+                self._record(method, index)
+
+    def _geraft_check_code(self, directory: str, store_id: str, snapshot_index: int) -> int:
+        return self._user_code.record.open(directory, store_id, snapshot_index)
+
+    def _geraft_expect_snapshot(self, index: int) -> None:
+        self._user_code.record.expect_snapshot(index)
+        self._user_code.begin_anew()
+
+    def _geraft_wants_last_snapshot(self, snapshot_index: int) -> bool:
+        """Raises Unserializable if the next start would not restore this state, while a replay of the log would."""
+        if self._user_code.record.last_index <= snapshot_index:
+            return False
+        with self._lock:
+            if self._half_changed:
+                self._undo()
+            if not has_snapshot_methods(self.kind):
+                check_unshared(self._state)
+        return True
 
     # Undoing failed commands
 
@@ -608,6 +668,7 @@ class ObjectApp(SimpleRaftApp):
 
     def snapshot(self) -> bytes:
         with self._lock:
+            self._user_code.begin_anew()
             if self._half_changed:
                 self._undo()
             if self._state_hash is not None and self._is_compared:
@@ -626,6 +687,7 @@ class ObjectApp(SimpleRaftApp):
     def begin_snapshot(self) -> Callable[[], bytes | Iterable[bytes]]:
         self._left_out.check_snapshot(knows_any=self._knows_any)
         with self._lock:
+            self._user_code.begin_anew()
             if self._half_changed:
                 self._undo()
             copying = self._begin_copy(check_hashes=self._is_compared)

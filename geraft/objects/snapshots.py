@@ -6,6 +6,7 @@ a large one is written or read.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from io import BytesIO
@@ -29,6 +30,8 @@ OMITTED = "entries left out"
 """Names of the records with the data of the context. No attribute can have such a name."""
 CONTEXT_RECORDS_MAX = 4
 """The record with format and class, and the three above."""
+CHECKED_PARTS_MAX = 100_000
+"""Visiting this many parts of a state takes at most a tenth of a second."""
 LARGE_OWN_BYTES = 2**16
 """From this size on, the results of own snapshot methods have heads of one length."""
 
@@ -100,7 +103,7 @@ def own_record_head(size_bytes: int) -> bytes:
     return pack([OWN, "", None])[:-1] + bytes([code]) + size_bytes.to_bytes(length_bytes, "big")
 
 
-def pieces_of(attributes: Mapping[str, Any]) -> Iterator[bytes]:
+def pieces_of(attributes: Mapping[str, Any], pack: Callable[[Any], bytes] = pack) -> Iterator[bytes]:
     """Encode attributes in small pieces for apply_piece. Raises Unserializable, naming the attribute."""
     for attribute in sorted(attributes):
         value = attributes[attribute]
@@ -227,8 +230,38 @@ def check_round_trip(state: Any) -> None:
         layer = [value]
         while layer:
             for part in layer:
-                if isinstance(part, bytearray | memoryview):
-                    raise Unserializable(
-                        f"the attribute {attribute} holds a {type(part).__name__}, which would become bytes"
-                    )
+                _check_type_is_kept(attribute, part)
             layer = [part for whole in layer if type(whole) not in PLAIN for part in parts_of(whole)]
+
+
+def check_unshared(state: Any) -> None:
+    """Raise Unserializable if a mutable value is referenced twice, as it would be restored as two values, or if a value
+    would be restored as another type. Visits at most CHECKED_PARTS_MAX parts.
+    """
+    seen: set[int] = set()
+    left = CHECKED_PARTS_MAX
+    for attribute, value in vars(state).items():
+        waiting = [value]
+        while waiting and left > 0:
+            part = waiting.pop()
+            _check_type_is_kept(attribute, part)
+            if _is_mutable(part):
+                if id(part) in seen:
+                    raise Unserializable(
+                        f"the attribute {attribute} holds a {type(part).__name__} that is referenced twice, which would"
+                        " become two values: keep it in one place, and its key in the other"
+                    )
+                seen.add(id(part))
+            parts = list(islice(parts_of(part), left))
+            left -= len(parts)
+            waiting += [one for one in parts if type(one) not in PLAIN]
+
+
+def _check_type_is_kept(attribute: str, part: Any) -> None:
+    if isinstance(part, bytearray | memoryview):
+        raise Unserializable(f"the attribute {attribute} holds a {type(part).__name__}, which would become bytes")
+
+
+def _is_mutable(value: Any) -> bool:
+    options = getattr(value, "__dataclass_params__", None)
+    return isinstance(value, list | dict | set | deque) if options is None else not options.frozen

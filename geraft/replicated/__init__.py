@@ -9,4 +9,5 @@ seeded_dict.py       a dict that no choice of keys makes slow
 background_work.py   pauses of long work beside the writes
 costly_commands.py   commands that the leader applies first, because they may exhaust the nodes
 unknown_commands.py  handling of commands that the app does not know
+user_class.py        what a node asks of an app whose class a user may edit
 """

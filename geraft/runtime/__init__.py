@@ -28,6 +28,7 @@ costly_entries     verdicts about commands that may exhaust the nodes
 app_disk           resumes apps that store their state on their own disk
 state_hash_checker compares hashes of the state with the majority's
 snapshot_manager   makes snapshots by copy or fold
+last_snapshot      the snapshot that a node with a user's class makes as it stops
 snapshot_catalogue which snapshots exist, are readable, and may be deleted
 snapshot_fetch     a snapshot that streams from the leader into the app
 

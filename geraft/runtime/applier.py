@@ -246,6 +246,7 @@ class Applier(WorkerThread):
         self._giving_up = False
         self._dropping = False
         self._awaits_snapshot = False  # from _LogReplaced until the installation
+        self._stuck_index = 0  # the command that was being retried when the node stopped
         self._disk = AppDisk(app, label) if isinstance(app, DiskRaftApp) else None
         self._batches: tuple[EntryBatch | None, EntryBatch | None] = None, None
         """The current batch and the one before it; only for an app with its own disk."""
@@ -285,6 +286,16 @@ class Applier(WorkerThread):
     def applied_index(self) -> int:
         """Index of the last entry whose work is complete, set before its callers are answered. Any thread."""
         return self._applied_index
+
+    @property
+    def last_whole_index(self) -> int:
+        """Index of the entry after which the state and the session table are; 0 if unknown, or if the state is wrong.
+
+        On the applier's thread, between two items of work.
+        """
+        if self.state_error or self._awaits_snapshot:
+            return 0
+        return max(self._stuck_index - 1, 0) if self._dropping else self._applied_index
 
     @property
     def sessions(self) -> SessionTable:
@@ -655,7 +666,11 @@ class Applier(WorkerThread):
                 if not _may_retry(other):
                     raise
                 error = other
-        return self._retry("process_write", process, index, error)
+        try:
+            return self._retry("process_write", process, index, error)
+        except _Stopped:
+            self._stuck_index = index
+            raise
 
     def _apply_costly(self, costly: CostlyCommand, command: bytes, index: int) -> Any:
         answer = self._costly.apply(costly, index, lambda: self._app.process_write(command, index))

@@ -7,7 +7,8 @@ A node ends in this order, whether it is stopped or fails:
 3. Quiescence ends, the inbox closes, and every waiting caller gets an answer.
 4. After those answers have left, the transport stops. Then the signal node_stopped is sent.
 5. The threads that work for the app end after their queued work: applier, snapshots, reads, log reads, signals. Calls
-   that wait for a hanging app get an error.
+   that wait for a hanging app get an error. If a user's class has applied entries, the applier of a stopped node makes
+   a snapshot first.
 6. The log writer ends last, as the others may still write, and closes the store.
 7. The node releases its hub.
 
@@ -18,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from enum import Enum
+from functools import partial
 from typing import Any, Protocol
 
 import gevent
@@ -29,6 +31,7 @@ from geraft.common.logs import Logger
 from geraft.core.effects import Role
 from geraft.errors import GeraftError, NodeForked, NodeStopped, OutcomeUnknown, StorageFailed
 from geraft.names import join_address, split_address
+from geraft.runtime.last_snapshot import make_last_snapshot
 from geraft.runtime.node_components import NodeComponents
 from geraft.threads.native import fork_generation, monotonic, native_rlock
 from geraft.threads.signal_handlers import raised_by_signal_handler
@@ -379,6 +382,11 @@ class Lifecycle:
             except Exception as error:
                 log.warning("node %s did not leave the network in time: %s", self._label, error)
         self._send_stopped_signal()
+        if self.phase is Phase.STOPPING and self.offline is not None and self.offline.is_set() and parts.has_user_code:
+            parts.applier.give_up_retries()
+            parts.snapshot_manager.stop(left(0.3))
+            parts.applier.queue.put(partial(make_last_snapshot, parts))
+            parts.applier.stop(left(0.8))
         for name in HANG_MESSAGES:
             getattr(parts, name).end_soon()
         for name, sentence in HANG_MESSAGES.items():

@@ -31,6 +31,7 @@ from geraft.core.events import (
 from geraft.core.messages import PeerMessage
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
+from geraft.replicated.user_class import user_class_app
 from geraft.runtime.applier import AppliedStateRequest, Applier, SnapshotEvents
 from geraft.runtime.costly_entries import ClusterView
 from geraft.runtime.feeds import AppliedLog, FeedLogRetention
@@ -90,6 +91,7 @@ class NodeComponents(SnapshotEvents):
         label: str = "",
     ) -> None:
         self.app = app
+        self.user_class = user_class_app(app)
         self.storage = storage
         self.label = label
         self.listening = False
@@ -100,7 +102,8 @@ class NodeComponents(SnapshotEvents):
         self.clock = clock
         self._wall_clock = wall_clock
         self._transport: PeerTransport | None = None
-        self._store_open = False
+        self.is_store_open = False
+        self._edited_index = 0
         self._log_time = NO_TIME
         self._reported_index = 0  # last index that the signal `applied` has reported
         self.stalls = StallHistory()
@@ -156,31 +159,39 @@ class NodeComponents(SnapshotEvents):
         self.readers = self.readers_kind(app, settings.read_threads, on_crash, app_pool, self.key_authorizer)
         self.log_reader = LogReader(storage, self.loaded, on_crash, storage_pool)
 
+    @property
+    def has_user_code(self) -> bool:
+        """Whether the app runs commands of a user's class, so that the node makes a snapshot as it stops."""
+        return self.user_class is not None and self.user_class._geraft_has_user_code
+
     # The store and the app, each called on its own thread
 
     def open_store(self) -> StoredState:
         state = self.storage.open()
-        self._store_open = True
+        self.is_store_open = True
         self._log_time = time_of_last_entry(self.storage, state)
         return state
 
     def close_store(self) -> None:
         """Close the store, if this node opened it: otherwise it may belong to another node. On the writer's thread."""
-        if self._store_open:
-            self._store_open = False
+        if self.is_store_open:
+            self.is_store_open = False
             self.storage.close()
 
     def recover_app(self, state: StoredState) -> Snapshot | None:
         """Restore the app from its own disk, or else from the newest readable snapshot.
 
-        Returns the newest snapshot that is not newer than the restored state.
+        Returns the newest snapshot that is not newer than the restored state. Raises ClassEdited.
         """
         if self.applier.resume_from_app_disk(state):
             snapshot = self.snapshot_manager.keep(state)
         else:
             snapshot = self.snapshot_manager.recover(state)
             self.applier.resume_from_snapshot(snapshot)
-        self._reported_index = self.applier.done_index
+        self._reported_index = index = self.applier.done_index
+        if self.user_class is not None and (directory := self.storage.snapshots_path):
+            assert state.identity is not None
+            self._edited_index = self.user_class._geraft_check_code(directory, state.identity.store_id, index)
         return snapshot
 
     # The core and the node loop
@@ -205,7 +216,11 @@ class NodeComponents(SnapshotEvents):
             log_time,
             self.applier.done_index,
         )
-        self.raft.hashes_state = overrides_state_hash(self.app)
+        checker = self.applier.hash_checker
+        checker.is_newest_check = lambda index: index == self.raft.last_check_index
+        self.raft.checks_are_advisory = checker.is_advisory
+        self.raft.hashes_state = overrides_state_hash(self.app) or checker.is_advisory
+        self.raft.edited_index = self._edited_index
         self.began_at = self.raft.commit_index
         needed = self.feed_retention.begin(identity.store_id, state.last_entry.index)
         if needed is not None:
@@ -324,7 +339,7 @@ class NodeComponents(SnapshotEvents):
 
     def state_hashed(self, made: StateHash) -> None:
         if self.listening:
-            self.inbox.put_without_waking(StateHashed(made=made))
+            self.inbox.put_without_waking(StateHashed(made=made, seconds=self.applier.hash_checker.seconds))
 
     def state_diverged(self, index: int, sound_index: int, error: str) -> None:
         """Quarantine the state, and the snapshots made since the last check at which it matched the majority's."""
@@ -392,6 +407,8 @@ class NodeComponents(SnapshotEvents):
 
     def arrives(self, index: int) -> None:
         self.snapshot_manager.arrives(index)
+        if self.user_class is not None:
+            self.user_class._geraft_expect_snapshot(index)
 
     def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
         if snapshot is not None:

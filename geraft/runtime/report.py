@@ -132,6 +132,9 @@ class StatusReporter:
         )
         if parts.quiescence is not None and parts.quiescence.quiescent:
             explanation += "; is quiescent until there is something to do"
+        leader = raft.leadership
+        if difference := leader.tally.difference if leader is not None else "":
+            explanation += f"; {difference}"
         return NodeStatus(
             id=raft.id,
             address=address,
@@ -168,6 +171,7 @@ class StatusReporter:
             wire_version=WIRE_VERSION,
             log_version=LOG_VERSION,
             state_error=parts.applier.state_error,
+            state_difference=difference,
             feature_level=parts.applier.sessions.feature_level,
             feature_level_supported=FEATURE_LEVEL,
             feature_level_allowed=loop.levels.allowed,

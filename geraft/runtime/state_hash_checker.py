@@ -5,16 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
+from time import thread_time
 
 from geraft.app import RaftApp, overrides_state_hash
 from geraft.common.logs import Logger
 from geraft.core.entries import HASH_VERSION_BYTES, StateHash, append_state_hash
 from geraft.replicated.sessions import SessionTable
+from geraft.replicated.user_class import user_class_app
 
 log = Logger(__name__)
 
 HASH_BYTES = 16
 """Longer hashes of an app are reduced to this size."""
+ADVISORY_VERSION = b"\xff" * HASH_VERSION_BYTES
+"""The version of default hashes, so that they contradict no hash of an app that gains a state_hash."""
 
 
 class StateHashChecker:
@@ -25,6 +29,7 @@ class StateHashChecker:
 
     beside: runs a function on another thread, while the applier goes on. made: gets each hash that was computed there.
     sound_index: the last check at which the state matched the majority's. differing: the checks at which it did not.
+    is_newest_check: returns whether no later check is in the log. seconds: the duration of the last advisory hash.
     """
 
     def __init__(
@@ -34,6 +39,10 @@ class StateHashChecker:
         self._beside = beside
         self._hash_ready = made
         self._makes = overrides_state_hash(app)
+        user_class = None if self._makes else user_class_app(app)
+        self._default_hash = user_class._geraft_default_hash if user_class is not None else None
+        self.is_newest_check: Callable[[int], bool] = lambda index: False
+        self.seconds = 0.0
         self._proved: StateHash | None = None
         """The majority's hash of a whole state, while this node's own hash is still being computed."""
         self._error = ""
@@ -41,6 +50,11 @@ class StateHashChecker:
         """How often the app has taken over another state. Hashes begun before that are discarded."""
         self.sound_index = 0
         self.differing: list[int] = []
+
+    @property
+    def is_advisory(self) -> bool:
+        """Whether the app has only a default hash, whose differences are reported without a quarantine."""
+        return self._default_hash is not None
 
     def begin_anew(self) -> None:
         """Start over, as the app has installed a snapshot."""
@@ -70,9 +84,9 @@ class StateHashChecker:
 
     def make(self, index: int, anew: bool) -> StateHash | None:
         """Have the app hash its state after the entry at index. None if the hash comes later or the app has none."""
-        if not self._makes:
-            return None
         try:
+            if not self._makes:
+                return self._make_advisory(index)
             hash = self._app.state_hash(index, anew)
             if callable(hash):
                 self._beside(partial(self._make_in_background, hash, index, anew, self.states))
@@ -81,6 +95,15 @@ class StateHashChecker:
         except Exception as error:
             self._failed(error)
             return None
+
+    def _make_advisory(self, index: int) -> StateHash | None:
+        """Hash the whole state, unless the node catches up: its log may have thousands of checks."""
+        if self._default_hash is None or not self.is_newest_check(index):
+            return None
+        began = thread_time()
+        hash = self._default_hash()
+        self.seconds = thread_time() - began
+        return None if hash is None else StateHash(index, ADVISORY_VERSION + hash, True)
 
     def _make_in_background(self, make: Callable[[], bytes], index: int, anew: bool, state: int) -> None:
         try:

@@ -95,7 +95,8 @@ class NodeStatus:
     log_version: of its protocol and log (docs/upgrades.md). Empty and 0 before 0.1.0. feature_level: of the cluster, as
     of last_applied. feature_level_supported: the highest of this release. feature_level_allowed: the highest that the
     node's settings permit. All three are 0 before 0.2.0. clock_ahead_seconds, date_ahead_seconds: on a leader, how far
-    its wall clock, and the date and time that apps get, are ahead of the majority's wall clocks.
+    its wall clock, and the date and time that apps get, are ahead of the majority's wall clocks. state_difference: on a
+    leader, which members have different states without being in quarantine for it; "" if none is known to.
     """
 
     id: str
@@ -138,6 +139,7 @@ class NodeStatus:
     feature_level_allowed: int = 0
     clock_ahead_seconds: float = 0.0
     date_ahead_seconds: float = 0.0
+    state_difference: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1085,8 +1085,8 @@ MUTATIONS = (
     Mutation(
         "a snapshot counts before it is recorded",
         "compaction.py",
-        "    raft.emit(RecordSnapshot(snapshot=snapshot))\n\n\ndef note_recorded",
-        "    raft.snapshots.append(snapshot)\n    raft.emit(RecordSnapshot(snapshot=snapshot))\n\n\ndef note_recorded",
+        "    raft.emit(RecordSnapshot(snapshot=snapshot))\n\n\ndef describe",
+        "    raft.snapshots.append(snapshot)\n    raft.emit(RecordSnapshot(snapshot=snapshot))\n\n\ndef describe",
         ("test_rule_08_log_is_cut_behind_a_durable_snapshot_only",),
     ),
     Mutation(
@@ -1381,5 +1381,19 @@ MUTATIONS = (
         "                self.members_with_lost_data.discard(id)",
         "                pass",
         ("test_rule_14_new_store_counts_again",),
+    ),
+    Mutation(
+        "followers get entries that earlier code has applied",
+        "state.py",
+        "            return self.edited_index",
+        "            pass",
+        ("test_rule_20_follower_gets_a_snapshot_instead_of_entries_that_earlier_code_applied",),
+    ),
+    Mutation(
+        "advisory checks ignore the cost of a hash",
+        "advisory_checks.py",
+        "COST_FACTOR * raft.hash_seconds",
+        "0",
+        ("test_rule_20_advisory_checks_follow_writes_restarts_and_the_cost_of_a_hash",),
     ),
 )

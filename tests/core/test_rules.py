@@ -9,6 +9,7 @@
 14 members with lost data count for no majority; a node can start from either of two snapshots
 15 deadlines follow log time
 17 the state of a majority is right
+20 edited code applies no old entries, and differences are reported
 """
 
 from __future__ import annotations
@@ -2281,3 +2282,60 @@ def test_rule_17_leader_has_a_snapshot_created_for_a_diverged_follower() -> None
     step(raft, SnapshotRecorded(snapshot=record(raft.term, wanted)))
     (offered,) = sent(answer_round(raft, "2", state_wanted_from=wanted), OfferSnapshot)
     assert offered.last_entry == EntryId(raft.term, wanted)
+
+
+# 20 Edits of the app --------------------------------------------------------------------------------------------------
+
+
+def test_rule_20_follower_gets_a_snapshot_instead_of_entries_that_earlier_code_applied() -> None:
+    for is_edited in (False, True):
+        raft = cut_leader(matched="2")
+        assert raft.snapshot is not None
+        base = raft.log.base
+        raft.edited_index = raft.snapshot.index if is_edited else 0
+        assert base.index < raft.snapshot.index
+        effects = reject(raft, EntryId(2, 8), base, "3") + pass_time(raft, 0.5)
+        entries = [message for message in sent(effects, AppendEntries, "3") if message.prev == base]
+        assert (bool(sent(effects, OfferSnapshot)), bool(entries)) == (is_edited, not is_edited)
+
+
+def advisory_leader() -> Raft:
+    raft = make_leader(matched="23", state_check_entries=1000)
+    raft.hashes_state = raft.checks_are_advisory = True
+    raft.connected = {"2", "3"}
+    return raft
+
+
+def checks_within(raft: Raft, seconds: int) -> list[tuple[int, StateCheck]]:
+    """Let time pass while the followers answer; return the checks that the leader appends."""
+    effects = []
+    for _ in range(2 * seconds):
+        effects += answer_round(raft, "2") + answer_round(raft, "3") + pass_time(raft, 0.5)
+    return checks(effects)
+
+
+def test_rule_20_advisory_checks_follow_writes_restarts_and_the_cost_of_a_hash() -> None:
+    raft = advisory_leader()
+    ((index, check),) = checks_within(raft, 15)
+    assert check == StateCheck(full=True)
+    step(raft, StateHashed(made=made(index, b"same", full=True), seconds=0.3))
+    step(raft, Propose(token=1, commands=(b"x",)))
+    assert not checks_within(raft, 14), "a hundred times the duration of the hash has not passed"
+    assert len(checks_within(raft, 40)) == 1
+    raft.connected = {"2"}
+    assert not checks_within(raft, 1)
+    raft.connected = {"2", "3"}
+    assert len(checks_within(raft, 1)) == 1
+
+
+def test_rule_20_advisory_difference_is_reported_once_and_quarantines_no_server() -> None:
+    raft = advisory_leader()
+    assert raft.leadership is not None
+    alarms, reports = [], []
+    for third in (b"other", b"other", b"", b"same"):
+        step(raft, Propose(token=1, commands=(b"x",)))
+        ((index, check),) = checks_within(raft, 11)
+        assert check.agreed is None
+        alarms += only(report_hashes(raft, index, b"same", b"same", third, full=True), Alarm)
+        reports.append(raft.leadership.tally.difference.startswith("the state of 3 differs"))
+    assert (len(alarms), reports) == (1, [True, True, True, False])

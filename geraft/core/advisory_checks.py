@@ -1,0 +1,63 @@
+"""State checks for an app that did not ask for them: the leader reports a difference, and no server is quarantined.
+
+Such an app can only hash its whole state while writes wait. So checks follow the clock and the cost of a hash, not the
+number of entries. No entry carries the hash of a majority.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from geraft.core.entries import StateCheck
+from geraft.core.quorum import is_quorum
+
+if TYPE_CHECKING:
+    from geraft.core.leadership import Leadership
+    from geraft.core.state import RaftState
+
+INTERVAL_TIMEOUTS = 10
+"""The shortest time between two checks, in election timeouts."""
+COST_FACTOR = 100
+"""The time between two checks is at least this many times the duration of the leader's hash."""
+
+
+def due_check(raft: RaftState, leader: Leadership) -> StateCheck | None:
+    """Return a check if the log has grown since the last one, or a member has connected that may have restarted."""
+    tally, connected = leader.tally, raft.connected & leader.progress.keys()
+    tally.checked_ids &= connected
+    is_outdated = raft.log.last_entry.index > raft.last_check_index or connected != tally.checked_ids
+    timeout_seconds = raft.settings.election_timeout_seconds
+    pause_seconds = max(INTERVAL_TIMEOUTS * timeout_seconds, COST_FACTOR * raft.hash_seconds)
+    due_seconds = tally.checked_at_seconds + (pause_seconds if tally.full_check_index else timeout_seconds)
+    if not (connected and is_outdated) or raft.now < due_seconds:
+        return None
+    tally.checked_ids, tally.checked_at_seconds = connected, raft.now
+    return StateCheck(full=True)
+
+
+def compare(raft: RaftState, leader: Leadership, index: int, *, is_complete: bool) -> None:
+    """Report that the hashes of the last check differ, or withdraw the report.
+
+    is_complete: whether all servers that are heard have answered.
+    """
+    tally, heard = leader.tally, leader.tally.of(index)
+    if index != tally.full_check_index:
+        return
+    hashes = set(heard.values())
+    if not any(one.contradicts(other) for one in hashes for other in hashes):
+        if is_complete and heard.keys() >= tally.suspects & raft.configuration.members.keys():
+            tally.suspects, tally.alarmed_ids, tally.difference = set(), set(), ""
+        return
+    groups = raft.configuration.quorum_groups
+    agreed = next((one for one in hashes if is_quorum({id for id in heard if heard[id] == one}, groups)), None)
+    differing = {id for id in heard if agreed is None or heard[id].contradicts(agreed)}
+    ids = " and ".join(sorted(differing))
+    tally.difference = (
+        (f"the states of {ids} differ" if agreed is None else f"the state of {ids} differs from the majority's")
+        + f" at entry {index}: a command was edited without a new version, or depends on more than the object and its"
+        " arguments (docs/objects.md, When states differ)"
+    )
+    tally.suspects = differing
+    if differing != tally.alarmed_ids and (is_complete or agreed is not None):
+        tally.alarmed_ids = differing
+        raft.alarm(tally.difference)

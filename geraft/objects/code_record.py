@@ -1,0 +1,147 @@
+"""CodeRecord: which code of a user's class has applied the entries of a node's log.
+
+A restarted node applies the entries after its newest snapshot again. Edited code could give them other results than
+their callers got: a call that failed would take effect. So the node stores the fingerprint of each method when it first
+runs after a snapshot, before the caller gets the answer, and compares the fingerprints at its next start.
+
+The record is a JSON file beside the snapshots:
+
+store     the identity of the log store; the record of another store is ignored
+bytecode  the version of Python that computed the fingerprints
+used      by method: its fingerprint, and the index of its first entry after the newest snapshot at that time
+edited    by method: the index of a snapshot that contains all entries which its earlier code has applied
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from typing import Any
+from zlib import crc32
+
+from geraft.common.logs import Logger
+from geraft.errors import ClassEdited, StorageCorrupt, StorageFailed
+from geraft.files import make_directory, new_file, open_file, wait_for_disk, write_all
+from geraft.objects.fingerprints import BYTECODE, OWN_CODE, Fingerprint, edited_parts
+
+log = Logger(__name__)
+
+FILE_NAME = "applied-code.json"
+VARIABLE = "GERAFT_ACCEPT_EDITS"
+
+
+class CodeRecord:
+    """The record of one node. For the applier's thread. Stores nothing until it is opened.
+
+    methods: the function that computes the fingerprint of each method, by a name such as "Bank.deposit".
+    """
+
+    def __init__(self, methods: Mapping[str, Callable[[], Fingerprint]]) -> None:
+        self._methods = methods
+        self._path = ""
+        self._store_id = ""
+        self._used: dict[str, tuple[int, Fingerprint]] = {}
+        self._edited: dict[str, int] = {}
+        self._foreign_index = 0
+        self.last_index = 0
+        """The highest index that was recorded or confirmed since the start."""
+
+    def open(self, directory: str, store_id: str, snapshot_index: int) -> int:
+        """Check that the present code may apply the entries after the snapshot, and begin to record.
+
+        Returns an index up to which earlier code may have applied entries, 0 if no edit is known. Raises ClassEdited,
+        StorageCorrupt and StorageFailed.
+        """
+        self._path, self._store_id = os.path.join(directory, FILE_NAME), store_id
+        is_comparable = self._read() == BYTECODE
+        stored = dict(self._used), dict(self._edited)
+        blocking: dict[str, list[str]] = {name: [] for name, index in self._edited.items() if index > snapshot_index}
+        for name, (index, fingerprint) in stored[0].items():
+            is_replayed = index > snapshot_index
+            if name not in self._methods:
+                if is_replayed:
+                    continue  # the node waits at the entry, and names the method that it lacks
+            elif not is_comparable:
+                if is_replayed:
+                    log.warning("the version of Python has changed, so edits of %s can't be detected", name)
+            elif not (parts := edited_parts(fingerprint, self._methods[name]())):
+                continue
+            elif is_replayed:
+                blocking[name] = parts
+            del self._used[name]
+            self._edited[name] = snapshot_index
+        if blocking:
+            self._check_accepted(blocking, snapshot_index)
+            self._edited.update(dict.fromkeys(blocking, snapshot_index))
+        if stored != (self._used, self._edited):
+            self._write(self._used)
+        return max(self._edited.values(), default=0)
+
+    def _check_accepted(self, blocking: Mapping[str, list[str]], snapshot_index: int) -> None:
+        """Raise ClassEdited unless the operator has accepted exactly these edits. blocking: the parts by method."""
+        present = [(name, self._methods[name]()) for name in sorted(blocking) if name in self._methods]
+        mark = f"{crc32(json.dumps(present, sort_keys=True).encode()):08x}"
+        methods = ", ".join(_describe_edit(name, parts) for name, parts in sorted(blocking.items()))
+        entries = f"entries after {snapshot_index}" if snapshot_index else "entries"
+        if mark not in os.environ.get(VARIABLE, "").split(","):
+            raise ClassEdited(
+                f"the code of {methods} has changed since it applied {entries} that are in no snapshot. Applying them"
+                " again could change acknowledged results, and make calls take effect that have failed. Start the node"
+                " once with the earlier code and stop it cleanly, or run `geraft snapshot` for it; then start it with"
+                f" the edited code. To apply these entries with the edited code instead, set {VARIABLE}={mark}"
+            )
+        log.warning("%s are applied again with the edited code of %s, as %s says", entries, methods, VARIABLE)
+
+    def note(self, name: str, index: int) -> None:
+        """Record durably that the method has run for the entry at index. Raises StorageFailed."""
+        if not self._path:
+            return
+        noted = max(index, self._foreign_index + 1)
+        if name not in self._used or self._used[name][0] < noted:
+            used = {**self._used, name: (noted, self._methods[name]())}
+            self._write(used)
+            self._used = used
+        self.last_index = max(self.last_index, noted)
+
+    def expect_snapshot(self, index: int) -> None:
+        """Count the next calls as later than this entry, of which a snapshot of the leader arrives.
+
+        The node may record that snapshot without installing it, and then go on with its own state.
+        """
+        self._foreign_index = index
+
+    def _read(self) -> str:
+        """Load the file, if it belongs to this store. Returns the version of its bytecode."""
+        try:
+            with os.fdopen(open_file(self._path, os.O_RDONLY), "rb") as file:
+                stored = json.loads(wait_for_disk(file.read))
+            if stored["store"] == self._store_id:
+                self._used = {name: (int(index), dict(parts)) for name, (index, parts) in stored["used"].items()}
+                self._edited = {name: int(index) for name, index in stored["edited"].items()}
+            return str(stored["bytecode"])
+        except FileNotFoundError:
+            return BYTECODE
+        except OSError as error:
+            raise StorageFailed(f"{self._path} can't be read: {error}", path=self._path) from error
+        except (ValueError, TypeError, KeyError, AttributeError) as error:
+            raise StorageCorrupt(
+                f"{self._path} is damaged ({error!r}): delete it, and start the node with the code that it ran last",
+                path=self._path,
+            ) from None
+
+    def _write(self, used: Mapping[str, Any]) -> None:
+        content = json.dumps({"store": self._store_id, "bytecode": BYTECODE, "used": used, "edited": self._edited})
+        try:
+            make_directory(os.path.dirname(self._path))
+            with ExitStack() as stack, new_file(self._path, f"{self._path}.temporary") as descriptor:
+                stack.callback(os.close, descriptor)
+                wait_for_disk(write_all, descriptor, [content.encode()], 0)
+        except OSError as error:
+            raise StorageFailed(f"{self._path} could not be written: {error}", path=self._path) from error
+
+
+def _describe_edit(method: str, parts: list[str]) -> str:
+    others = [part for part in parts if part != OWN_CODE]
+    return f"{method} (in {', '.join(others)})" if others and len(others) == len(parts) else method

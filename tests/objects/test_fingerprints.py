@@ -1,0 +1,131 @@
+"""Which edits change the fingerprint of a method."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from geraft.objects.fingerprints import Fingerprint, edited_parts, fingerprint_attributes, fingerprint_method
+
+pytestmark = pytest.mark.interpreter
+
+RULES = "RATE = 3\ndef tax(cents): return cents * RATE // 100\n"
+SHOP = """
+import dataclasses, functools, json, os, time
+import geraft
+
+FEE = 5
+KINDS = frozenset({"book", "pen", "ink"})
+started = time.time()
+SEEN = [os.getpid()]
+
+def logged(function):
+    @functools.wraps(function)
+    def wrapper(self, cents, note="none"):
+        return function(self, cents, note)
+    return wrapper
+
+@functools.cache
+def rounded(cents): return cents // 10 * 10
+
+def unrelated(): return 1
+
+@geraft.register_type(name="fingerprinted order")
+@dataclasses.dataclass
+class Order:
+    cents: int
+    def __post_init__(self): self.cents = max(self.cents, 0)
+    def doubled(self): return 2 * self.cents
+
+class Base(geraft.ReplicatedObject):
+    def _price(self, cents): return cents + FEE
+
+class Shop(Base):
+    DISCOUNT = 7
+
+    def _price(self, cents): return super()._price(cents) - self.DISCOUNT
+
+    @property
+    def last(self): return self.orders[-1]
+
+    @geraft.command
+    @logged
+    def buy(self, cents, note="none"):
+        # a comment
+        price = rounded(self._price(cents)) + rules.tax(cents)
+        try:
+            self.orders.append(Order(price))
+        except KeyError:
+            print(json.dumps(started), SEEN, note in KINDS, note in {"a", "b", "c"})
+        return [one.doubled() + 1 for one in self.orders], self.last, dict(size=1)
+"""
+
+
+def fingerprint(old: str = "", new: str = "") -> Fingerprint:
+    assert old in RULES + SHOP
+    rules = ModuleType("rules")
+    exec(RULES.replace(old, new), vars(rules))
+    names: dict[str, Any] = {"__name__": __name__, "rules": rules}
+    exec(SHOP.replace(old, new), names)
+    return fingerprint_method(names["Shop"], names["Shop"].buy.function)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "part"),
+    [
+        ("+ rules.tax", "- rules.tax", "function"),
+        ("doubled() + 1", "doubled() + 2", "function"),
+        ("size=1", "length=1", "function"),
+        ("except KeyError", "except ValueError", "function"),
+        ("function(self, cents, note)", "function(self, -cents, note)", ""),
+        ('wrapper(self, cents, note="none")', 'wrapper(self, cents, note="")', ""),
+        ("FEE = 5", "FEE = 6", "FEE"),
+        ('"pen", ', "", "KINDS"),
+        ("DISCOUNT = 7", "DISCOUNT = 8", "self.DISCOUNT"),
+        ("cents + FEE", "cents - FEE", "self._price"),
+        ("orders[-1]", "orders[0]", "self.last"),
+        ("// 10 * 10", "// 5 * 5", "rounded"),
+        ("2 * self.cents", "3 * self.cents", "Order.doubled"),
+        ("max(self.cents, 0)", "min(self.cents, 0)", "Order.__post_init__"),
+        ("RATE = 3", "RATE = 4", "RATE, rules.RATE"),
+        ("// 100", "// 1000", "rules.tax"),
+    ],
+)
+def test_edit_is_detected_and_named(old: str, new: str, part: str) -> None:
+    assert edited_parts(fingerprint(), fingerprint(old, new)) == part.split(", ")
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("# a comment", '"""A docstring."""\n\n'),
+        ("\nFEE", "\n\n\nFEE"),
+        ("return 1", "return 2"),
+        (" price = rounded(self._price(cents)) + ", " price = rounded(self._price(cents))  +  "),
+        ("    cents: int\n", "    cents: int\n    note: str = ''\n"),
+        ("os.getpid()", "0"),
+    ],
+)
+def test_other_change_is_no_edit(old: str, new: str) -> None:
+    assert fingerprint(old, new) == fingerprint()
+
+
+@pytest.mark.slow
+def test_fingerprint_is_equal_in_processes_with_other_hash_seeds() -> None:
+    program = f"exec(open({__file__!r}).read()); import json; print(json.dumps(fingerprint()))"
+    for seed in "12":
+        printed = subprocess.check_output([sys.executable, "-c", program], env=os.environ | {"PYTHONHASHSEED": seed})
+        other = json.loads(printed)
+        assert {"", "function", "KINDS"} <= other.keys()
+        assert other.items() <= fingerprint().items(), "this process may have more registered types"
+
+
+def test_initial_attributes_count_only_if_each_new_object_has_them() -> None:
+    first, second = {"limit": 5, "id": 1, "lock": object()}, {"limit": 5, "id": 2, "lock": object()}
+    assert fingerprint_attributes(first, second).keys() == {"self.limit"}
