@@ -11,6 +11,10 @@ replicas            the other replicas
 kv_calls            generators for the key-value store
 object_calls        the base of the generators for replicated objects
 plain_object_calls  a plain object and its generators
+plain_sqlite        sqlite3 without geraft as one more replica, and the refusals that the docs list
+sql_calls           generators for a Database
+sql_expressions     values and expressions for them
+sql_schema          tables, indexes, triggers and views for them
 structure_calls     generators for the structures
 subclass_calls      a subclass of Structures and its generators
 values              keys, values and numbers for objects

@@ -6,9 +6,11 @@ from differential.entries import Machine
 from differential.kv_calls import KeyValueCalls
 from differential.object_calls import ObjectCalls
 from differential.plain_object_calls import EncodedLedgerCalls, LedgerCalls
+from differential.sql_calls import SqlCalls
 from differential.structure_calls import StructureCalls
 from differential.subclass_calls import ShopCalls
 from geraft.objects.calls import read_answer
+from geraft.sql.app import DatabaseApp
 
 
 def object_machine(name: str, calls: type[ObjectCalls]) -> Machine:
@@ -23,5 +25,6 @@ MACHINES = {
         object_machine("structures", StructureCalls),
         object_machine("subclass", ShopCalls),
         Machine("kv", KeyValueCalls.make_app, KeyValueCalls, KeyValueCalls.read_state, KeyValueCalls.decode),
+        Machine("sql", DatabaseApp, SqlCalls, SqlCalls.read_state, SqlCalls.decode),
     )
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from random import Random
 from typing import Any
 
@@ -38,6 +39,8 @@ class Reference(Replica):
         self.time = LogTime()
         self.shares: Shares = defaultdict(Counter)
         self.findings: list[Finding] = []
+        self.on_state: Callable[[dict[str, Any]], None] | None = None
+        """Called with the state each time it is read, for a generator that has a replica of its own."""
         self._length = length
         self._elapsed_us, self._wall_us, self._generation = 0, FIRST_WALL_US, 0
         self._rises = [(0, level)]
@@ -117,3 +120,5 @@ class Reference(Replica):
 
     def _observe(self, entry: Entry, field: str, found: Any) -> None:
         setattr(entry, field, found)
+        if field == "state" and self.on_state is not None:
+            self.on_state(found)

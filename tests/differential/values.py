@@ -61,7 +61,7 @@ class Values:
     def __init__(self, random: Random) -> None:
         self._random = random
         self.all_keys = [*WORDS, *(key for family in random.sample(KEY_FAMILIES, 2) for key in family)]
-        self._large_share = random.choice((0.0, 0.02, 0.1))
+        self._large_share = random.choice((0.0, 0.01, 0.02))
 
     def key(self) -> Any:
         if self._random.random() < 0.15:
@@ -76,7 +76,7 @@ class Values:
         """Return a few keys, and now and then very many."""
         random = self._random
         if random.random() < self._large_share:
-            (count,) = random.choices(LARGE_COUNTS, (6, 3, 6, 1))
+            (count,) = random.choices(LARGE_COUNTS, (10, 4, 10, 1))
             first = random.choice((0, 0, 500))
             return [self.bulk_key(number) for number in range(first, first + count)]
         return [self.key() for _ in range(random.choice((0, 1, 1, 2, 3, 4, 6, 8)))]
@@ -105,7 +105,7 @@ class Values:
             return self.number()
         if draw < 0.7 or depth > 1:
             return self.key()
-        if draw < 0.7 + self._large_share / 20:
+        if draw < 0.7 + self._large_share / 5:
             return random.choice(("long ", b"\0long")) * random.choice((300, 15_000))
         parts = [self.value(depth + 1) for _ in range(random.randrange(4))]
         match random.randrange(12):
