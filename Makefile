@@ -45,7 +45,7 @@ test-fast: $(VENV)/dev ## The tests to run while working: those that take less t
 test-long: $(VENV)/dev ## The tests that take minutes each; no other command runs them
 	$(BIN)/python -m pytest -q -m long --timeout 1800
 
-prove: $(VENV)/runtime ## 20,000 seeds of the simulator and 10 minutes of chaos: about an hour (ARGS="--seeds 1000" for less)
+prove: $(VENV)/runtime ## The simulator, the differential tests and chaos at length: about 90 minutes (ARGS="--help" shows how to run less)
 	$(BIN)/python tools/prove $(ARGS)
 
 fuzz: $(VENV)/dev ## Almost valid bytes for everything that decodes bytes: about five minutes (ARGS="--seconds 300" for more)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -30,9 +31,19 @@ sys.exit(bad)
 """
 
 
-def prove(*arguments: str) -> tuple[int, str]:
+DIFFERENTIAL_PRETENDER = """
+import os, sys
+surroundings = " ".join([os.environ.get("LD_PRELOAD", "own library"), os.environ.get("WRAPPED", "own python")])
+print(f"sql: seeds 1 to 2, {{surroundings}}, {{' '.join(sys.argv[1:])}}")
+sys.exit({bad!r} in surroundings)
+"""
+
+
+def prove(*arguments: str, **environment: str) -> tuple[int, str]:
+    """Run the tool; without the differential tests, unless the arguments ask for them."""
     done = subprocess.run(
-        [sys.executable, str(ROOT / "tools" / "prove"), *arguments],
+        [sys.executable, str(ROOT / "tools" / "prove"), "--entries", "0", *arguments],
+        env={**os.environ, **environment},
         capture_output=True,
         text=True,
         timeout=100,
@@ -92,3 +103,48 @@ def test_prove_parses_the_output_of_the_simulator() -> None:
     code, said = prove("--geraft", geraft, "--seeds", "10", "--chaos-seconds", "0", "--jobs", "2")
     assert code == 0, said
     assert "seeds 10 of 10, violations 0" in said
+
+
+def prove_differential(tmp_path: Path, bad: str) -> tuple[int, str]:
+    """Run a pretended differential test that fails where its surroundings have the words `bad`."""
+    program, python = tmp_path / "differential.py", tmp_path / "python"
+    program.write_text(DIFFERENTIAL_PRETENDER.format(bad=bad))
+    python.write_text(f'#!/bin/sh\nWRAPPED="newer python" exec {sys.executable} "$@"\n')
+    python.chmod(0o755)
+    options = "--seeds", "0", "--chaos-seconds", "0", "--entries", "400", "--differential", str(program)
+    return prove(*options, NEWER_PYTHON=str(python), NEWER_SQLITE="libm.so.6")
+
+
+@pytest.mark.linux
+@pytest.mark.slow
+def test_prove_runs_the_differential_tests_also_with_the_newer_sqlite_and_python(tmp_path: Path) -> None:
+    code, said = prove_differential(tmp_path, "nowhere")
+    assert code == 0
+    assert said.partition("\nprove: ok")[2].splitlines()[1:] == [
+        "  differential: sql: seeds 1 to 2, own library own python, --entries 400",
+        "  differential: sql: seeds 1 to 2, libm.so.6 own python, sql --entries 100",
+        f"  differential: sql: seeds 1 to 2, libm.so.6 newer python, --entries 100 --other-python {sys.executable}",
+    ]
+
+
+@pytest.mark.linux
+@pytest.mark.slow
+@pytest.mark.parametrize("bad", ["own library", "libm.so.6 own python", "newer python"])
+def test_a_difference_in_any_surroundings_fails_prove(tmp_path: Path, bad: str) -> None:
+    code, said = prove_differential(tmp_path, bad)
+    assert code == 1
+    assert said.partition("\nprove: FAILED")[2].count("  failed: ") == 1
+
+
+@pytest.mark.slow
+def test_prove_parses_the_output_of_the_differential_tests(tmp_path: Path) -> None:
+    program = tmp_path / "short.py"
+    program.write_text(
+        "import runpy, sys\n"
+        "sys.argv[1:] = ['kv', '--level', '1', '--length', '100']\n"
+        f"runpy.run_path({str(ROOT / 'tests' / 'differential')!r}, run_name='__main__')\n"
+    )
+    options = "--seeds", "0", "--chaos-seconds", "0", "--entries", "1", "--differential", str(program)
+    code, said = prove(*options, NEWER_PYTHON="", NEWER_SQLITE="")
+    assert code == 0, said
+    assert "differential: kv: seeds 1 to 1, entries 103, logs with differences 0" in said

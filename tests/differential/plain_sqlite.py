@@ -60,13 +60,14 @@ class PlainDatabase:
             if call.method == "executescript":
                 self._run_script(call.text)
                 return []
-            execute = connection.executemany if call.method == "executemany" else connection.execute
             connection.execute("BEGIN")
             results = []
             for sql, parameters in call.statements:
                 is_definition = sql.startswith("CREATE")
-                cursor = execute(sql if is_definition else sql.replace("'now'", f"'{self._now}'"), parameters)
-                results.append((cursor.fetchall(), cursor.rowcount))
+                with closing(connection.cursor()) as cursor:  # ends a statement whose rows can't be decoded
+                    execute = cursor.executemany if call.method == "executemany" else cursor.execute
+                    execute(sql if is_definition else sql.replace("'now'", f"'{self._now}'"), parameters)
+                    results.append((cursor.fetchall(), cursor.rowcount))
             connection.execute("COMMIT")
         except sqlite3.Error as error:
             connection.rollback()

@@ -26,6 +26,8 @@ POSITION = "position"
 """The record of an app on disk that holds the number of applied entries."""
 STEP_LIMITS = ("geraft.objects.app.STEP_SECONDS", "geraft.structures.snapshots.STEP_SECONDS")
 SNAPSHOTS_KEPT = 3
+ENTRIES_PER_COMMIT = 3
+"""Few, as an app on disk may repeat all entries since its last commit when one fails."""
 
 
 class Task(greenlet):
@@ -100,6 +102,11 @@ class Replica:
             if entry.check is not None:
                 self._check(entry)
             self._observe(entry, "deadline", self.app.next_deadline())
+            if self._is_commit_due():
+                self._commit()
+
+    def _is_commit_due(self) -> bool:
+        return self.applied % ENTRIES_PER_COMMIT == 0
 
     @contextmanager
     def _errors_as_differences(self) -> Iterator[None]:
@@ -237,8 +244,9 @@ class InterruptedReplica(Replica):
             index = random.choice(list(self._snapshots))
             self.history.append(f"installed snapshot {index} after entry {self.applied}")
             self._receive(index)
-        elif 0.5 < draw < 0.6:
-            self._commit()
+
+    def _is_commit_due(self) -> bool:
+        return self._random.random() < 0.2
 
     def _beside(self, work: Callable[[], None]) -> None:
         self._tasks.append(Task(work))

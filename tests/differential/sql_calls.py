@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
+from collections import defaultdict, deque
 from contextlib import closing
+from random import Random
 from typing import Any
 
 from differential import sql_schema as schema
@@ -31,15 +34,26 @@ STATEMENTS = {
     "search_read": 3,
     "box": 2,
     "chance": 2,
-    "long_query": 0.3,
-    "index": 1.5,
-    "trigger": 1.5,
-    "alter": 1.2,
-    "maintain": 0.7,
+    "long_query": 0.15,
+    "index": 0.7,
+    "trigger": 0.6,
+    "alter": 0.4,
+    "maintain": 0.4,
 }
 """The methods that return a statement, and their weights."""
-CALLS = {"transaction": 7, "executemany": 4, "script": 1, "rebuild": 0.2, "dump": 0.3, "recreate": 0.5, "listed": 0.5}
+CALLS = {
+    "transaction": 4,
+    "executemany": 2,
+    "script": 0.4,
+    "rebuild": 0.1,
+    "dump": 0.15,
+    "recreate": 0.25,
+    "listed": 0.5,
+}
 """The methods that return a whole call, and their weights."""
+NEW_TEXT_SHARE = 0.2
+"""The share of statements with a new text. To prepare a statement takes longer than to execute it."""
+NUMBERS = "WITH RECURSIVE numbers(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM numbers WHERE i < ?)"
 LISTED_STATEMENTS = (
     *("SAVEPOINT own", "ATTACH ':memory:' AS other", "VACUUM", "CREATE TEMP TABLE mine (a)", "PRAGMA cache_size = 10"),
     "CREATE TABLE late (parent REFERENCES parents DEFERRABLE INITIALLY DEFERRED)",
@@ -56,6 +70,9 @@ class SqlCalls:
         self._reference = reference
         self._random = reference.random
         self._expressions = Expressions(self._random)
+        self._shape = self._expressions.shape
+        self._shapes: defaultdict[str, deque[int]] = defaultdict(lambda: deque(maxlen=4))
+        """The seeds of the latest texts, by the kind of statement."""
         self._database = Database.over(self)
         self._plain: PlainDatabase | None = PlainDatabase()
         """None after its rows have differed."""
@@ -94,8 +111,8 @@ class SqlCalls:
             return
         weights = {**STATEMENTS, **CALLS}
         (label,) = self._random.choices(list(weights), list(weights.values()))
-        made = getattr(self, label)()
-        outcome = self._call(made if label in CALLS else SqlCall("transaction", [made]))
+        call = getattr(self, label)() if label in CALLS else SqlCall("transaction", [self._statement(label)])
+        outcome = self._call(call)
         is_empty = type(outcome) is list and outcome and all(one == ([], 0) for one in outcome)
         self._reference.count(label, outcome if isinstance(outcome, Exception) else not is_empty)
 
@@ -125,7 +142,7 @@ class SqlCalls:
                 return outcome
         if self._plain is not None:
             plain = self._plain.run(call, self._reference.time.wall_seconds)
-            if repr(plain) != repr(outcome):
+            if _compared(plain) != _compared(outcome):
                 self._report(f"the result of {call.text:.300} differs: {contrast(outcome, plain)}")
                 if not (isinstance(plain, Exception) and isinstance(outcome, Exception)):
                     self._plain = None
@@ -144,92 +161,96 @@ class SqlCalls:
     def _report(self, description: str) -> None:
         self._reference.findings.append(Finding("plain sqlite3", len(self._reference.log), description))
 
-    # Rows
+    # Rows. Their text depends on `shape` alone.
 
-    def _table(self) -> str:
-        return self._random.choice(("items", "items", "parents", "parents", "children", "others"))
+    def _statement(self, label: str) -> Statement:
+        """Return a statement of this kind. Most repeat a recent text with other values, as those of programs do."""
+        shapes = self._shapes[label]
+        if not shapes or self._random.random() < NEW_TEXT_SHARE:
+            shapes.append(self._random.getrandbits(64))
+        self._shape.seed(self._random.choice(shapes))
+        statement: Statement = getattr(self, label)()
+        return statement
+
+    def _table(self, random: Random) -> str:
+        return random.choice(("items", "items", "parents", "parents", "children", "others"))
 
     def _id(self) -> int:
         return self._random.randrange(1, ROWS)
 
-    def _where(self) -> str:
-        id = self._id()
-        return self._random.choice(
-            (
-                f"id = {id}",
-                f"id BETWEEN {id} AND {id + 3}",
-                f"id BETWEEN {id} AND {id + 3}",
-                f"n = {id % 8}",
-                f"id > {ROWS}",
-            )
-        )
+    def _where(self, id: str = "") -> str:
+        """Return a condition on an id; by default on one that is a parameter."""
+        id = id or self._expressions.bind(self._id())
+        near = f"id BETWEEN {id} AND {id} + 3"
+        return self._shape.choice((f"id = {id}", near, near, f"n = {id} % 8", f"id > {ROWS} OR id = {id}"))
 
     def _at(self) -> str | None:
         may_be_now = self._reference.level == FEATURE_LEVEL and self._random.random() < 0.02  # see docs/sql.md
         return "Now" if may_be_now else self._random.choice((None, "2027-01-15", "2026-12-31 23:59:59", "never"))
 
     def _returning(self) -> str:
-        return f" RETURNING id, {self._expressions.expression(READ_COLUMNS)}" if self._random.random() < 0.2 else ""
+        return f" RETURNING id, {self._expressions.expression(READ_COLUMNS)}" if self._shape.random() < 0.2 else ""
 
     def insert(self) -> Statement:
-        random, draw = self._random, self._expressions
-        table = self._table() if random.random() < 0.97 else "recent"
-        verb, upsert = random.choice(
+        shape, draw = self._shape, self._expressions
+        table = self._table(shape) if shape.random() < 0.97 else "recent"
+        verb, upsert = shape.choice(
             (
                 *[("REPLACE", "")] * 4,
                 *[("INSERT", " ON CONFLICT (id) DO UPDATE SET body = excluded.body, n = n % 7 + 1")] * 2,
                 *((f"INSERT {clause}", "") for clause in ("", "OR IGNORE", "OR FAIL", "OR ROLLBACK")),
             )
         )
-        id = None if verb != "REPLACE" and not upsert and random.random() < 0.6 else self._id()
+        id = None if verb != "REPLACE" and not upsert and self._random.random() < 0.6 else self._id()
         row = [draw.bind(id), draw.bind(draw.text()), draw.expression(), draw.bind(self._id() % 8 or None)]
         values = f"VALUES ({', '.join(row)}, {draw.bind(self._at())})"
         return draw.take(f"{verb} INTO {table} (id, name, body, n, at) {values}{upsert}{self._returning()}")
 
     def update(self) -> Statement:
         draw = self._expressions
-        match self._random.randrange(6):
+        match self._shape.randrange(6):
             case 0:
                 change = f"id = id % {ROWS} + 7"
             case 1:
-                change = f"n = {self._id() % 8}, at = {draw.bind(self._at())}"
+                change = f"n = {draw.bind(self._id() % 8)}, at = {draw.bind(self._at())}"
             case _:
                 change = f"body = substr({draw.expression(READ_COLUMNS)}, 1, 50000)"  # else values double each time
-        return draw.take(f"UPDATE {self._table()} SET {change} WHERE {self._where()}{self._returning()}")
+        return draw.take(f"UPDATE {self._table(self._shape)} SET {change} WHERE {self._where()}{self._returning()}")
 
     def delete(self) -> Statement:
-        return self._expressions.take(f"DELETE FROM {self._table()} WHERE {self._where()}{self._returning()}")
+        table = self._table(self._shape)
+        return self._expressions.take(f"DELETE FROM {table} WHERE {self._where()}{self._returning()}")
 
     def copy(self) -> Statement:
+        source, target = self._table(self._shape), self._table(self._shape)
         body = f"substr({self._expressions.expression(READ_COLUMNS)}, 1, 50000)"
-        rows = f"SELECT id, name, {body}, row_number() OVER (ORDER BY id) FROM {self._table()} WHERE {self._where()}"
-        return self._expressions.take(f"REPLACE INTO {self._table()} (id, name, body, n) {rows} ORDER BY id LIMIT 5")
+        rows = f"SELECT id, name, {body}, row_number() OVER (ORDER BY id) FROM {source} WHERE {self._where()}"
+        return self._expressions.take(f"REPLACE INTO {target} (id, name, body, n) {rows} ORDER BY id LIMIT 5")
 
     def search_write(self) -> Statement:
-        draw, table = self._expressions, self._random.choice(("search4", "search5"))
-        match self._random.randrange(12):
+        draw, table = self._expressions, self._shape.choice(("search4", "search5"))
+        match self._shape.randrange(12):
             case 0:
-                return f"DELETE FROM {table} WHERE {table} MATCH '{self._random.choice(WORDS)}' AND rowid % 3 = 0", ()
+                return f"DELETE FROM {table} WHERE {table} MATCH ? AND rowid % 3 = 0", [self._random.choice(WORDS)]
             case 1:
-                return draw.take(f"UPDATE {table} SET body = {draw.expression()} WHERE rowid % 9 = {self._id() % 9}")
+                change = f"body = {draw.expression()}"
+                return draw.take(f"UPDATE {table} SET {change} WHERE rowid % 20 = {draw.bind(self._id() % 20)}")
             case 2:
                 return f"DELETE FROM {table} WHERE rowid > {ROWS}", ()
-        id = draw.bind(self._random.choice((None, self._id(), self._id())))
-        return draw.take(
-            f"REPLACE INTO {table} (rowid, name, body) VALUES ({id}, {draw.bind(draw.text())}, {draw.expression()})"
-        )
+        row = draw.bind(self._random.choice((None, self._id(), self._id()))), draw.bind(draw.text()), draw.expression()
+        return draw.take(f"REPLACE INTO {table} (rowid, name, body) VALUES ({', '.join(row)})")
 
     def search_read(self) -> Statement:
-        table, shown = self._random.choice(
+        table, shown = self._shape.choice(
             (("search4", "snippet(search4)"), ("search4", "matchinfo(search4)"), ("search5", "bm25(search5)"))
         )
         found = f"SELECT rowid, {shown} FROM {table} WHERE {table} MATCH ? ORDER BY rowid LIMIT 2"
         return f"REPLACE INTO items (id, body) {found}", [self._random.choice(WORDS)]
 
     def box(self) -> Statement:
-        if self._random.random() < 0.2:
-            return f"DELETE FROM boxes WHERE low > {self._id() * 10}", ()
-        return f"{_numbers(self._id() * 4)} REPLACE INTO boxes SELECT i, i * {self._id()} / 9.0, i * 7 FROM numbers", ()
+        if self._shape.random() < 0.2:
+            return "DELETE FROM boxes WHERE low > ?", [self._id() * 5]
+        return f"{NUMBERS} REPLACE INTO boxes SELECT i, i * ? / 9.0, i * 7 FROM numbers", [self._id() * 2, self._id()]
 
     def chance(self) -> Statement:
         return "REPLACE INTO chance (id) VALUES (?), (?)", [self._id(), self._id()]
@@ -237,7 +258,7 @@ class SqlCalls:
     def long_query(self) -> Statement:
         """Take a number of steps around those from which a call is costly."""
         count = self._random.randrange(2000, 40_000)
-        return f"{_numbers(count)} REPLACE INTO items (id, body) SELECT 1, sum(i) FROM numbers", ()
+        return f"{NUMBERS} REPLACE INTO items (id, body) SELECT 1, sum(i) FROM numbers", [count]
 
     # The schema
 
@@ -251,7 +272,10 @@ class SqlCalls:
         if self._random.random() < 0.35:
             return f"DROP INDEX IF EXISTS {name}", ()
         kind = "UNIQUE INDEX" if self._random.random() < 0.05 else "INDEX"
-        return f"CREATE {kind} IF NOT EXISTS {name} ON {self._table()} {self._random.choice(schema.INDEXED)}", ()
+        return (
+            f"CREATE {kind} IF NOT EXISTS {name} ON {self._table(self._random)} {self._random.choice(schema.INDEXED)}",
+            (),
+        )
 
     def trigger(self) -> Statement:
         number = self._random.randrange(len(schema.TRIGGERS))
@@ -260,7 +284,7 @@ class SqlCalls:
         return f"CREATE TRIGGER IF NOT EXISTS trigger{number} {schema.TRIGGERS[number]}", ()
 
     def alter(self) -> Statement:
-        random, table = self._random, self._table()
+        random, table = self._random, self._table(self._random)
         with closing(sqlite3.connect(f"file:{self._reference.app.path}?mode=ro", uri=True)) as committed:
             columns = committed.execute("SELECT name FROM pragma_table_xinfo(?)", [table]).fetchall()
         added, new = [name for (name,) in columns if name.startswith("added")], f"added{len(self._reference.log)}"
@@ -282,21 +306,21 @@ class SqlCalls:
 
     def transaction(self) -> SqlCall:
         labels = self._random.choices(list(STATEMENTS), list(STATEMENTS.values()), k=self._random.randint(2, 3))
-        return SqlCall("transaction", [getattr(self, label)() for label in labels])
+        return SqlCall("transaction", [self._statement(label) for label in labels])
 
     def executemany(self) -> SqlCall:
-        draw, table = self._expressions, self._random.choice((self._table(), "search4", "search5"))
+        draw, table = self._expressions, self._random.choice((self._table(self._random), "search4", "search5"))
         (count,) = self._random.choices((0, 3, 10, 300), (1, 20, 8, 1))
         rows = [(self._id(), self._random.choice(WORDS), draw.value()) for _ in range(count)]
         id = "id" if table in schema.TABLES else "rowid"
         return SqlCall("executemany", [(f"REPLACE INTO {table} ({id}, name, body) VALUES (?, ?, ?)", rows)])
 
     def script(self) -> SqlCall:
-        table = self._table()
+        table = self._table(self._random)
         parts = (
             f"REPLACE INTO {table} (id, name) VALUES ({self._id()}, 'a;b -- it''s')",
-            f"/* a comment; */ DELETE FROM {table} WHERE {self._where()}",
-            f"-- COMMIT;\nUPDATE {table} SET name = name || ';' WHERE {self._where()}",
+            f"/* a comment; */ DELETE FROM {table} WHERE {self._where(str(self._id()))}",
+            f"-- COMMIT;\nUPDATE {table} SET name = name || ';' WHERE {self._where(str(self._id()))}",
             f"ALTER TABLE {table} RENAME TO renamed;\nALTER TABLE renamed RENAME TO {table}",
             *(generate()[0] for generate in (self.index, self.trigger, self.alter, self.maintain)),
         )
@@ -315,7 +339,7 @@ class SqlCalls:
         """Drop two tables, and import a sound database with them. Rows refer to later rows and tables."""
         self._call(_script("DROP TABLE IF EXISTS a_books; DROP TABLE IF EXISTS b_authors"))
         with closing(sqlite3.connect(":memory:")) as old:
-            favourite = self._random.choice(("", "", " REFERENCES a_books"))
+            favourite = self._random.choice(("", "", " REFERENCES a_books ON DELETE SET NULL"))
             references = "author REFERENCES b_authors, sequel REFERENCES a_books"
             old.execute(f"CREATE TABLE a_books (id INTEGER PRIMARY KEY, {references}, title)")
             old.execute(f"CREATE TABLE b_authors (id INTEGER PRIMARY KEY, favourite{favourite})")
@@ -334,9 +358,10 @@ class SqlCalls:
         return SqlCall("transaction", [(self._random.choice(LISTED_STATEMENTS), ())])
 
 
+def _compared(outcome: list[Any] | Exception) -> str:
+    """Return the text of results or an error. geraft words the end of SQLite's error about 'now' in its own way."""
+    return re.sub(r"""^(OperationalError\()['"](non-deterministic use of) .*""", r"\1\2", repr(outcome))
+
+
 def _script(text: str) -> SqlCall:
     return SqlCall("executescript", [(text, ())])
-
-
-def _numbers(count: int) -> str:
-    return f"WITH RECURSIVE numbers(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM numbers WHERE i < {count})"

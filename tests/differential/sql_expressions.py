@@ -35,11 +35,15 @@ CONSTANTS = (
 
 
 class Expressions:
-    """Draws expressions. Their values are parameters, which `take` returns. Each log has its share of long values."""
+    """Draws expressions. Their values are parameters, which `take` returns. Each log has its share of long values.
+
+    shape: decides the text of a statement; with the same seed it is repeated with other values.
+    """
 
     def __init__(self, random: Random) -> None:
         self._random = random
-        self._long_share = random.choice((0.002, 0.01, 0.03))
+        self.shape = Random(0)
+        self._long_share = random.choice((0.001, 0.003, 0.015))
         self._parameters: dict[str, Any] = {}
 
     def take(self, sql: str) -> tuple[str, dict[str, Any]]:
@@ -58,7 +62,7 @@ class Expressions:
             (size_bytes,) = random.choices(LONG_BYTES, (8, 8, 3, 1))
             part = " ".join(f"{random.choice(WORDS)}{random.randrange(300)}" for _ in range(100)) + " "
             return part * (size_bytes // len(part))
-        return " ".join(random.choices(WORDS, k=random.choice((1, 1, 3, 40))))
+        return " ".join(random.choices(WORDS, k=random.choice((1, 1, 2, 3, 30))))
 
     def value(self) -> Any:
         draw = self._random.random()
@@ -71,7 +75,7 @@ class Expressions:
         )
 
     def expression(self, columns: tuple[str, ...] = (), depth: int = 0) -> str:
-        random = self._random
+        random = self.shape
         draw = random.random()
         if draw < (0.65, 0.25, 0)[depth]:
             template = random.choice(FUNCTIONS)
