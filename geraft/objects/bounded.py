@@ -10,7 +10,7 @@ For keys with different hashes that have the same effect, see probing.py.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from itertools import groupby
 from operator import itemgetter
 from typing import Any
@@ -24,7 +24,6 @@ from geraft.objects.values import (
     ENUM,
     INTEGER,
     ORDERED_DICT,
-    PLAIN,
     SETS,
     Malformed,
     find_member,
@@ -34,7 +33,6 @@ from geraft.objects.values import (
     parts_of,
     unpack_call,
 )
-from geraft.replicated.layered_dict import LayeredDict
 
 UNCHECKED_BYTES_MAX = 2048
 """Messages up to this size are harmless, and decoded without checks."""
@@ -192,30 +190,3 @@ def check_parts(packed: bytes, parts: Any) -> None:
         for part in layer:
             if isinstance(part, dict | set | frozenset) and len(part) > EQUAL_HASHES_MAX:
                 check_keys(part)
-
-
-class _EqualHashCounter:
-    """Looked up in place of a key, it counts the keys with the same hash: it compares unequal to each."""
-
-    __slots__ = ("_hash", "count")
-
-    def __init__(self, key: Any) -> None:
-        self._hash = hash(key)
-        self.count = 0
-
-    def __hash__(self) -> int:
-        return self._hash
-
-    def __eq__(self, other: object) -> bool:
-        self.count += 1
-        return self.count > EQUAL_HASHES_MAX
-
-
-def has_room(items: Mapping[Any, Any], key: Any) -> bool:
-    """Return whether looking up and adding a key compares it with at most EQUAL_HASHES_MAX others."""
-    kind = type(key)
-    if (kind in PLAIN and kind is not int) or (kind is int and key in PLAIN_INTEGERS) or len(items) < EQUAL_HASHES_MAX:
-        return True  # few of these types have equal hashes, and checks of calls with only these are cached
-    if isinstance(items, LayeredDict):
-        return items.count_equal_hashes(key) <= EQUAL_HASHES_MAX
-    return _EqualHashCounter(key) not in items

@@ -17,7 +17,7 @@ argument_checks  checks of the arguments of commands before a command runs
 levels           the feature level that introduced each command and parameter
 hashes           the share of a structure in the hash of the state
 own_code         the boundary between the structures and the commands of a subclass; copies has the copies of values
-loans            the values that such a command shares with the structures below feature level 3
+loans            the values that such a command shares with the structures until it ends
 handle           StructureHandle, the base class of all handles
 pages            reading of large structures page by page
 views            keys(), items() and values() of dicts and sorted sets

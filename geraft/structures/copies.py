@@ -10,8 +10,10 @@ from uuid import UUID
 from geraft.errors import ArgumentRefused
 from geraft.objects.values import Malformed, Unserializable, pack, unpack
 
-COPIES_LEVEL = 3
-"""From this feature level on, the commands of a subclass exchange only copies with the structures."""
+STRICT_LEVEL = 3
+"""From this feature level on, a command of a subclass stores only what a snapshot can hold, copies the keys that it
+stores, and adds the members of every Python set in sorted order.
+"""
 IMMUTABLE = frozenset({type(None), bool, int, str, bytes, date, timedelta, UUID})
 """Types whose values need no copy. A datetime would keep its zone, and a NaN is the same key only as itself."""
 

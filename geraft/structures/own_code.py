@@ -1,7 +1,8 @@
 """The boundary between the structures and Python code that calls them directly: a subclass, or a test.
 
 A value that both sides refer to could be changed in place behind a snapshot or a hash, and would no longer be shared
-after a restart. So values are copied when they cross the boundary, as they are for callers.
+after a restart. So values are copied when they cross the boundary, as they are for callers. The commands of a subclass,
+and its time_passed, __init__ and restore, share them until they return (loans.py).
 
 The app calls `Method.run`, with arguments that it has just decoded, and encodes the result at once. Python code calls
 `Method.function`. So the copies are made in `function`, and cost the calls of clients nothing.
@@ -14,9 +15,9 @@ from functools import wraps
 from inspect import getattr_static
 from typing import Any
 
-from geraft.errors import ArgumentRefused
+from geraft.errors import ArgumentRefused, Refused
 from geraft.objects.methods import Method
-from geraft.structures.copies import COPIES_LEVEL, IMMUTABLE, copy_argument, copy_value
+from geraft.structures.copies import IMMUTABLE, copy_argument, copy_value
 from geraft.structures.loans import Loans
 
 IS_WRAPPED = "_geraft_is_own_command"
@@ -32,12 +33,26 @@ def add_boundary(kind: Any) -> None:
     for attribute, method in kind._geraft_methods.items():
         if not is_built_in(method.function):
             if method.noun == "command":
-                method.run = _as_own_command(method.run)
+                method.run, method.function = _as_own_command(method.run), _as_own_command(method.function)
         elif attribute in vars(kind) and method.function is method.run:
             method.function = _with_copies(method)
-    time_passed = getattr_static(kind, "time_passed")
-    if not is_built_in(time_passed) and not hasattr(time_passed, IS_WRAPPED):
-        kind.time_passed = _as_own_command(time_passed)
+    for name in ("__init__", "restore", "time_passed"):
+        function = getattr_static(kind, name)
+        if not is_built_in(function) and not hasattr(function, IS_WRAPPED):
+            own = function if name in vars(kind) else _inherited(kind, name, function)
+            setattr(kind, name, _as_own_command(own, is_entry=name == "time_passed"))
+
+
+def _inherited(kind: Any, name: str, of_mixin: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a method that calls the one of a mixin; in a subclass of `kind`, another mixin may precede that."""
+
+    @wraps(of_mixin)
+    def call(state: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if type(state) is kind:
+            return of_mixin(state, *args, **kwargs)
+        return getattr(super(kind, state), name)(*args, **kwargs)
+
+    return call
 
 
 def _with_copies(method: Method[..., Any]) -> Callable[..., Any]:
@@ -56,30 +71,38 @@ def _with_copies(method: Method[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def _as_own_command(run: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the function with the beginning and the end of a user's command around it."""
+def _as_own_command(run: Callable[..., Any], *, is_entry: bool = True) -> Callable[..., Any]:
+    """Return the function with the beginning and the end of a user's command around it.
+
+    is_entry: it applies an entry of the log; else it creates or restores the object.
+    """
     if hasattr(run, IS_WRAPPED):
         return run
 
     @wraps(run)
-    def call(state: Any, *arguments: Any) -> Any:
-        # A method of a mixin may belong to other objects too, and time_passed may call that of its base class.
-        if getattr(state, "_geraft_windows", ()) is not None:
-            return run(state, *arguments)
-        if state._geraft_initial_attributes is None:
+    def call(state: Any, /, *args: Any, **kwargs: Any) -> Any:
+        # A method of a mixin may belong to other objects too, and commands may call each other.
+        if getattr(state, "_geraft_loans", ()) is not None:
+            return run(state, *args, **kwargs)
+        if state._geraft_initial_attributes is None and is_entry:
             state._geraft_initial_attributes = frozenset(vars(state))
-        state._geraft_windows = {}
-        if state.context.feature_level < COPIES_LEVEL:
-            state._geraft_loans = Loans(state)
+        loans = Loans(state, state.context.feature_level if is_entry else 1)
+        state._geraft_loans, state._geraft_windows = loans, {}
         try:
-            return run(state, *arguments)
+            try:
+                result = run(state, *args, **kwargs)
+            except Refused:  # after other errors the app discards the state
+                loans.end()
+                raise
+            loans.end()
+            return result
         except ArgumentRefused as error:
+            if not state.context._on_node:
+                raise
             # The app would take an error of geraft for one of this node, and apply the entry again for ever.
             raise TypeError(str(error)) from error
         finally:
-            loans, state._geraft_loans, state._geraft_windows = state._geraft_loans, None, None
-            if loans is not None:
-                loans.end()
+            state._geraft_loans = state._geraft_windows = None
 
     setattr(call, IS_WRAPPED, True)
     return call

@@ -14,7 +14,7 @@ from uuid import UUID
 from geraft.errors import ArgumentRefused
 from geraft.objects.methods import command, query
 from geraft.objects.values import Unserializable, pack, parts_of
-from geraft.structures.copies import COPIES_LEVEL
+from geraft.structures.copies import STRICT_LEVEL
 from geraft.structures.handle import StructureHandle, call_store, checked_key
 from geraft.structures.pages import StructurePage, make_page, read_pages
 from geraft.structures.state import Collection, StructureState, last_key, register_structure
@@ -209,7 +209,7 @@ class Set(StructureHandle[SetCommands], MutableSet[T]):
         """Sort a Python set within a command, as its order differs between the nodes, and decides that of this set."""
         if not isinstance(values, set | frozenset) or self.store._geraft_link_or_none() is not None:
             return values
-        if self.store.context.feature_level < COPIES_LEVEL and all(map(_has_fixed_hash, values)):
+        if self.store.context.feature_level < STRICT_LEVEL and all(map(_has_fixed_hash, values)):
             return values  # as in the logs of earlier releases
         try:
             return sorted(values, key=pack)

@@ -178,7 +178,7 @@ class StructureState(ReplicatedObject):
     _geraft_date = 0.0
     """Date and time of the last applied entry, in Unix time, from feature level 2 on."""
     _geraft_loans: Loans | None = None
-    """The values that a running command of a subclass shares with the structures, below feature level 3."""
+    """The values that a running command of a subclass shares with the structures; None while none runs."""
     _geraft_windows: dict[Structure, list[KeyWindow]] | None = None
     """The windows of a running command of a subclass, by structure; None while no such command runs."""
     _geraft_initial_attributes: frozenset[str] | None = None

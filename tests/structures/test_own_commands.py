@@ -113,6 +113,11 @@ WRITES: dict[str, Step] = {
     "list replace": lambda shop: shop.list_replace("l", shop.list_length("l")[1], [shop.kept]),
     "list item that moves": lambda shop: (shop.list("l").append(shop.kept), shop.list("l").pop(0)),
     "message": lambda shop: shop.queue("q").put(shop.kept),
+    "dead letter": lambda shop: (
+        shop.queue("new").put(shop.kept),
+        shop.queue_take("new", b"claim", 60.0, 1),
+        shop.queue_give_back("new", b"claim"),
+    ),
     "member of a party": lambda shop: shop.claim("party", "p", b"other", 60.0, False, 0, True, shop.kept),
 }
 
@@ -181,8 +186,8 @@ def test_query_changes_a_copy(level: int, read: str) -> None:
 
 @pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.parametrize("in_time_passed", [False, True])
-def test_change_in_place_without_assignment_takes_effect_below_level_3(level: int, in_time_passed: bool) -> None:
-    """Earlier releases acknowledged such changes, and their logs are applied again."""
+def test_change_in_place_without_assignment_takes_effect(level: int, in_time_passed: bool) -> None:
+    """Programs for earlier releases rely on such changes, and so do their logs."""
 
     def change(shop: Shop) -> None:
         first, second = shop.dict("d")["a"], shop.dict("d")["a"]
@@ -209,26 +214,108 @@ def test_change_in_place_without_assignment_takes_effect_below_level_3(level: in
         run(cluster, change)
     shop = cluster.object()
     found = [shop.dict("d").copy(), shop.cache("c").get("a"), shop.list("l").copy(), shop.queue_take("new", b"c", 1)[1]]
-    if level < 3:
-        assert found == [
-            {"a": [0, 1, 2], "b": [1, 2], "new": [1]},
-            [0, 1],
-            ["first", [0, 1, 2], [0], [0], [1, 2]],
-            [1, 2],
-        ]
-    else:
-        assert found == [{"a": [0], "b": [], "new": []}, [0], ["first", [0], [0], [0], []], []]
+    assert found == [{"a": [0, 1, 2], "b": [1, 2], "new": [1]}, [0, 1], ["first", [0, 1, 2], [0], [0], [1, 2]], [1, 2]]
 
 
-def test_refused_command_leaves_the_value_that_it_changed_in_place() -> None:
+MOVES: dict[str, tuple[Step, Step]] = {
+    "dict pop": (READS["dict item"], READS["dict pop"]),
+    "dict popitem": (lambda shop: shop.dict("d")["b"], READS["dict popitem"]),
+    "list pop": (lambda shop: shop.list("l")[0], READS["list pop"]),
+}
+
+
+@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize("move", MOVES)
+def test_value_that_was_read_is_still_shared_after_it_has_moved(level: int, move: str) -> None:
+    read, remove = MOVES[move]
+
+    def finish(shop: Shop) -> None:
+        order = read(shop)
+        shop.dict("done")["a"] = remove(shop)
+        order.append(1)
+
+    cluster = filled(level)
+    run(cluster, finish)
+    assert cluster.object().dict("done")["a"] == [0, 1]
+
+
+@pytest.mark.parametrize("level", LEVELS)
+def test_change_in_place_before_a_refusal_stays_after_an_undo(level: int) -> None:
     def refuse(shop: Shop) -> None:
         shop.dict("d")["a"].append(1)
         raise Refused("too many")
 
-    cluster = filled(3)
+    cluster = filled(level)
     with pytest.raises(Refused):
         run(cluster, refuse)
-    assert cluster.object().dict("d")["a"] == [0]
+    with pytest.raises(CommandFailed):
+        run(cluster, lambda shop: (shop.dict("d")["a"].append(2), 1 / 0))
+    assert cluster.object().dict("d")["a"] == [0, 1]
+
+
+class Stocked(Structures):
+    def __init__(self, first: int = 0) -> None:
+        super().__init__()
+        self.kept = self.dict("d").setdefault("a", [])
+        self.kept.append(first)
+
+    @geraft.command
+    def book(self, *, cents: int) -> None:
+        self.dict("d")["a"].append(cents)
+        self.kept.append(None)
+
+
+@pytest.mark.parametrize("on_node", [False, True])
+def test_change_in_place_takes_effect_in_init_and_on_a_plain_object(on_node: bool) -> None:
+    store = MemoryCluster(Stocked).object() if on_node else Stocked(first=0)
+    store.book(cents=1)
+    assert store.dict("d")["a"] == [0, 1]
+
+
+def test_change_in_place_takes_effect_in_restore() -> None:
+    class Migrating(Stocked):
+        def restore(self, snapshot: bytes) -> None:
+            super().restore(snapshot)
+            self.dict("d")["a"].append("restored")
+
+    store = Migrating()
+    store.restore(Migrating().snapshot())
+    assert store.dict("d")["a"] == [0, "restored"]
+
+
+def test_init_of_each_mixin_runs() -> None:
+    class Logged:
+        def __init__(self: Any) -> None:
+            super().__init__()
+            self.dict("d").setdefault("calls", []).append("Logged")
+
+    class Audited(Logged):
+        def __init__(self: Any) -> None:
+            super().__init__()
+            self.dict("d")["calls"].append("Audited")
+
+    class First(Logged, Structures):
+        pass
+
+    class Second(First, Audited):
+        pass
+
+    assert Second().dict("d")["calls"] == ["Logged", "Audited"]
+
+
+def test_short_change_of_a_long_list_visits_few_items() -> None:
+    class Counting(list[Any]):
+        reads = 0
+
+        def __getitem__(self, index: Any) -> Any:
+            self.reads += 1
+            return super().__getitem__(index)
+
+    cluster = filled(3)
+    items = cluster.app._state._held["l"].items = Counting(range(1000))
+    run(cluster, lambda shop: (shop.list("l").append(shop.kept), shop.list("l").pop(0), shop.list("l").insert(0, [])))
+    assert items.reads < 20
+    assert items[-1] is not cluster.app._state.kept
 
 
 def test_plain_object_copies_values_as_a_cluster_does() -> None:
@@ -250,16 +337,32 @@ def test_stored_value_is_what_a_snapshot_restores(level: int) -> None:
     assert later[0] == later[1]
 
 
-def test_one_nan_is_another_key_each_time() -> None:
+@pytest.mark.parametrize(
+    "add",
+    [
+        lambda shop: (shop.dict("d").set(nan, 1), len(shop.dict("d")))[1],
+        lambda shop: (shop.dict("d").update({nan: 1}), len(shop.dict("d")))[1],
+        lambda shop: (shop.dicts_change([], [("d", nan, [1], 0)]), len(shop.dict("d")))[1],
+        lambda shop: (shop.set("s").add(nan), len(shop.set("s")))[1],
+    ],
+)
+def test_one_nan_is_another_key_each_time(add: Step) -> None:
     running = MemoryCluster(Shop)
-    run(running, lambda shop: shop.dict("d").set(nan, 1))
-    for cluster in (restart(running), running):
-        assert run(cluster, lambda shop: (shop.dict("d").set(nan, 2), len(shop.dict("d")))[1]) == 2
+    run(running, add)
+    assert [run(cluster, add) for cluster in (restart(running), running)] == [2, 2]
 
 
 @pytest.mark.parametrize(
     ("level", "step"),
-    [(3, lambda shop: shop.dict("d").set("a", object())), *((level, lambda shop: shop.dict(7)) for level in LEVELS)],
+    [
+        (3, lambda shop: shop.dict("d").set("a", object())),
+        (3, lambda shop: shop.dict("d").set(object(), 1)),
+        (3, lambda shop: shop.dict("d")["a"].append(object())),
+        (3, lambda shop: shop.list("l").append(object())),
+        (3, lambda shop: shop.queue("q").put(object())),
+        (3, lambda shop: shop.set("s").add(object())),
+        *((level, lambda shop: shop.dict(7)) for level in LEVELS),
+    ],
 )
 def test_command_with_an_invalid_argument_for_a_structure_fails_and_is_undone(level: int, step: Step) -> None:
     cluster = filled(level)
