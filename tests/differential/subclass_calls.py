@@ -17,7 +17,7 @@ KEPT = 8
 
 
 class Shop(Structures):
-    """Its commands use the structures that callers use too. Each assigns a value again after it has changed it."""
+    """Its commands use the structures that callers use too. Most assign a value again after changing it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -49,6 +49,17 @@ class Shop(Structures):
         account.notes = _appended(account.notes, note)
         accounts[str(customer)] = account
         return int(account.cents)
+
+    @geraft.command
+    def shop_change_in_place(self, name: str, key: Any, value: Any) -> None:
+        """Share one value between a dict and a list, and change it without an assignment."""
+        stored = self.dict(name).setdefault(key, [])
+        rows = self.list("list b")
+        rows.append(stored)
+        if len(rows) > KEPT:
+            rows.pop(0)
+        _appended(stored, value)
+        _appended(rows[0], self.context.index)
 
     @geraft.command
     def shop_remember(self, name: str, key: Any, value: Any) -> None:
@@ -133,6 +144,9 @@ class ShopCalls(StructureCalls):
 
     def shop_note(self) -> Arguments:
         return self.random.choice(WORDS), self.values.value()
+
+    def shop_change_in_place(self) -> Arguments:
+        return self.shop_book()
 
     def shop_remember(self) -> Arguments:
         return self.name("cache"), self.values.key(), self.values.value()
