@@ -37,6 +37,7 @@ _SHADOW_SUFFIXES = frozenset(
 _ROW = re.compile(rf"INSERT INTO {_NAME} VALUES\s*(?=\()", re.I)
 _NOT_LITERAL = re.compile(r"\b(?!(?:x|null|replace|char|unistr)\b)[^\W\d]", re.I)
 """Start of a word that dumps don't use for values."""
+_CREATE_SEQUENCE_TABLE = "CREATE TABLE IF NOT EXISTS sqlite_sequence(name,seq);"
 _KEYS_OFF = re.compile(r"\s*pragma\s+foreign_keys\s*=\s*off\s*;", re.I)
 _BEGIN = re.compile(r"\s*begin(?:\s+(?:deferred|immediate|exclusive))?(?:\s+transaction(?:\s+\w+)?)?\s*;", re.I)
 _COMMIT = re.compile(r"\s*(?:commit|end)(?:\s+transaction(?:\s+\w+)?)?\s*;?\s*$", re.I)
@@ -89,9 +90,9 @@ def split_script(script: str) -> list[str]:
     is_transaction = len(inner) > 1 and _BEGIN.match(code_of(inner[0])) and _COMMIT.match(code_of(inner[-1]))
     if is_transaction:
         inner = inner[1:-1]
-        _check_no_virtual_tables(inner)
-        if (dump := _order_dump(inner)) is not None:
+        if (dump := _order_dump(_without_sequence_table(inner))) is not None:
             return dump
+        _check_no_virtual_tables(inner)
     if keys_off:
         raise Refused(
             "PRAGMA foreign_keys is always on, on every node, and this script is not a dump: with foreign keys it could"
@@ -121,6 +122,14 @@ def line_of(script: str, statements: list[str], place: int) -> int:
         if position < 0:
             return 0
     return script.count("\n", 0, position + len(statement) - len(without_leading_comments(statement))) + 1
+
+
+def _without_sequence_table(statements: list[str]) -> list[str]:
+    """Leave out the statements by which dumps of recent shells create sqlite_sequence, as SQLite creates it itself."""
+    others = [one for one in statements if one != _CREATE_SEQUENCE_TABLE]
+    if len(others) == len(statements):
+        return statements
+    return [one for one in others if pragma_of(one)[0] != "writable_schema"]
 
 
 def _check_no_virtual_tables(statements: list[str]) -> None:

@@ -92,3 +92,24 @@ def test_leading_semicolons_and_marks_are_removed() -> None:
     assert make_statement("\ufeff; select 1").sql == "select 1"
     assert is_read_only(make_statement("\ufeffselect 1").sql)
     assert make_statement("-- why\nselect ';'").sql == "-- why\nselect ';'"
+
+
+@pytest.mark.parametrize("is_wrapped", [True, False])
+def test_dump_of_a_recent_shell_with_autoincrement_is_imported(tmp_path: Path, is_wrapped: bool) -> None:
+    """Recent shells create sqlite_sequence themselves, most of them with a writable schema."""
+    on, off = ("PRAGMA writable_schema=ON;", "PRAGMA writable_schema=OFF;") if is_wrapped else ("", "")
+    dump = f"""PRAGMA foreign_keys=OFF;
+        BEGIN TRANSACTION;
+        CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT);
+        INSERT INTO t VALUES(1);
+        {on}
+        CREATE TABLE IF NOT EXISTS sqlite_sequence(name,seq);
+        DELETE FROM sqlite_sequence;
+        INSERT INTO sqlite_sequence VALUES('t',7);
+        {off}
+        COMMIT;"""
+    statements = [*split_script(dump), "INSERT INTO t VALUES (NULL)"]
+    node = Replica(tmp_path, [pack_statements(map(Statement, statements))], level=2)
+    node.catch_up()
+    assert node.ask("SELECT id FROM t") == [(1,), (8,)]
+    node.app.close()
