@@ -22,6 +22,8 @@ from geraft.sql.schema_rules import ascii_lower, module_of, shadow_tables
 from geraft.sql.statements import INTERNAL_PREFIX, quoted
 
 SAMPLE_ROWS = 200
+VIRTUAL_COLUMN = 2
+"""Value of "hidden" in PRAGMA table_xinfo for a generated column that is not stored."""
 GOLDEN_RATIO = 2654435769
 """2**32 divided by the golden ratio. Its multiples modulo 2**32 are evenly distributed (Fibonacci hashing)."""
 SCHEMA = "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE tbl_name <> ? AND tbl_name NOT LIKE 'sqlite_stat_'"
@@ -38,7 +40,7 @@ def hash_database(database: sqlite3.Connection) -> bytes:
     total, tables, virtual_tables = _read_schema(database)
     database.text_factory = bytes
     for table in tables:
-        total = (total + _sum_of_hashes(database.execute(f"SELECT * FROM {table}"))) * GOLDEN_RATIO % 2**64
+        total = (total + _sum_of_hashes(database.execute(_select_stored(database, table)))) * GOLDEN_RATIO % 2**64
     for table, module in virtual_tables:
         total = (total + _hash_virtual_table(database, table, module)) * GOLDEN_RATIO % 2**64
     return total.to_bytes(8, "big")
@@ -73,12 +75,20 @@ def hash_sample(database: sqlite3.Connection, entry_index: int) -> int:
 
 def _sample(database: sqlite3.Connection, table: str, place: int) -> Iterable[tuple[object, ...]]:
     """Read SAMPLE_ROWS successive rows. place: where they begin, from 0 for the first row to 2**32 for the last."""
+    select = _select_stored(database, table)
     ends = f"SELECT (SELECT min(rowid) FROM {table}), (SELECT max(rowid) FROM {table})"
     with contextlib.suppress(sqlite3.OperationalError, TypeError):  # no row id, or another column has its name
         first, last = database.execute(ends).fetchone()
         start = max(first, first - SAMPLE_ROWS + (last - first + SAMPLE_ROWS) * place // 2**32)  # no row is rare
-        return database.execute(f"SELECT * FROM {table} WHERE rowid >= ? ORDER BY rowid LIMIT {SAMPLE_ROWS}", (start,))
-    return database.execute(f"SELECT * FROM {table} LIMIT {SAMPLE_ROWS}")
+        return database.execute(f"{select} WHERE rowid >= ? ORDER BY rowid LIMIT {SAMPLE_ROWS}", (start,))
+    return database.execute(f"{select} LIMIT {SAMPLE_ROWS}")
+
+
+def _select_stored(database: sqlite3.Connection, table: str) -> str:
+    """Make a query for the rows without virtual generated columns, which may fail. text_factory must be bytes."""
+    columns = database.execute(f"PRAGMA main.table_xinfo({table})")
+    names = [quoted(name.decode()) for _, name, *_, hidden in columns if hidden != VIRTUAL_COLUMN]
+    return f"SELECT {', '.join(names)} FROM {table}"
 
 
 def _read_schema(database: sqlite3.Connection) -> tuple[int, list[str], list[tuple[str, str]]]:

@@ -83,3 +83,17 @@ def test_hash_finds_a_change_on_one_node(nodes: Nodes) -> None:
     found = [nodes.hashes(nodes.one, entries=3) != nodes.hashes(nodes.other, entries=3) for _ in range(30)]
     assert any(found), "the samples cover all tables in time"
     assert nodes.hashes(nodes.one, anew=True) != nodes.hashes(nodes.other, anew=True)
+
+
+def test_table_with_a_failing_generated_column_is_hashed(tmp_path: Path) -> None:
+    """ADD COLUMN does not compute a virtual column for the stored rows."""
+    hashes = []
+    for text in ("not JSON", "no JSON either"):
+        create = ["CREATE TABLE t (a)", f"INSERT INTO t VALUES ('{text}')", "ALTER TABLE t ADD b AS (json_type(a))"]
+        node = Replica(tmp_path / text, [pack_statements(map(Statement, create))])
+        node.catch_up()
+        whole = node.app.state_hash(1, True)
+        assert callable(whole)
+        hashes += [whole(), node.app.state_hash(1, False)]
+        node.app.close()
+    assert len(set(hashes)) == 4
