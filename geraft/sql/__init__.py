@@ -14,6 +14,7 @@ writer          executes the statements of the log on that file
 queries         answers queries beside the writer
 authorizers     deny actions of statements that can't be replicated, and functions and tables for queries
 functions       replacements of SQL functions: time and random numbers from the log
+counters        keeps last_insert_rowid() and changes() the same on all nodes
 schema_rules    rules that depend on the tables in the database
 stored_times    keeps 'now' out of indexes and generated columns
 level_2         guards that only entries of feature level 2 have

@@ -152,8 +152,16 @@ class WriteAuthorizer:
         reason = reason or self._deny(action, first or "", second or "", database or "")
         if not reason:
             return sqlite3.SQLITE_OK
-        self.refusal = reason
+        if not self._is_denial_ignored(action, first or ""):
+            self.refusal = reason
         return sqlite3.SQLITE_DENY
+
+    def _is_denial_ignored(self, action: int, first: str) -> bool:
+        """Whether FTS3 or FTS4 asks for the page size, as when a node first uses the table. The statement continues."""
+        if action != sqlite3.SQLITE_PRAGMA or first != "page_size":
+            return False
+        sql = self._sql or ""
+        return keyword_of(sql) not in ("", "EXPLAIN", "PRAGMA") and module_of(sql) not in R_TREES
 
     def _deny(self, action: int, first: str, second: str, database: str) -> str:
         """Reason to deny an action on every feature level; "" if there is none."""
@@ -185,7 +193,7 @@ class WriteAuthorizer:
             if action == sqlite3.SQLITE_READ and self._is_table_of_user(first.lower()):
                 return True
             if action == sqlite3.SQLITE_PRAGMA and first.lower() == DEFER_PRAGMA:
-                return True
+                return keyword_of(self._sql or "") == "PRAGMA"  # EXPLAIN would defer them too, unnoticed by the writer
             if first in ("pragma_quick_check", "quick_check") and keyword_of(self._sql or "") == "ALTER":
                 return True  # ADD COLUMN checks the stored rows
         if action == sqlite3.SQLITE_PRAGMA:

@@ -20,6 +20,7 @@ from contextlib import suppress
 from typing import Any
 
 from geraft.errors import Refused
+from geraft.sql import counters
 from geraft.sql.functions import DeterministicFunctions
 from geraft.sql.light_calls import LIGHT_KEYWORDS, Program, read_program
 from geraft.sql.statements import (
@@ -139,8 +140,6 @@ ID_MAX = 2**63 - 1
 LARGEST_ID_ERROR = "a row has the largest id there is, after which SQLite draws ids at random on each node"
 ID_TRIGGER = f"{INTERNAL_PREFIX}_ids"
 """Prefix of the names of the triggers that reject the largest id."""
-SCRATCH_TABLE = f"{INTERNAL_PREFIX}_nothing"
-"""Temporary table of the writer, by which it resets last_insert_rowid() and changes()."""
 OWN_IDS_ERROR = "statements that write can't name the ids of rows in tables of SQLite's own"
 _FAIL = f"SELECT RAISE(FAIL, '{LARGEST_ID_ERROR}')"  # cheaper than ABORT, and the writer undoes the whole entry anyway
 _SUFFIXES_WITH_IDS = ("_content", "_docsize", "_rowid")
@@ -251,6 +250,8 @@ class SchemaRules:
         self._schema_reads = 0
         self.table_names: frozenset[str] = frozenset()
         """Names of all tables and views in lower case."""
+        self.reads_counters = False
+        """Whether a trigger, view or default may call last_insert_rowid() or changes()."""
         self._shadow_tables: frozenset[str] = frozenset()
         self._changed_tables = ChangedTables(self._shadow_tables)
         self._id_tables: list[str] = []  # quoted names of the shadow tables that draw ids
@@ -307,7 +308,10 @@ class SchemaRules:
         return names_statistics or keyword == "ANALYZE"
 
     def program_of(self, sql: str, keyword: str, parameters: Any, many: bool) -> Program:
-        """Return what the statement uses. Call it under its authorizer, as it may connect virtual tables."""
+        """Return what the statement uses. Call it under its authorizer, as it may connect virtual tables.
+
+        Sets changes() to 0 if SQLite has to compile the statement, which depends on what this node has seen before.
+        """
         if (program := self._programs.get(sql)) is not None:
             return program
         if keyword not in LIGHT_KEYWORDS:
@@ -374,6 +378,7 @@ class SchemaRules:
         self._schema_reads += 1
         schema = self._connection.execute(DEFINITIONS).fetchall()
         self.table_names = frozenset(ascii_lower(name) for kind, name, _, _ in schema if kind in ("table", "view"))
+        self.reads_counters = any(counters.may_read(sql) for *_, sql in schema)
         self._calls_printf = any(_calls_printf(sql) for *_, sql in schema)
         existing = self._shadow_tables & {ascii_lower(name) for (name,) in self._connection.execute(_ORDINARY_TABLES)}
         self._id_tables = [quoted(name) for name in existing if name.endswith(_SUFFIXES_WITH_IDS)]

@@ -16,6 +16,10 @@ from geraft.sql.statements import INTERNAL_PREFIX, code_of, quoted
 
 DEFINITIONS = "SELECT type, name, tbl_name, sql FROM main.sqlite_master WHERE sql IS NOT NULL"
 _CALLS_TIME = re.compile(rf"\b(?:{'|'.join(TIME_FUNCTIONS)})\s*\(", re.I)
+_NAMES_NOW = re.compile(
+    rf"""['"]now['"]|\b(?:{"|".join(TIME_FUNCTIONS)})\s*\(\s*\)|\bstrftime\s*\(\s*'[^']*'\s*\)""", re.I
+)
+"""Finds 'now', also where it is the default of a call without a time."""
 _GENERATES = re.compile(r"\bas\s*\(", re.I)
 _USED_NOW, _ADD_VALUE, _CHECK_ROW = (f"{INTERNAL_PREFIX}_{name}" for name in ("used_now", "add_value", "check_row"))
 
@@ -32,6 +36,12 @@ def _may_store_time(kind: str, sql: str) -> bool:
         return False
     code = code_of(sql)
     return bool(_CALLS_TIME.search(code) and (kind == "index" or _GENERATES.search(code)))
+
+
+def has_index_on_now(connection: sqlite3.Connection) -> bool:
+    """Whether the definition of an index names 'now'. It may have entries from before feature level 3."""
+    schema = connection.execute(DEFINITIONS).fetchall()
+    return any(kind == "index" and _may_store_time(kind, sql) and _NAMES_NOW.search(sql) for kind, _, _, sql in schema)
 
 
 class StoredTimes:

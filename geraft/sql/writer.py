@@ -14,7 +14,7 @@ from geraft.common.logs import Logger
 from geraft.errors import ArgumentRefused, Refused
 from geraft.replicated.costly_commands import Exhausted, LeaderFirst
 from geraft.replicated.unknown_commands import UnknownCommandGuard
-from geraft.sql import limits
+from geraft.sql import counters, limits
 from geraft.sql.authorizers import WriteAuthorizer
 from geraft.sql.functions import DeterministicFunctions
 from geraft.sql.level_2 import LinearTextFunctions, hide_internal_table, rewrite_schema_names, show_internal_table
@@ -30,6 +30,7 @@ from geraft.sql.light_calls import (
     Budget,
     Deadline,
     OverBudget,
+    Program,
     TooCostly,
     TrialEnded,
     deadline,
@@ -37,7 +38,7 @@ from geraft.sql.light_calls import (
 from geraft.sql.limits import GrowthLimit, creates_column_index
 from geraft.sql.queries import fetch_result, packed_size
 from geraft.sql.result import Result
-from geraft.sql.schema_rules import ID_MAX, LARGEST_ID_ERROR, SCRATCH_TABLE, SchemaRules
+from geraft.sql.schema_rules import ID_MAX, LARGEST_ID_ERROR, SchemaRules
 from geraft.sql.statements import (
     DEFER_PRAGMA,
     INTERNAL_PREFIX,
@@ -52,14 +53,9 @@ from geraft.sql.statements import (
     pragma_refusal,
     unpack_statements,
 )
+from geraft.sql.stored_times import has_index_on_now
 
 log = Logger(__name__)
-
-RESET_LAST_ID = f"INSERT OR REPLACE INTO temp.{SCRATCH_TABLE} VALUES (0)"
-"""Sets last_insert_rowid() to 0, as on a new connection, so that it does not depend on earlier entries."""
-
-RESET_CHANGES = f"DELETE FROM temp.{SCRATCH_TABLE} WHERE id < 0"
-"""Sets changes() to 0, so that it does not depend on statements of the node itself."""
 
 READ_SCHEMA = "SELECT 1 FROM main.sqlite_master LIMIT 0"
 """Makes SQLite read the schema into its memory, if it is not there."""
@@ -121,6 +117,7 @@ class StatementWriter:
         self._deadline: Deadline | None = None  # of the running attempt
         self._uses_virtual_table = False  # whether the running call has
         self._defers_keys = False  # whether the running call has
+        self._reads_counters = False  # whether the running call may
         self._uncommitted: list[Entry] = []  # to execute again if the transaction is lost
         self._checks = 0  # by the progress handler in the running call; on feature level 1 in the running statement
         self._counts_exactly = False
@@ -152,7 +149,7 @@ class StatementWriter:
         self._checks_max = CHECKS_MAX
         self._steps_per_check = STEPS_PER_CHECK
         self._steps_set_for: tuple[int, Budget | None, bool] = 1, None, False
-        connection.execute(f"CREATE TABLE temp.{SCRATCH_TABLE} (id INTEGER PRIMARY KEY)")
+        connection.execute(f"CREATE TABLE temp.{counters.SCRATCH_TABLE} (id INTEGER PRIMARY KEY)")
         self._functions.install(connection)
         connection.set_authorizer(self._authorizer)
         connection.set_progress_handler(self._check_steps, STEPS_PER_CHECK)
@@ -200,9 +197,10 @@ class StatementWriter:
                     break  # the budgets for longer values have fewer steps
                 self.ensure_transaction()  # SQLite rolls it back after some errors
             except TrialEnded:
-                self.ensure_transaction()
                 # Members of release 0.2.0 count more steps for virtual tables, so they may need a verdict.
-                return self._record(entry, *self._apply(entry, None, as_leader if entry.level == 2 else None))
+                needs_verdict = entry.level == 2 or self._is_near_budget
+                self.ensure_transaction()
+                return self._record(entry, *self._apply(entry, None, as_leader if needs_verdict else None))
         raise TooCostly(as_leader is not None)
 
     def attempt(self, request: bytes, entry_index: int, time: LogTime, leader: LeaderFirst) -> bytes:
@@ -359,8 +357,11 @@ class StatementWriter:
         execute("SAVEPOINT entry")
         results: list[Result] = []
         self._uses_virtual_table = False
+        self._reads_counters = self._schema_rules.reads_counters or any(
+            counters.may_read(one.sql) for one in statements
+        )
         try:
-            execute(RESET_LAST_ID)
+            execute(counters.RESET_LAST_ID)
             bytes_left = self._full_value_bytes if entry.level > 1 else None
             for statement in statements:
                 result = self._run(statement, bytes_left)
@@ -400,6 +401,23 @@ class StatementWriter:
         self._cursor.execute("SAVEPOINT flush")
         self._cursor.execute("RELEASE flush")
 
+    def _read_program(self, statement: Statement, keyword: str) -> Program:
+        """Return what the statement uses, without an effect on the counters or on the count of steps."""
+        checks, cursor = self._checks, self._cursor
+        before = counters.read(cursor) if self._reads_counters else None
+        if before is not None and self._uses_virtual_table and self._authorizer.level > 2:
+            self._flush_virtual_tables()  # the id triggers would cause it in the statement, resetting the counters
+        self._authorizer.begin(statement.sql)
+        try:
+            sql = rewrite_schema_names(statement.sql) if self._authorizer.level == 2 else statement.sql
+            program = self._schema_rules.program_of(sql, keyword, statement.parameters, statement.many)
+        finally:
+            self._authorizer.begin(None)
+        if before is not None:
+            counters.restore(cursor, *before)
+        self._checks = checks
+        return program
+
     def _check_deferred_keys(self) -> None:
         """Check all foreign keys now, as the commit that SQLite would wait for includes other calls."""
         self._end_deferral()
@@ -415,9 +433,14 @@ class StatementWriter:
         self._defers_keys = False
         self.connection.execute(f"PRAGMA {DEFER_PRAGMA} = OFF")  # also resets SQLite's count of missing keys
 
+    @property
+    def _is_near_budget(self) -> bool:
+        """As leader: whether the call has taken so many steps that other nodes may find it costly."""
+        return self._checks * CONFIRMED_PART * LEADER_MARGIN >= self._checks_max
+
     def _is_accepted(self, leader: LeaderFirst, index: int) -> bool:
         """As leader: have the log accept an entry that other nodes may find costly, and return the verdict."""
-        if self._budget is not None and self._checks * CONFIRMED_PART * LEADER_MARGIN < self._checks_max:
+        if self._budget is not None and not self._is_near_budget:
             return True
         if self._deadline is not None:
             self._deadline.lift()
@@ -482,7 +505,7 @@ class StatementWriter:
 
     def _run(self, statement: Statement, result_bytes_max: int | None) -> Result:
         keyword = check_replicable(statement.sql)
-        sql, parameters, many = for_any_python(statement)
+        sql, parameters, many = statement = for_any_python(statement)
         authorizer, functions, connection = self._authorizer, self._functions, self.connection
         level = authorizer.level
         if keyword == "PRAGMA" and pragma_of(sql)[0] == DEFER_PRAGMA:
@@ -493,6 +516,10 @@ class StatementWriter:
             raise TooCostly(is_certain=True)
         if level > 1:
             self._schema_rules.check(sql, keyword)
+            program = self._read_program(statement, keyword)
+            if program.uses_printf and self._budget is not None:
+                raise TooCostly(is_certain=True)
+            self._uses_virtual_table |= program.uses_virtual_table
         else:
             self._checks = 0
         functions.begin_statement()
@@ -500,13 +527,6 @@ class StatementWriter:
         if level == 2:
             sql = rewrite_schema_names(sql)
         try:
-            if level > 1:
-                checks = self._checks
-                program = self._schema_rules.program_of(sql, keyword, parameters, many)
-                self._checks = checks
-                if program.uses_printf and self._budget is not None:
-                    raise TooCostly(is_certain=True)
-                self._uses_virtual_table |= program.uses_virtual_table
             # A new text is prepared again, which resets SQLite's step counter. The comment stands in front, as SQLite
             # may store a comment after a definition.
             text = f"-- {next(self._exact_runs)}\n{sql}" if self._counts_exactly else sql
@@ -540,13 +560,19 @@ class StatementWriter:
         return result
 
     def _describe_outdated_index(self, error: sqlite3.Error) -> str:
-        """Describe a missing entry of an index that got 'now' before feature level 3; "" for other errors.
+        """Describe a missing or stale entry of an index that got 'now' before feature level 3; "" for other errors.
 
         All nodes have such an index alike, so a retry would stop them for good.
         """
-        if self._functions.used_now and getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_CORRUPT_INDEX:
-            return "an index that was computed from 'now' does not match its table any more: drop that index"
-        return ""
+        code = getattr(error, "sqlite_errorcode", None)
+        if code == sqlite3.SQLITE_CORRUPT:  # a partial index has kept the entry of a deleted row
+            self._authorizer.begin(None)
+            if not has_index_on_now(self.connection):
+                return ""
+            self._roll_back()  # after this error SQLite refuses all writes of the transaction
+        elif code != sqlite3.SQLITE_CORRUPT_INDEX or not self._functions.used_now:
+            return ""
+        return "an index that was computed from 'now' does not match its table any more: drop that index"
 
     def _exceeded_limit(self, error: sqlite3.Error) -> str:
         """Describe the limit of geraft that caused the error; "" for other errors. Raises _NearLimit."""
@@ -595,7 +621,7 @@ class StatementWriter:
         for (name,) in self.connection.execute(tables).fetchall():
             self.connection.execute(f"DELETE FROM {name} WHERE tbl = '{INTERNAL_PREFIX}'")
         if self._authorizer.level > 1:
-            self.connection.execute(RESET_CHANGES)
+            self.connection.execute(counters.RESET_CHANGES)
 
     def _undo_entry(self) -> None:
         """Roll back to the savepoint of the entry.

@@ -141,8 +141,9 @@ class Leadership:
         return True
 
 
+@pytest.mark.parametrize("level", [2, 3])
 def test_leader_makes_a_verdict_about_each_call_that_another_node_finds_costly(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: int
 ) -> None:
     """Wherever the counts of the two nodes differ: near the limits, and after other calls with the same statements."""
     count, length = "INSERT INTO t SELECT sum(length(a)) FROM (SELECT {} AS a FROM r)", "zeroblob({})"
@@ -155,7 +156,7 @@ def test_leader_makes_a_verdict_about_each_call_that_another_node_finds_costly(
             calls.append(rows + count.format(length.format(value_bytes // 2)))
             calls.append(rows + "INSERT INTO docs SELECT 'word ' || i FROM r")
     log = [pack_statements([Statement(call)]) for call in calls]
-    nodes = [Replica(tmp_path / str(number), log, level=2) for number in range(2)]
+    nodes = [Replica(tmp_path / str(number), log, level=level) for number in range(2)]
     leader, follower = (Leadership(leads) for leads in (True, False))
     nodes[0].app.leader_first, nodes[1].app.leader_first = leader, follower
     found: list[tuple[bool, bool]] = []

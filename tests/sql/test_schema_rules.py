@@ -19,11 +19,9 @@ MAX = 2**63 - 1
 class Pair:
     """Two replicas that apply the same entries. The second one restarts before each."""
 
-    def __init__(self, directory: Path, *, raised_at: int = 1) -> None:
+    def __init__(self, directory: Path, *, level: int = FEATURE_LEVEL, raised_at: int = 1) -> None:
         self.log: list[bytes] = []
-        self.nodes = [
-            Replica(directory / id, self.log, level=FEATURE_LEVEL, raised_at=raised_at) for id in ("n1", "n2")
-        ]
+        self.nodes = [Replica(directory / id, self.log, level=level, raised_at=raised_at) for id in ("n1", "n2")]
 
     def write(self, *statements: str) -> str:
         """Apply a call on both replicas. Return "done", or the text of the error."""
@@ -166,6 +164,8 @@ def test_order_of_rows_is_the_same_after_changed_statistics(tmp_path: Path) -> N
     orders = set()
     for few, many in (("by_a", "by_b"), ("by_b", "by_a")):
         told = [f"UPDATE sqlite_stat1 SET stat = '100000 {n}' WHERE idx = '{i}'" for i, n in ((few, 1), (many, 50000))]
+        if "sqlite_stat4" in pair.nodes[0].content():  # the planner prefers these samples, which some builds take
+            told.append("DELETE FROM sqlite_stat4")
         assert pair.write(*told) == "done"
         assert pair.write("DELETE FROM found", copy) == "done"
         orders.add(str(pair.nodes[0].ask("SELECT a FROM found")))
@@ -198,4 +198,89 @@ def test_strings_columns_and_own_tables_may_have_names_of_shadow_tables(tmp_path
     for statement in ORDINARY:
         assert pair.write(statement) == "done", statement
     assert pair.nodes[0].ask("SELECT rowid FROM docs WHERE docs MATCH 'dog'") == [(1,)]
+    pair.close()
+
+
+def test_explained_pragma_does_not_defer_foreign_keys(tmp_path: Path) -> None:
+    """SQLite sets the flag when it compiles the PRAGMA. A missing key would then fail the commit on every node."""
+    pair = Pair(tmp_path)
+    assert (
+        pair.write("CREATE TABLE parent (id INTEGER PRIMARY KEY)", "CREATE TABLE child (id REFERENCES parent)")
+        == "done"
+    )
+    orphan = "INSERT INTO child VALUES (1)"
+    assert "can't be replicated" in pair.write("EXPLAIN PRAGMA defer_foreign_keys = ON", orphan)
+    assert "FOREIGN KEY" in pair.write(orphan)
+    pair.close()
+
+
+@pytest.mark.parametrize("raised_at", [5, 100])
+@pytest.mark.parametrize("now", ["unixepoch('now')", "unixepoch()", "strftime('%s') + 0"])
+def test_outdated_partial_index_is_refused_until_it_is_dropped(tmp_path: Path, now: str, raised_at: int) -> None:
+    """The entry of an expired row stays in the index when the row is deleted. Each entry takes a second."""
+    pair = Pair(tmp_path, raised_at=raised_at)
+    create = ["CREATE TABLE t (name, expires)", f"CREATE INDEX valid ON t (name) WHERE expires > {now}"]
+    assert pair.write(*create, f"INSERT INTO t VALUES ('a', {now} + 1)") == "done"
+    assert pair.write("DELETE FROM t WHERE rowid = 1") == "done"
+    assert pair.write("CREATE TABLE found (expires)") == "done"
+    copy = f"INSERT INTO found SELECT expires FROM t WHERE name = 'a' AND expires > {now}"
+    assert "drop that index" in pair.write(copy)
+
+    node = pair.nodes[0]  # without a commit between the entries
+    pair.log += [
+        pack_statements([Statement(sql)]) for sql in ("INSERT INTO found VALUES (1)", copy, "DROP INDEX valid")
+    ]
+    assert [isinstance(outcome_of(node.apply()), str) for _ in range(3)] == [False, True, False]
+    node.commit()
+    assert (node.ask("SELECT * FROM found"), node.ask("PRAGMA integrity_check")) == ([(1,)], [("ok",)])
+    pair.close()
+
+
+@pytest.mark.parametrize("module", sorted({"fts3", "fts4", "fts5"} & modules()))
+def test_last_id_and_changes_of_a_search_index_reach_the_next_statement(tmp_path: Path, module: str) -> None:
+    """The id triggers make SQLite flush the index before the next statement, which resets both in some versions."""
+    pair = Pair(tmp_path)
+    assert pair.write(f"CREATE VIRTUAL TABLE docs USING {module} (body)", "CREATE TABLE t (a, b)") == "done"
+    insert, note = (
+        "INSERT INTO docs VALUES ('a'), ('b'), ('c')",
+        "INSERT INTO t VALUES (last_insert_rowid(), changes())",
+    )
+    assert pair.write(insert, note, insert, "DELETE FROM docs WHERE rowid = 99", note) == "done"
+    assert pair.write(insert, note) == "done"
+    assert pair.nodes[0].ask("SELECT * FROM t") == [(3, 3), (6, 0), (9, 3)]
+    pair.close()
+
+
+@pytest.mark.parametrize("level", [2, 3])
+@pytest.mark.parametrize("other", ["VIRTUAL TABLE docs USING fts4 (body)", "VIEW docs AS SELECT printf('%d', 1)"])
+def test_changes_does_not_depend_on_the_statements_that_a_node_has_seen(tmp_path: Path, other: str, level: int) -> None:
+    """With such a schema a node has SQLite explain each new statement, which sets changes() to 0."""
+    pair = Pair(tmp_path, level=level)
+    create = ["CREATE TABLE t (n)", "CREATE TABLE seen (n)", "CREATE VIEW last AS SELECT changes()"]
+    assert pair.write(f"CREATE {other}", *create) == "done"
+    for _ in range(2):
+        assert pair.write("UPDATE t SET n = n + 1", "INSERT INTO t SELECT 1 WHERE changes() = 0") == "done"
+        assert pair.write("UPDATE t SET n = n", "INSERT INTO seen SELECT * FROM last") == "done"
+    assert (pair.nodes[0].ask("SELECT n FROM t"), pair.nodes[0].ask("SELECT n FROM seen")) == ([(2,)], [(1,), (1,)])
+    pair.close()
+
+
+@pytest.mark.parametrize("level", [1, 2, 3])
+def test_error_is_the_same_on_a_node_that_connects_a_search_index(tmp_path: Path, level: int) -> None:
+    """FTS4 then reads PRAGMA page_size, and continues when that is denied."""
+    pair = Pair(tmp_path, level=level)
+    create = ["CREATE VIRTUAL TABLE docs USING fts4 (body)", "CREATE TABLE t (id PRIMARY KEY)"]
+    trigger = "CREATE TRIGGER added AFTER INSERT ON t BEGIN INSERT INTO docs VALUES (new.id); END"
+    assert pair.write(*create, trigger) == pair.write("INSERT INTO t VALUES (1)") == "done"
+    assert pair.write("INSERT INTO t VALUES (1)") == "IntegrityError: UNIQUE constraint failed: t.id"
+    pair.close()
+
+
+def test_search_index_is_flushed_at_the_same_statement_on_all_nodes_of_level_2(tmp_path: Path) -> None:
+    """Only the restarted node has to restore changes() after it has explained a statement."""
+    pair = Pair(tmp_path, level=2)
+    assert pair.write("CREATE VIRTUAL TABLE docs USING fts4 (body)", "CREATE TABLE t (a, b)") == "done"
+    insert, note = "INSERT INTO docs VALUES ('a'), ('b')", "INSERT INTO t VALUES (last_insert_rowid(), changes())"
+    for _ in range(2):
+        assert pair.write(insert, "SELECT changes()", insert, note) == "done"
     pair.close()

@@ -1,0 +1,45 @@
+"""The counters of a connection that statements can read: last_insert_rowid() and changes().
+
+The writer's own statements change them, and not every node runs the same ones. SQLite has no call that sets changes(),
+so both are set by writes to a temporary table.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+
+from geraft.sql.statements import INTERNAL_PREFIX
+
+SCRATCH_TABLE = f"{INTERNAL_PREFIX}_nothing"
+"""The temporary table. Its only column is the row id."""
+
+RESET_LAST_ID = f"INSERT OR REPLACE INTO temp.{SCRATCH_TABLE} VALUES (0)"
+"""Sets last_insert_rowid() to 0, as on a new connection, so that it does not depend on earlier entries."""
+
+RESET_CHANGES = f"DELETE FROM temp.{SCRATCH_TABLE} WHERE id IS NULL"
+"""Sets changes() to 0, so that it does not depend on statements of the node itself."""
+
+_CLEAR = f"DELETE FROM temp.{SCRATCH_TABLE}"
+
+
+def may_read(sql: str) -> bool:
+    """Whether the statement or definition may call one of the two functions."""
+    lowered = sql.lower()
+    return "changes" in lowered or "last_insert_rowid" in lowered
+
+
+def read(cursor: sqlite3.Cursor) -> tuple[int, int]:
+    """Return last_insert_rowid() and changes()."""
+    last_id, changes = cursor.execute("SELECT last_insert_rowid(), changes()").fetchone()
+    return last_id, changes
+
+
+def restore(cursor: sqlite3.Cursor, last_id: int, changes: int) -> None:
+    """Set the counters to values that read() has returned. Takes time in proportion to changes, if they differ."""
+    if read(cursor) == (last_id, changes):
+        return
+    # For an INSERT of many rows SQLite may open a savepoint, at which it flushes the search indexes.
+    cursor.execute(_CLEAR)
+    ids = ((last_id ^ number,) for number in reversed(range(max(changes, 1))))  # distinct, and last_id is the last
+    cursor.executemany(f"INSERT INTO temp.{SCRATCH_TABLE} VALUES (?)", ids)
+    cursor.execute(_CLEAR if changes else RESET_CHANGES)
