@@ -115,3 +115,9 @@ def read_database(source: sqlite3.Connection) -> dict[str, Any]:
                 state[f"{name} matches"] = [rows(f"SELECT rowid FROM {name}('{word}*')") for word in WORDS[:3]]
                 damage += rows(f"INSERT INTO {name} ({name}) VALUES ('integrity-check')")
     return {**state, "damage": damage}
+
+
+def shared_with_plain(state: dict[str, Any]) -> dict[str, Any]:
+    """Leave out random values, and the statistics of shadow tables, whose layout depends on the transactions."""
+    statistics = [row for row in state.get("sqlite_stat1", ()) if not SHADOW_TABLE.search(row)]
+    return {**state, "chance": None, "sqlite_stat1": statistics}

@@ -11,7 +11,7 @@ from typing import Any
 
 from differential import sql_schema as schema
 from differential.entries import Finding, contrast
-from differential.plain_sqlite import PlainDatabase, SqlCall, is_listed, read_database
+from differential.plain_sqlite import PlainDatabase, SqlCall, is_listed, read_database, shared_with_plain
 from differential.reference import Reference
 from differential.sql_expressions import WORDS, Expressions
 from geraft.common.versions import FEATURE_LEVEL
@@ -151,7 +151,7 @@ class SqlCalls:
     def _compare_state(self, state: dict[str, Any]) -> None:
         """Compare the state of the reference with that of the plain database."""
         if self._plain is not None:
-            ours, plain = ({**one, "chance": None} for one in (state, read_database(self._plain.connection)))
+            ours, plain = map(shared_with_plain, (state, read_database(self._plain.connection)))
             if state["damage"] or ours != plain:
                 self._report(
                     f"damage: {state['damage']}" if state["damage"] else f"rows differ: {contrast(ours, plain)}"
