@@ -1396,4 +1396,11 @@ MUTATIONS = (
         "0",
         ("test_rule_20_advisory_checks_follow_writes_restarts_and_the_cost_of_a_hash",),
     ),
+    Mutation(
+        "a difference is withdrawn while the server that differs is silent",
+        "advisory_checks.py",
+        "if is_complete and heard.keys() >= tally.suspects & raft.configuration.members.keys():",
+        "if True:",
+        ("test_rule_20_advisory_difference_is_reported_once_and_quarantines_no_server",),
+    ),
 )

@@ -14,6 +14,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import unquote, urlencode, urlsplit
@@ -326,9 +327,11 @@ def test_events_before_the_first_visit_are_sent(nodes: dict[str, RaftNode]) -> N
     logs.recent.clear()  # earlier tests leave more events than this test reads
     Logger("geraft.test").warning("n1: the disk is nearly full")
     Logger("geraft.test").warning("n1 of accounts: its disk is")
+    Logger("geraft.test").warning("n1: the last event")
     made = geraft_web.page(nodes["n1"])
     try:
-        told = [piece for piece, _ in zip(ask(made, "GET", "/v1/events", **ADMIN).pieces, range(60), strict=False)]
+        pieces = islice(ask(made, "GET", "/v1/events", **ADMIN).pieces, 60)
+        told = list(takewhile(lambda piece: b"the last event" not in piece, pieces))
     finally:
         made.close()
     events = [json.loads(one.decode().partition("data: ")[2]) for one in told if b"event: event" in one]
