@@ -22,6 +22,7 @@ app             ObjectApp: runs the object as the state machine of a node
 user_code       UserCode: notes the first use of each of the user's methods after a snapshot
 code_record     CodeRecord: the file by which a restarted node detects that these methods were edited
 fingerprints    digests of a method's code and of all that it refers to
+code_walk       finds the code and the values that a method refers to
 default_hash    the state hash of a class that defines none
 omitted         log entries that an operator excludes on all nodes, as no node can apply them
 factory         creates the app for a node, and the object for a caller

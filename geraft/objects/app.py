@@ -15,7 +15,7 @@ import msgpack
 
 from geraft.app import LogTime
 from geraft.common.logs import Logger
-from geraft.errors import ConfigError, GeraftError, ReadFailed, Refused
+from geraft.errors import ConfigError, GeraftError, ReadFailed, Refused, SnapshotFailed
 from geraft.objects.bounded import (
     CONTAINERS_MAX,
     UNCHECKED_BYTES_MAX,
@@ -51,9 +51,7 @@ from geraft.objects.snapshots import (
     GradualSnapshot,
     GradualStateHash,
     check_round_trip,
-    check_unshared,
     encode_context,
-    has_snapshot_methods,
     load,
     own_record_head,
     save,
@@ -159,6 +157,7 @@ class ObjectApp(SimpleRaftApp):
         self._left_out = UnknownCommandGuard(log)
         self._omitted = OmittedEntries() or None
         self._newest = 0, b""  # the entry that was begun last
+        self._rejected_index = 0  # the last entry with a call that its method refused or failed
         self._is_compared = False  # whether the hash was ever requested
         self._is_hashing = False  # whether a hash is being computed beside commands
         # A patched lock in a patched process, where all its users run in one hub.
@@ -244,13 +243,14 @@ class ObjectApp(SimpleRaftApp):
             try:
                 result = method.run(*call)
             except Refused:
+                self._rejected_index = entry_index
                 self._record(method, entry_index)
                 self._done(entry_index, request)  # it should have changed nothing; if it did, replay has to repeat that
                 raise
             except BaseException as error:
                 explain(error, entry_index, request)
                 failure = self._failed(method, error)
-                self._record(method, entry_index)
+                self._record(method, entry_index, has_failed=True)
                 return failure
             if method in self._unrecorded:
                 self._record(method, entry_index)
@@ -305,11 +305,13 @@ class ObjectApp(SimpleRaftApp):
                 else:
                     answers.append(pack_failure(LOST, f"{method.attribute} was applied, {MANY_LOST}"))
             except Refused as refused:
+                self._rejected_index = index
                 answers.append(pack_failure(REFUSED, _shorten(str(refused))))
             except BaseException as error:
                 explain(error, index, request)
                 failure = self._failed(method, error, place)
                 self._record_all(calls, index)
+                self._record(method, index, has_failed=True)
                 return failure
         self._record_all(calls, index)
         self._knows_any = True
@@ -426,7 +428,7 @@ class ObjectApp(SimpleRaftApp):
                     time_passed(self._state)
                 except BaseException as error:
                     sentence, seconds = self._undone("time_passed", error)
-                    self._record(time_passed, entry_index)
+                    self._record(time_passed, entry_index, has_failed=True)
                     log.error(
                         "%s: %s. It was undone, which took %.3f s, and is called again with the next entry: until then"
                         " nothing expires",
@@ -485,11 +487,11 @@ class ObjectApp(SimpleRaftApp):
 
     # Edits of the class; see UserClassApp
 
-    def _record(self, method: object, index: int) -> None:
+    def _record(self, method: object, index: int, *, has_failed: bool = False) -> None:
         """Record the code that has run for this entry. If that fails, the entry is undone and retried."""
-        if method in self._unrecorded:
+        if has_failed or method in self._unrecorded:
             self._half_changed = True
-            self._user_code.note(method, index)
+            self._user_code.note(method, index, has_failed=has_failed)
             self._half_changed = False
 
     def _record_all(self, calls: list[tuple[Method[..., Any], list[Any]]], index: int) -> None:
@@ -498,21 +500,23 @@ class ObjectApp(SimpleRaftApp):
                 self._record(method, index)
 
     def _geraft_check_code(self, directory: str, store_id: str, snapshot_index: int) -> int:
-        return self._user_code.record.open(directory, store_id, snapshot_index)
+        return self._user_code.open(directory, store_id, snapshot_index)
 
     def _geraft_expect_snapshot(self, index: int) -> None:
         self._user_code.record.expect_snapshot(index)
         self._user_code.begin_anew()
 
-    def _geraft_wants_last_snapshot(self, snapshot_index: int) -> bool:
-        """Raises Unserializable if the next start would not restore this state, while a replay of the log would."""
+    def _geraft_wants_last_snapshot(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
         if self._user_code.record.last_index <= snapshot_index:
             return False
+        if any(snapshot_index <= index < self._rejected_index for index in feed_indexes):
+            raise SnapshotFailed(
+                "a feed has not confirmed a refused or failed call, whose result a snapshot would lack"
+            )
         with self._lock:
             if self._half_changed:
                 self._undo()
-            if not has_snapshot_methods(self.kind):
-                check_unshared(self._state)
+            self._user_code.check_restorable(self._state, is_first_snapshot=not snapshot_index)
         return True
 
     # Undoing failed commands
@@ -520,6 +524,7 @@ class ObjectApp(SimpleRaftApp):
     def _failed(self, method: Method[..., Any], error: BaseException, place: int = 0) -> bytes:
         """Undo a method that raised, and return the answer for its caller, which is the same on every node."""
         sentence, seconds = self._undone(method.attribute, error)
+        self._rejected_index = self._newest[0]
         log.warning(
             "%s: %s. It was undone, which took %.3f s; raise geraft.Refused for what callers may do wrong, before"
             " anything is changed: that costs nothing",

@@ -8,7 +8,8 @@ The record is a JSON file beside the snapshots:
 
 store     the identity of the log store; the record of another store is ignored
 bytecode  the version of Python that computed the fingerprints
-used      by method: its fingerprint, and the index of its first entry after the newest snapshot at that time
+used      by method: the index of its first entry after the newest snapshot at that time, the same for its first call
+          that raised (0 if none did), and its fingerprint
 edited    by method: the index of a snapshot that contains all entries which its earlier code has applied
 """
 
@@ -16,20 +17,27 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
-from typing import Any
+from typing import NamedTuple
 from zlib import crc32
 
 from geraft.common.logs import Logger
 from geraft.errors import ClassEdited, StorageCorrupt, StorageFailed
 from geraft.files import make_directory, new_file, open_file, wait_for_disk, write_all
-from geraft.objects.fingerprints import BYTECODE, OWN_CODE, Fingerprint, edited_parts
+from geraft.objects.code_walk import OWN_CODE
+from geraft.objects.fingerprints import BYTECODE, Fingerprint, SourceFiles, edited_parts
 
 log = Logger(__name__)
 
 FILE_NAME = "applied-code.json"
 VARIABLE = "GERAFT_ACCEPT_EDITS"
+
+
+class _Use(NamedTuple):
+    first_index: int
+    failed_index: int
+    fingerprint: Fingerprint
 
 
 class CodeRecord:
@@ -38,11 +46,13 @@ class CodeRecord:
     methods: the function that computes the fingerprint of each method, by a name such as "Bank.deposit".
     """
 
-    def __init__(self, methods: Mapping[str, Callable[[], Fingerprint]]) -> None:
+    def __init__(self, methods: Mapping[str, Callable[[], Fingerprint]], sources: SourceFiles) -> None:
         self._methods = methods
+        self._sources = sources
+        self._noted: set[tuple[str, bool]] = set()  # since the last snapshot began: method, and whether it raised
         self._path = ""
         self._store_id = ""
-        self._used: dict[str, tuple[int, Fingerprint]] = {}
+        self._used: dict[str, _Use] = {}
         self._edited: dict[str, int] = {}
         self._foreign_index = 0
         self.last_index = 0
@@ -58,18 +68,20 @@ class CodeRecord:
         is_comparable = self._read() == BYTECODE
         stored = dict(self._used), dict(self._edited)
         blocking: dict[str, list[str]] = {name: [] for name, index in self._edited.items() if index > snapshot_index}
-        for name, (index, fingerprint) in stored[0].items():
-            is_replayed = index > snapshot_index
+        for name, use in stored[0].items():
+            is_replayed = use.first_index > snapshot_index
             if name not in self._methods:
                 if is_replayed:
                     continue  # the node waits at the entry, and names the method that it lacks
             elif not is_comparable:
                 if is_replayed:
                     log.warning("the version of Python has changed, so edits of %s can't be detected", name)
-            elif not (parts := edited_parts(fingerprint, self._methods[name]())):
-                continue
             elif is_replayed:
+                if not (parts := self._edited_parts(name, has_failed=use.failed_index > snapshot_index)):
+                    continue
                 blocking[name] = parts
+            elif not self._edited_parts(name, has_failed=use.failed_index > 0):
+                continue
             del self._used[name]
             self._edited[name] = snapshot_index
         if blocking:
@@ -79,10 +91,14 @@ class CodeRecord:
             self._write(self._used)
         return max(self._edited.values(), default=0)
 
+    def _edited_parts(self, name: str, *, has_failed: bool) -> list[str]:
+        return edited_parts(self._used[name].fingerprint, self._methods[name](), self._sources, has_failed=has_failed)
+
     def _check_accepted(self, blocking: Mapping[str, list[str]], snapshot_index: int) -> None:
         """Raise ClassEdited unless the operator has accepted exactly these edits. blocking: the parts by method."""
-        present = [(name, self._methods[name]()) for name in sorted(blocking) if name in self._methods]
-        mark = f"{crc32(json.dumps(present, sort_keys=True).encode()):08x}"
+        present = [self._methods[name]() for name in sorted(blocking) if name in self._methods]
+        stable = [blocking, [(one.code, sorted(digest for _, digest in one.files.values())) for one in present]]
+        mark = f"{crc32(json.dumps(stable, sort_keys=True).encode()):08x}"  # values may differ at each start
         methods = ", ".join(_describe_edit(name, parts) for name, parts in sorted(blocking.items()))
         entries = f"entries after {snapshot_index}" if snapshot_index else "entries"
         if mark not in os.environ.get(VARIABLE, "").split(","):
@@ -94,16 +110,27 @@ class CodeRecord:
             )
         log.warning("%s are applied again with the edited code of %s, as %s says", entries, methods, VARIABLE)
 
-    def note(self, name: str, index: int) -> None:
-        """Record durably that the method has run for the entry at index. Raises StorageFailed."""
-        if not self._path:
+    def begin_anew(self) -> None:
+        """Record the next use of each method, as a snapshot begins."""
+        self._noted.clear()
+
+    def note(self, names: Iterable[str], index: int, *, has_failed: bool) -> None:
+        """Record durably that the methods have run for the entry at index. Raises StorageFailed."""
+        new = [name for name in names if (name, has_failed) not in self._noted]
+        if not self._path or not new:
             return
-        noted = max(index, self._foreign_index + 1)
-        if name not in self._used or self._used[name][0] < noted:
-            used = {**self._used, name: (noted, self._methods[name]())}
+        index = max(index, self._foreign_index + 1)
+        used = dict(self._used)
+        for name in new:
+            known = used.get(name)
+            failed_index = max(known.failed_index if known else 0, index if has_failed else 0)
+            if known is None or known.first_index < index or known.failed_index < failed_index:
+                used[name] = _Use(max(index, known.first_index if known else 0), failed_index, self._methods[name]())
+        if used != self._used:
             self._write(used)
-            self._used = used
-        self.last_index = max(self.last_index, noted)
+        self._used = used
+        self._noted.update((name, has_failed) for name in new)
+        self.last_index = max(self.last_index, index)
 
     def expect_snapshot(self, index: int) -> None:
         """Count the next calls as later than this entry, of which a snapshot of the leader arrives.
@@ -118,7 +145,10 @@ class CodeRecord:
             with os.fdopen(open_file(self._path, os.O_RDONLY), "rb") as file:
                 stored = json.loads(wait_for_disk(file.read))
             if stored["store"] == self._store_id:
-                self._used = {name: (int(index), dict(parts)) for name, (index, parts) in stored["used"].items()}
+                self._used = {
+                    name: _Use(int(first), int(failed), Fingerprint(*map(dict, parts)))
+                    for name, (first, failed, parts) in stored["used"].items()
+                }
                 self._edited = {name: int(index) for name, index in stored["edited"].items()}
             return str(stored["bytecode"])
         except FileNotFoundError:
@@ -131,7 +161,7 @@ class CodeRecord:
                 path=self._path,
             ) from None
 
-    def _write(self, used: Mapping[str, Any]) -> None:
+    def _write(self, used: Mapping[str, _Use]) -> None:
         content = json.dumps({"store": self._store_id, "bytecode": BYTECODE, "used": used, "edited": self._edited})
         try:
             make_directory(os.path.dirname(self._path))

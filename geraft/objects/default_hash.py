@@ -1,7 +1,7 @@
 """The hash of a plain object whose class has no state_hash.
 
-Attributes with their initial values and fields with their defaults are left out. So nodes have equal hashes during a
-rolling upgrade that adds an attribute or a field, until a command uses it.
+A rolling upgrade that adds or removes an attribute or a field must cause no report. So the hash has a version that
+follows from the names of the initial attributes, and fields with their defaults are left out.
 """
 
 from __future__ import annotations
@@ -20,20 +20,22 @@ from geraft.objects.values import Unserializable, pack
 
 
 def hash_attributes(state: Any, make: Callable[[], Any]) -> bytes | None:
-    """Return the hash of the object's attributes; None if they are not serialisable. make: creates a new object."""
-    initial = vars(make())
+    """Return four bytes of version and the hash; None if the attributes are not serialisable. make: creates an object.
+
+    The version begins with 0xFF, so that it equals none of a class that gains a state_hash.
+    """
+    new = make()
+    version = b"\xff" + blake2b(repr(sorted(vars(new))).encode(), digest_size=3).digest()
+    digest = blake2b(digest_size=16)
     try:
         if has_snapshot_methods(type(state)):  # its bytes may differ for equal states, and its attributes may be caches
-            own, state = state.snapshot(), make()
-            state.restore(own)
-        digest = blake2b(digest_size=16)
-        for name, value in sorted(vars(state).items()):
-            if name not in initial or not _is_same(value, initial[name]):
-                for piece in pieces_of({name: value}, _pack_comparably):
-                    digest.update(piece)
+            new.restore(state.snapshot())
+            state = new
+        for piece in pieces_of(vars(state), _pack_comparably):
+            digest.update(piece)
     except (Unserializable, ValueError, TypeError, OverflowError, RecursionError):
         return None
-    return digest.digest()
+    return version + digest.digest()
 
 
 def _is_same(value: Any, other: Any) -> bool:
@@ -60,6 +62,5 @@ def _plain_form(value: Any) -> Any:
 
 
 def _is_default(value: Any, field: dataclasses.Field[Any]) -> bool:
-    if field.default_factory in (list, dict, set):  # other factories may give another value each time
-        return type(value) is field.default_factory and not value
-    return _is_same(value, field.default)
+    factory: Any = field.default_factory  # one that is no class may give another value each time
+    return _is_same(value, factory() if type(value) is factory else field.default)

@@ -1,34 +1,60 @@
-"""Fingerprints of a user's methods, by which a node detects that their code was edited.
+"""Fingerprints of a user's methods, by which a node detects that they were edited.
 
-They are computed from the bytecode that runs, not from source files, which may be newer or absent. Comments,
-docstrings, line numbers, and the names of the method and its variables do not count. Bytecode differs between versions
-of Python.
+Code counts by the bytecode that runs, as source files may be newer or absent: docstrings, line numbers, and the names
+of the method and its variables do not count. Values count only if a source file has changed too, as an unedited program
+may give them other contents at each start.
 """
 
 from __future__ import annotations
 
 import dis
+import re
 import sys
-import sysconfig
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import is_dataclass
-from functools import cache
+from enum import Enum
 from hashlib import blake2b
-from types import CodeType, FunctionType, ModuleType
-from typing import Any
+from types import CodeType
+from typing import Any, NamedTuple
 
-from geraft.objects.methods import Method
-from geraft.objects.registry import by_name
+from geraft.objects.code_walk import OWN_CODE, CodeWalk, source_path
 from geraft.objects.values import Unserializable, pack
 
-Fingerprint = dict[str, str]
-"""A digest of each part of a method, by the name of the part."""
-
-OWN_CODE = ""
-"""The name of the part that is the method itself."""
 BYTECODE = sys.implementation.cache_tag or sys.version
 """Fingerprints are comparable only if this is equal."""
+CONTAINERS = (list, dict, set, deque)
+
+
+class Fingerprint(NamedTuple):
+    """Digests of the parts of a method, by their names.
+
+    code: of all functions of each name. values: of constants and defaults. files: path and digest of the source of each
+    module with such parts; both are "" if it has no file.
+    """
+
+    code: dict[str, list[str]]
+    values: dict[str, str]
+    files: dict[str, list[str]]
+
+
+class SourceFiles:
+    """Digests of source files as they were when they were first asked for: a deployment may replace them later."""
+
+    def __init__(self) -> None:
+        self._digests: dict[str, str] = {}
+
+    def digest(self, path: str) -> str:
+        """Return the digest of a file; "" if it can't be read."""
+        if path not in self._digests:
+            self._digests[path] = ""
+            with suppress(OSError), open(path, "rb") as file:
+                self._digests[path] = _digest(file.read())
+        return self._digests[path]
+
+    def of(self, modules: Iterable[str]) -> dict[str, list[str]]:
+        """Return Fingerprint.files for these modules."""
+        return {module: [path := source_path(module), self.digest(path)] for module in modules}
 
 
 def is_user_code(function: Callable[..., Any]) -> bool:
@@ -36,152 +62,96 @@ def is_user_code(function: Callable[..., Any]) -> bool:
     return not str(getattr(function, "__module__", "")).startswith("geraft.")
 
 
-def fingerprint_method(kind: type, function: Callable[..., Any]) -> Fingerprint:
-    """Return the fingerprint of a method of the class, and of all that it refers to by name, directly or not.
+def fingerprint_method(kind: type, function: Callable[..., Any], sources: SourceFiles) -> Fingerprint:
+    """Return the fingerprint of a method of the class, with the functions and constants that it refers to."""
+    walk = CodeWalk(kind, function)
+    code = {name: sorted({_digest(_describe_code(one)) for one in found}) for name, found in walk.code.items()}
+    time_passed = getattr(kind, "time_passed", None)  # a new one would run between the old calls
+    code["self.time_passed, which is new or gone"] = [str(time_passed is not None and is_user_code(time_passed))]
+    constants = {
+        name: found
+        for name, found in walk.values.items()
+        if name.rpartition(".")[2].isupper() or issubclass(type(found[0]), Enum)
+    }
+    values = {name: _digest(sorted(map(_describe_value, found))) for name, found in (constants | walk.settings).items()}
+    return Fingerprint(code, values, sources.of(walk.modules))
 
-    These are methods and constants of the class and of registered types, and the functions, classes and constants of
-    the application's modules. A constant has a name in capitals and an immutable value. Libraries do not count.
+
+def fingerprint_attributes(first: dict[str, Any], second: dict[str, Any]) -> dict[str, str]:
+    """Return Fingerprint.values for the initial attributes that are equal in two new objects."""
+    described = {name: _describe_value(value) for name, value in first.items() if name in second}
+    return {f"self.{name}": _digest(text) for name, text in described.items() if text == _describe_value(second[name])}
+
+
+def digest_outer_containers(kind: type, functions: Iterable[Callable[..., Any]]) -> dict[str, str]:
+    """Return digests of the lists, dicts and sets of classes and modules that these methods refer to, by name."""
+    found = {name: values for function in functions for name, values in CodeWalk(kind, function).values.items()}
+    return {
+        name: _digest([(len(value), _describe_value(value)) for value in containers])
+        for name, values in found.items()
+        if (containers := [value for value in values if issubclass(type(value), CONTAINERS)])
+    }
+
+
+def edited_parts(earlier: Fingerprint, present: Fingerprint, sources: SourceFiles, *, has_failed: bool) -> list[str]:
+    """Return the names of the parts that were edited.
+
+    A part that only one of them has is no edit, as its module may be loaded later. has_failed: a call of the earlier
+    code has raised, perhaps for a missing name. Then every change of its source files counts.
     """
-    walk = _Walk(kind)
-    walk.visit(OWN_CODE, function)
-    return {name: _digest(sorted(texts)) for name, texts in walk.parts.items()}
+    edited = set()
+    for name in earlier.code.keys() & present.code.keys():
+        before, now = set(earlier.code[name]), set(present.code[name])
+        is_of_class = name == OWN_CODE or name.startswith("self.")  # others may share a name with later modules
+        if before != now and (is_of_class or not (before < now or now < before)):
+            edited.add(name)
+    changed_files = {
+        path
+        for module, (path, digest) in earlier.files.items()
+        if digest != (present.files[module][1] if module in present.files else sources.digest(path))
+    }
+    lacks_file = not all(digest for _, digest in earlier.files.values())
+    if changed_files or lacks_file:
+        common = earlier.values.keys() & present.values.keys()
+        edited |= {name for name in common if earlier.values[name] != present.values[name]}
+    if has_failed and not edited:
+        edited = changed_files
+        if lacks_file:
+            edited |= (present.code.keys() - earlier.code.keys()) | (present.values.keys() - earlier.values.keys())
+    return sorted(edited)
 
 
-def fingerprint_attributes(first: dict[str, Any], second: dict[str, Any]) -> Fingerprint:
-    """Return the fingerprint of the initial attributes that are serialisable, and equal in two new objects."""
-    parts = {}
-    for name in first.keys() & second.keys():
-        with suppress(Unserializable):
-            if (packed := pack(first[name])) == pack(second[name]):
-                parts[f"self.{name}"] = _digest(packed)
-    return parts
+def _describe_value(value: Any) -> str:
+    """Describe a value by a text that is the same in every process; by its type alone if there is none."""
+    kind = type(value)
+    if issubclass(kind, Enum):
+        return _describe_value(value.value)
+    if kind is re.Pattern:
+        return repr((value.pattern, value.flags))
+    if kind in (list, tuple):
+        value = [one.value if issubclass(type(one), Enum) else one for one in value]
+    if kind.__module__ in ("builtins", "collections", "datetime", "decimal", "uuid"):
+        with suppress(Unserializable, RuntimeError):  # another thread may change it
+            return _digest(pack(value))
+    return kind.__name__
 
 
-def edited_parts(earlier: Fingerprint, present: Fingerprint) -> list[str]:
-    """Return the names of the parts that differ.
-
-    A part that only one of them has is no edit: its module may be loaded later, and a new reference to it changes the
-    part that has the reference.
-    """
-    return sorted(name for name in earlier.keys() & present.keys() if earlier[name] != present[name])
-
-
-class _Walk:
-    """Follows the names in the code of a method. parts: a description of each thing found, by its name."""
-
-    def __init__(self, kind: type) -> None:
-        self.parts: dict[str, set[str]] = {}
-        self._kind = kind
-        self._package = kind.__module__.partition(".")[0]
-        self._visited: set[tuple[str, int]] = set()
-        self._owners: list[Any] = [kind, *(registered.kind for registered in list(by_name.values()))]
-        """Classes and modules whose attributes the code may use."""
-        self._names: set[str] = set()
-        """All names in the code that was visited. Any of them may be an attribute of any owner."""
-
-    def visit(self, name: str, value: Any) -> None:
-        if (name, id(value)) in self._visited:
-            return
-        self._visited.add((name, id(value)))
-        kind = type(value)  # isinstance would resolve lazy proxies, such as Flask's request
-        if kind is FunctionType:
-            self._visit_function(name, value)
-        elif issubclass(kind, Method):
-            self.visit(name, value.function)
-        elif kind is property:
-            for accessor in (value.fget, value.fset):
-                self.visit(name, accessor)
-        elif kind in (staticmethod, classmethod) or kind.__module__ == "functools":
-            self.visit(name, getattr(value, "__wrapped__", None) or getattr(value, "func", None))
-        elif issubclass(kind, type | ModuleType):
-            self._add_owner(value)
-        elif name.rpartition(".")[2].isupper() and _is_constant(value):
-            self.parts.setdefault(name, set()).add(_describe(value))
-
-    def _visit_function(self, name: str, function: FunctionType) -> None:
-        code = function.__code__
-        cells = {}
-        for variable, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-            with suppress(ValueError):  # the variable is not set yet
-                cells[variable] = cell.cell_contents
-        if not self._is_application(function.__globals__.get("__name__", "")):
-            for wrapped in cells.values():  # the decorator of a library
-                if type(wrapped) is FunctionType:
-                    self.visit(name, wrapped)
-            return
-        defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
-        self.parts.setdefault(name, set()).add(_describe((code, *filter(_is_constant, defaults))))
-        for variable, value in cells.items():
-            self.visit(variable, value)
-        for used in _names_in(code):
-            if used in function.__globals__:
-                self.visit(used, function.__globals__[used])
-            if used not in self._names:
-                self._names.add(used)
-                for owner in list(self._owners):
-                    self._visit_attribute(owner, used)
-
-    def _add_owner(self, owner: type | ModuleType) -> None:
-        module = owner.__module__ if isinstance(owner, type) else owner.__name__
-        if not self._is_application(module):
-            return
-        self._visit_attribute(owner, "__post_init__" if is_dataclass(owner) else "__init__")
-        if not any(owner is known for known in self._owners):
-            self._owners.append(owner)
-            for name in list(self._names):
-                self._visit_attribute(owner, name)
-
-    def _visit_attribute(self, owner: Any, name: str) -> None:
-        if owner is self._kind and name == "__init__":
-            return  # it counts by the attributes that it sets, so that new ones may be added
-        label = f"{'self' if owner is self._kind else owner.__name__}.{name}"
-        for place in owner.__mro__ if isinstance(owner, type) else [owner]:  # super() reaches overridden methods
-            if name in vars(place):
-                self.visit(label, vars(place)[name])
-
-    def _is_application(self, module: str) -> bool:
-        package = module.partition(".")[0]
-        if package == "geraft" or package == self._package:
-            return package != "geraft"
-        path = getattr(sys.modules.get(module), "__file__", None)
-        return not path.startswith(_library_paths()) if path else package not in sys.stdlib_module_names
-
-
-@cache
-def _library_paths() -> tuple[str, ...]:
-    installed = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
-    return (sysconfig.get_path("stdlib"), *installed)
-
-
-def _names_in(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _names_in(constant)
-
-
-def _is_constant(value: Any) -> bool:
-    if type(value) in (tuple, frozenset):
-        return all(map(_is_constant, value))
-    return type(value).__name__ in ("NoneType", "bool", "int", "float", "str", "bytes", "Decimal", "timedelta")
-
-
-def _describe(value: Any) -> str:
-    """Describe code or a constant by a text that is the same in every process."""
+def _describe_code(value: Any) -> str:
+    """Describe code or one of its constants by a text that is the same in every process."""
     if isinstance(value, CodeType):
         steps = [(step.opname, _argument_of(step, value)) for step in dis.get_instructions(value)]
         return repr((steps, value.co_exceptiontable))
     if isinstance(value, tuple):
-        return repr([*map(_describe, value)])
+        return repr([*map(_describe_code, value)])
     if isinstance(value, frozenset):
-        return repr(sorted(map(_describe, value)))
+        return repr(sorted(map(_describe_code, value)))
     return hex(value) if type(value) is int else repr(value)
 
 
 def _argument_of(step: dis.Instruction, code: CodeType) -> Any:
     """Return what an instruction refers to: a constant by its value, and a local variable by its position."""
     if step.arg is not None and step.opcode in dis.hasconst:
-        return _describe(code.co_consts[step.arg])
+        return _describe_code(code.co_consts[step.arg])
     return step.arg if step.opcode in dis.haslocal else step.argval
 
 

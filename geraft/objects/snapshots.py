@@ -6,9 +6,11 @@ a large one is written or read.
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
+from datetime import datetime, timezone
 from io import BytesIO
 from itertools import chain, islice
 from typing import Any, Protocol
@@ -234,17 +236,21 @@ def check_round_trip(state: Any) -> None:
             layer = [part for whole in layer if type(whole) not in PLAIN for part in parts_of(whole)]
 
 
-def check_unshared(state: Any) -> None:
+def check_unshared(state: Any, parts_max: int | None) -> None:
     """Raise Unserializable if a mutable value is referenced twice, as it would be restored as two values, or if a value
-    would be restored as another type. Visits at most CHECKED_PARTS_MAX parts.
+    would be restored as another type. Visits at most parts_max parts; None: all.
     """
     seen: set[int] = set()
-    left = CHECKED_PARTS_MAX
+    left = parts_max or sys.maxsize
     for attribute, value in vars(state).items():
         waiting = [value]
         while waiting and left > 0:
             part = waiting.pop()
             _check_type_is_kept(attribute, part)
+            if type(part) is datetime and type(part.tzinfo) not in (timezone, type(None)):
+                raise Unserializable(
+                    f"the attribute {attribute} holds a datetime that would lose its zone {part.tzinfo}"
+                )
             if _is_mutable(part):
                 if id(part) in seen:
                     raise Unserializable(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Protocol, runtime_checkable
 
 
@@ -14,7 +14,7 @@ class UserClassApp(Protocol):
     """Whether the class has commands or a time_passed of the user."""
 
     _geraft_default_hash: Callable[[], bytes | None] | None
-    """Hashes the whole state of a class that has no state_hash; None for other classes."""
+    """Returns version and hash of the whole state, for a class that has no state_hash; None for other classes."""
 
     def _geraft_check_code(self, directory: str, store_id: str, snapshot_index: int) -> int:
         """Raise ClassEdited if other code has applied entries after the snapshot. Called once, at the start.
@@ -25,8 +25,11 @@ class UserClassApp(Protocol):
     def _geraft_expect_snapshot(self, index: int) -> None:
         """Note that a snapshot of the leader arrives."""
 
-    def _geraft_wants_last_snapshot(self, snapshot_index: int) -> bool:
-        """Return whether the node should make a snapshot as it stops. snapshot_index: of its newest one."""
+    def _geraft_wants_last_snapshot(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
+        """Return whether the node should make a snapshot as it stops. Raises the reason if that would lose something.
+
+        snapshot_index: of its newest snapshot. feed_indexes: the positions of the consumers of feeds.
+        """
 
 
 def user_class_app(app: object) -> UserClassApp | None:

@@ -387,6 +387,12 @@ class Lifecycle:
             parts.snapshot_manager.stop(left(0.3))
             parts.applier.queue.put(partial(make_last_snapshot, parts))
             parts.applier.stop(left(0.8))
+            if not parts.applier.ended:
+                log.warning(
+                    "node %s may stop without a snapshot: its time ran out, or the caller of stop() can't wait, as in a"
+                    " signal handler of a patched process, which should call sys.exit() instead",
+                    self._label,
+                )
         for name in HANG_MESSAGES:
             getattr(parts, name).end_soon()
         for name, sentence in HANG_MESSAGES.items():

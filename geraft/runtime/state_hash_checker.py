@@ -17,8 +17,6 @@ log = Logger(__name__)
 
 HASH_BYTES = 16
 """Longer hashes of an app are reduced to this size."""
-ADVISORY_VERSION = b"\xff" * HASH_VERSION_BYTES
-"""The version of default hashes, so that they contradict no hash of an app that gains a state_hash."""
 
 
 class StateHashChecker:
@@ -103,7 +101,7 @@ class StateHashChecker:
         began = thread_time()
         hash = self._default_hash()
         self.seconds = thread_time() - began
-        return None if hash is None else StateHash(index, ADVISORY_VERSION + hash, True)
+        return None if hash is None else StateHash(index, hash, True)
 
     def _make_in_background(self, make: Callable[[], bytes], index: int, anew: bool, state: int) -> None:
         try:

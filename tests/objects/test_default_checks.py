@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
@@ -14,6 +15,7 @@ from click.testing import CliRunner
 
 import geraft
 from geraft.cli.status import status
+from geraft.core.entries import StateHash
 from geraft.objects.default_hash import hash_attributes
 from geraft.runtime.state_hash_checker import StateHashChecker
 from geraft.testing.cluster import free_addresses, wait_until
@@ -107,7 +109,7 @@ def hash_of(kind: Any, **attributes: Any) -> bytes | None:
     return hash_attributes(state, kind)
 
 
-def test_new_attribute_and_new_field_count_once_they_are_used() -> None:
+def test_new_field_counts_once_it_is_used() -> None:
     def define(is_new: bool) -> tuple[Any, Any]:
         @geraft.register_type(name="hashed account")
         @dataclass
@@ -116,12 +118,11 @@ def test_new_attribute_and_new_field_count_once_they_are_used() -> None:
             if is_new:
                 note: str = ""
                 tags: list[str] = field(default_factory=list)
+                counts: Counter[str] = field(default_factory=Counter)
 
         class Bank(geraft.ReplicatedObject):
             def __init__(self) -> None:
                 self.accounts: Any = {}
-                if is_new:
-                    self.visits = 0
 
         return Bank, Account
 
@@ -138,6 +139,18 @@ def test_new_attribute_and_new_field_count_once_they_are_used() -> None:
     ]
     assert len({before, None, *others}) == 7
     assert hash_of(bank, accounts=object()) is None
+
+
+def test_edit_of_the_initial_attributes_contradicts_no_hash_of_the_earlier_class() -> None:
+    def hash_with(initial: dict[str, int], limit: int) -> StateHash:
+        kind = type("Bank", (geraft.ReplicatedObject,), {"__init__": lambda self: vars(self).update(initial)})
+        return StateHash(1, hash_of(kind, limit=limit) or b"")
+
+    earlier = hash_with({"limit": 100}, 100)
+    assert earlier.contradicts(hash_with({"limit": 100}, 200))
+    assert earlier == hash_with({"limit": 200}, 100)
+    assert not earlier.contradicts(hash_with({}, 100))
+    assert not earlier.contradicts(hash_with({"limit": 100, "new": 0}, 100))
 
 
 def test_own_snapshots_of_equal_states_give_equal_hashes() -> None:

@@ -158,6 +158,23 @@ def test_each_kind_of_call_after_a_snapshot_is_recorded(machine: Machine, call: 
         machine.run(*base, FIX)
 
 
+@pytest.mark.parametrize(
+    ("mistake", "fix"),
+    [
+        ("FEE", ("LIMIT = ", "FEE = 1\nLIMIT = ")),
+        ("self.fee()", ("    @geraft.query", "    def fee(self): return 1\n    @geraft.query")),
+        ("self.fee", ("super().__init__()", "self.fee = 1")),
+        ("self.fee", EXPIRY),
+    ],
+)
+def test_missing_name_that_is_added_counts_as_an_edit(machine: Machine, mistake: str, fix: tuple[str, str]) -> None:
+    wrong = "+ cents", f"+ cents - {mistake}"
+    with machine.run_and_crash(wrong) as bank, pytest.raises(CommandFailed):
+        bank.deposit("bob", 5)
+    with pytest.raises(ClassEdited):
+        machine.run(wrong, fix)
+
+
 def test_edits_that_change_no_result_need_no_snapshot(machine: Machine) -> None:
     with machine.run_and_crash() as bank:
         bank.deposit("bob", 1)
@@ -223,15 +240,48 @@ def test_node_that_waits_at_an_entry_makes_its_last_snapshot_before_it(machine: 
         assert bank.all() == {"bob": 5, "eve": 0}
 
 
-def test_state_with_a_shared_value_is_replayed_instead(machine: Machine, caplog: pytest.LogCaptureFixture) -> None:
-    shared = "del self.balances[account]", "self.balances['a'] = self.balances['b'] = []"
-    append = "self.balances[account] = self.balances[account] + cents", "self.balances[account].append(cents)"
-    with machine.run(shared, append) as bank:
+SHARED = "self.balances['a'] = self.balances['b'] = []"
+LATE_TYPE = "geraft.register_type(name=f'late {id(self)}')(__import__('enum').Enum('Late', 'ONE'))"
+
+
+@pytest.mark.parametrize(
+    ("edits", "statement", "warning"),
+    [
+        ((), SHARED, "referenced twice"),
+        ((STRUCTURES,), SHARED, "referenced twice"),
+        ((("super().__init__()", "self.first = list(range(100_001))"),), SHARED, "referenced twice"),
+        ((("    def __init__", "    items = []\n    def __init__"),), "self.items.append(1)", "self.items has changed"),
+        ((("LIMIT = ", "items = {}\nLIMIT = "),), "items[1] = object()", "items has changed"),
+        (
+            (("LIMIT = ", "from zoneinfo import *\nLIMIT = "),),
+            "self.at = self.context.now().astimezone(ZoneInfo('UTC'))",
+            "zone",
+        ),
+        ((), LATE_TYPE, "registered after"),
+    ],
+)
+def test_state_that_a_snapshot_would_change_is_replayed_instead(
+    machine: Machine, caplog: pytest.LogCaptureFixture, edits: Any, statement: str, warning: str
+) -> None:
+    edits = *edits, ("del self.balances[account]", statement)
+    with machine.run(*edits) as bank:
         bank.close("bob")
-    assert "referenced twice" in caplog.text
-    with machine.run(shared, append) as bank:
-        bank.deposit("a", 1)
-        assert bank.all() == {"bob": 0, "a": [1], "b": [1]}
+    assert warning in caplog.text
+    with machine.run(*edits) as bank:
+        assert bank.node.status().snapshot_index == 0
+
+
+def test_feed_gets_the_results_of_failed_calls_after_a_clean_restart(machine: Machine) -> None:
+    with machine.run() as bank:
+        bank.deposit("bob", 1)
+        assert len(list(bank.node.feed("mail", timeout_seconds=0.2))) == 1
+        use(bank)
+    with machine.run() as bank:
+        assert bank.all() == {"bob": 6}
+        results = [item.result for item in bank.node.feed("mail", timeout_seconds=0.2)]
+    assert isinstance(results[-1], Refused)
+    with machine.run(FIX) as bank:  # the feed has confirmed them
+        assert bank.all() == {"bob": 6}
 
 
 def test_restarts_keep_few_snapshots_and_make_none_without_commands(machine: Machine) -> None:
@@ -317,15 +367,25 @@ def test_rule_20_new_member_gets_a_snapshot_instead_of_entries_of_earlier_code(
         assert first.node.status().log_base_index == 0
 
 
+def run_script(machine: Machine, source: str, calls: str) -> str:
+    """Run a script file that opens the bank and never stops its node; return its last line of output."""
+    script = machine.directory.with_suffix(".py")
+    opened = f"bank = geraft.open({str(machine.directory)!r}, Bank, id='n1', members={machine.members})"
+    script.write_text(f"import os\n{source}\n{opened}\nimport sys; exec(sys.argv[1])")
+    done = subprocess.run([sys.executable, "-u", script, calls], capture_output=True, text=True, timeout=60)
+    return (done.stdout or done.stderr).splitlines()[-1]
+
+
 @pytest.mark.interpreter
 @pytest.mark.parametrize(("ending", "last_line"), [("pass", "{'bob': 0}"), ("os._exit(0)", "ClassEdited")])
 def test_script_that_never_stops_its_node(machine: Machine, ending: str, last_line: str) -> None:
-    def run(source: str, end: str) -> str:
-        opened = (
-            f"import os\nbank = geraft.open({str(machine.directory)!r}, Bank, id='n1', members={machine.members})\n"
-        )
-        done = subprocess.run([sys.executable, "-c", source + opened + end], capture_output=True, text=True, timeout=60)
-        return (done.stdout or done.stderr).splitlines()[-1]
+    wrong = "+ cents", "+ cents - fee"
+    assert "NameError" in run_script(machine, source_with(wrong), f"try: bank.deposit('bob', 5)\nfinally: {ending}")
+    assert last_line in run_script(machine, source_with(wrong, ("LIMIT =", "fee = 1\nLIMIT =")), "print(bank.all())")
 
-    assert "KeyError" in run(BANK, f"try: bank.deposit('ann', 5)\nfinally: {ending}\n")
-    assert last_line in run(source_with(FIX), "print(bank.all())")
+
+def test_unedited_script_starts_after_a_crash_though_its_constants_differ(machine: Machine) -> None:
+    varying = "LIMIT = 1000", "LIMIT = 1000 + os.getpid()"
+    assert run_script(machine, source_with(varying), "print(bank.deposit('bob', 5)); os._exit(0)") == "None"
+    assert run_script(machine, source_with(varying), "print(bank.all()); os._exit(0)") == "{'bob': 5}"
+    assert "Bank.deposit (in LIMIT)" in run_script(machine, BANK, "print(bank.all())")

@@ -11,19 +11,35 @@ from typing import Any
 
 import pytest
 
-from geraft.objects.fingerprints import Fingerprint, edited_parts, fingerprint_attributes, fingerprint_method
+from geraft.objects.fingerprints import (
+    Fingerprint,
+    SourceFiles,
+    edited_parts,
+    fingerprint_attributes,
+    fingerprint_method,
+)
 
 pytestmark = pytest.mark.interpreter
 
 RULES = "RATE = 3\ndef tax(cents): return cents * RATE // 100\n"
 SHOP = """
-import dataclasses, functools, json, os, time
+import dataclasses, datetime, enum, functools, json, os, re, time
 import geraft
 
 FEE = 5
 KINDS = frozenset({"book", "pen", "ink"})
 started = time.time()
-SEEN = [os.getpid()]
+seen = [os.getpid()]
+LAST_DAY = datetime.date(2030, 1, 1)
+CODE = re.compile("a+")
+
+class Fee(enum.Enum):
+    high = 5
+
+class Pricing:
+    def net(self): return 11
+
+pricing = Pricing()
 
 def logged(function):
     @functools.wraps(function)
@@ -62,7 +78,8 @@ class Shop(Base):
         try:
             self.orders.append(Order(price))
         except KeyError:
-            print(json.dumps(started), SEEN, note in KINDS, note in {"a", "b", "c"})
+            print(json.dumps(started), seen, LAST_DAY, CODE, Fee.high, pricing.net())
+            print(note in KINDS, note in {"a", "b", "c"})
         return [one.doubled() + 1 for one in self.orders], self.last, dict(size=1)
 """
 
@@ -71,9 +88,13 @@ def fingerprint(old: str = "", new: str = "") -> Fingerprint:
     assert old in RULES + SHOP
     rules = ModuleType("rules")
     exec(RULES.replace(old, new), vars(rules))
-    names: dict[str, Any] = {"__name__": __name__, "rules": rules}
-    exec(SHOP.replace(old, new), names)
-    return fingerprint_method(names["Shop"], names["Shop"].buy.function)
+    names: dict[str, Any] = {"__name__": "shop", "rules": rules}
+    exec(compile(SHOP.replace(old, new), "shop", "exec", dont_inherit=True), names)
+    return fingerprint_method(names["Shop"], names["Shop"].buy.function, SourceFiles())
+
+
+def edits(old: str, new: str) -> list[str]:
+    return edited_parts(fingerprint(), fingerprint(old, new), SourceFiles(), has_failed=False)
 
 
 @pytest.mark.parametrize(
@@ -84,7 +105,12 @@ def fingerprint(old: str = "", new: str = "") -> Fingerprint:
         ("size=1", "length=1", "function"),
         ("except KeyError", "except ValueError", "function"),
         ("function(self, cents, note)", "function(self, -cents, note)", ""),
-        ('wrapper(self, cents, note="none")', 'wrapper(self, cents, note="")', ""),
+        ('wrapper(self, cents, note="none")', 'wrapper(self, cents, note="")', "defaults of its parameters"),
+        ("2030", "2031", "LAST_DAY"),
+        ("a+", "b+", "CODE"),
+        ("high = 5", "high = 7", "Fee.high"),
+        ("return 11", "return 12", "Pricing.net"),
+        ("    cents: int\n", "    note: str\n    cents: int\n", "the field Order.cents"),
         ("FEE = 5", "FEE = 6", "FEE"),
         ('"pen", ', "", "KINDS"),
         ("DISCOUNT = 7", "DISCOUNT = 8", "self.DISCOUNT"),
@@ -98,7 +124,7 @@ def fingerprint(old: str = "", new: str = "") -> Fingerprint:
     ],
 )
 def test_edit_is_detected_and_named(old: str, new: str, part: str) -> None:
-    assert edited_parts(fingerprint(), fingerprint(old, new)) == part.split(", ")
+    assert edits(old, new) == part.split(", ")
 
 
 @pytest.mark.parametrize(
@@ -106,14 +132,14 @@ def test_edit_is_detected_and_named(old: str, new: str, part: str) -> None:
     [
         ("# a comment", '"""A docstring."""\n\n'),
         ("\nFEE", "\n\n\nFEE"),
-        ("return 1", "return 2"),
+        ("unrelated(): return 1", "unrelated(): return 2"),
         (" price = rounded(self._price(cents)) + ", " price = rounded(self._price(cents))  +  "),
         ("    cents: int\n", "    cents: int\n    note: str = ''\n"),
         ("os.getpid()", "0"),
     ],
 )
 def test_other_change_is_no_edit(old: str, new: str) -> None:
-    assert fingerprint(old, new) == fingerprint()
+    assert edits(old, new) == []
 
 
 @pytest.mark.slow
@@ -121,11 +147,17 @@ def test_fingerprint_is_equal_in_processes_with_other_hash_seeds() -> None:
     program = f"exec(open({__file__!r}).read()); import json; print(json.dumps(fingerprint()))"
     for seed in "12":
         printed = subprocess.check_output([sys.executable, "-c", program], env=os.environ | {"PYTHONHASHSEED": seed})
-        other = json.loads(printed)
-        assert {"", "function", "KINDS"} <= other.keys()
-        assert other.items() <= fingerprint().items(), "this process may have more registered types"
+        other, own = Fingerprint(*json.loads(printed)), fingerprint()
+        assert (other.code["function"], other.values["KINDS"]) == (own.code["function"], own.values["KINDS"])
+        assert edited_parts(other, own, SourceFiles(), has_failed=False) == []
 
 
 def test_initial_attributes_count_only_if_each_new_object_has_them() -> None:
-    first, second = {"limit": 5, "id": 1, "lock": object()}, {"limit": 5, "id": 2, "lock": object()}
+    first, second = {"limit": 5, "id": 1}, {"limit": 5, "id": 2}
     assert fingerprint_attributes(first, second).keys() == {"self.limit"}
+
+
+def test_long_chain_of_functions_is_followed() -> None:
+    names: dict[str, Any] = {"__name__": "chain"}
+    exec("".join(f"def step_{number}(): return step_{number + 1}()\n" for number in range(1100)), names)
+    assert len(fingerprint_method(type("Chain", (), {}), names["step_0"], SourceFiles()).code) > 1000
