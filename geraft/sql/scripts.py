@@ -43,6 +43,7 @@ _BEGIN = re.compile(r"\s*begin(?:\s+(?:deferred|immediate|exclusive))?(?:\s+tran
 _COMMIT = re.compile(r"\s*(?:commit|end)(?:\s+transaction(?:\s+\w+)?)?\s*;?\s*$", re.I)
 _STATISTICS = re.compile(r"\s*(?:analyze\s+sqlite_(?:master|schema)|insert\s+into\s+sqlite_stat\d\s+values)\b", re.I)
 _INDEX_OR_VIEW = re.compile(r"\s*create\s+(?:unique\s+index|index|view)\b", re.I)
+_UNIQUE_INDEX = re.compile(r"\s*create\s+unique\s+index\b", re.I)
 _AFTER_ROWS = re.compile(r"\s*(?:create\s+trigger|(?:delete\s+from|insert\s+into)\s+sqlite_sequence)\b", re.I)
 """Statements of a dump that would have an effect on rows which follow them."""
 _KEYWORDS = frozenset(
@@ -182,7 +183,9 @@ def _order_dump(statements: list[str]) -> list[str] | None:
     except CycleError:
         first, order = [DEFER_KEYS], list(tables)
     filled = (_joined(rows[name]) if name in refer_to.get(name, ()) else rows[name] for name in order)
-    return [*first, *tables.values(), *chain.from_iterable(filled), *others]
+    keys = [one for one in others if _UNIQUE_INDEX.match(code_of(one))]  # a foreign key may refer to their columns
+    others = [one for one in others if not _UNIQUE_INDEX.match(code_of(one))]
+    return [*first, *tables.values(), *keys, *chain.from_iterable(filled), *others]
 
 
 def _references(tables: list[str]) -> dict[str, set[str]]:

@@ -113,3 +113,18 @@ def test_dump_of_a_recent_shell_with_autoincrement_is_imported(tmp_path: Path, i
     node.catch_up()
     assert node.ask("SELECT id FROM t") == [(1,), (8,)]
     node.app.close()
+
+
+def test_dump_with_a_foreign_key_on_a_unique_index_is_imported(tmp_path: Path) -> None:
+    """A dump creates the index after the rows, but SQLite needs it to check them."""
+    dump = """BEGIN TRANSACTION;
+        CREATE TABLE child (code REFERENCES parent (code));
+        INSERT INTO child VALUES('a');
+        CREATE TABLE parent (code);
+        INSERT INTO parent VALUES('a');
+        CREATE UNIQUE INDEX by_code ON parent (code);
+        COMMIT;"""
+    node = Replica(tmp_path, [pack_statements(map(Statement, split_script(dump)))], level=2)
+    node.catch_up()
+    assert node.ask("SELECT code FROM child") == [("a",)]
+    node.app.close()
