@@ -18,6 +18,8 @@ from geraft.simple import to_raft_app
 BATCH_SHARE = 0.08
 WRONG_SHARE = 0.03
 """The share of calls with one argument replaced by an arbitrary value."""
+WRONG_SHARE_AT_LEVEL_1 = 0.005
+"""Level 1 does not check arguments, so most such calls cost an undo."""
 INVALID_SHARE = 0.003
 WRONG_ARGUMENTS = (None, "text", "", b"bytes", -1, 1.5, [], ["a", "b"], [[1]], {"a": 1}, ("a",), {"ann", "bob", "cleo"})
 PHASE_CALLS = 60
@@ -99,7 +101,8 @@ class ObjectCalls:
         if random.random() < 0.1:  # as a caller of an earlier version of the class
             count = random.randint(method.required, count)
         arguments = list(getattr(self, attribute)()[:count])
-        is_valid = not arguments or random.random() > WRONG_SHARE
+        wrong_share = WRONG_SHARE if self.reference.level > 1 else WRONG_SHARE_AT_LEVEL_1
+        is_valid = not arguments or random.random() > wrong_share
         if not is_valid:
             arguments[random.randrange(len(arguments))] = random.choice((*WRONG_ARGUMENTS, self.values.value()))
         return GeneratedCall(attribute, tuple(arguments), _pack(self.kind, method, arguments)), is_valid
