@@ -43,11 +43,13 @@ class Shop(Structures):
 
     @geraft.command
     def shop_note(self, customer: str, note: Any) -> int:
+        if type(customer) is not str:
+            raise geraft.Refused("a customer has a name")
         accounts = self.dict("accounts")
-        account = accounts.setdefault(str(customer), Account())
+        account = accounts.setdefault(customer, Account())
         account.cents += 1
         account.notes = _appended(account.notes, note)
-        accounts[str(customer)] = account
+        accounts[customer] = account
         return int(account.cents)
 
     @geraft.command
