@@ -12,7 +12,8 @@ from geraft.objects.values import Malformed, Unserializable, pack, unpack
 
 STRICT_LEVEL = 3
 """From this feature level on, a command of a subclass stores only what a snapshot can hold, copies the keys that it
-stores, and adds the members of every Python set in sorted order.
+stores, and adds the members of every Python set in sorted order; and a transaction with an invalid name is refused
+before its first change.
 """
 IMMUTABLE = frozenset({type(None), bool, int, str, bytes, date, timedelta, UUID})
 """Types whose values need no copy. A datetime would keep its zone, and a NaN is the same key only as itself."""

@@ -10,9 +10,9 @@ from geraft.errors import Refused, WrongKind
 from geraft.objects.bounded import EQUAL_HASHES_MAX, check_keys
 from geraft.objects.methods import command, query
 from geraft.objects.values import pack, unpack
-from geraft.structures.copies import IMMUTABLE
+from geraft.structures.copies import IMMUTABLE, STRICT_LEVEL
 from geraft.structures.pages import StructurePage, make_page
-from geraft.structures.state import Collection, StructureState, check_seconds, last_key, register_structure
+from geraft.structures.state import Collection, StructureState, check_name, check_seconds, last_key, register_structure
 from geraft.watches.changes import KeyChanges, WatchPosition
 
 WATCHED_MAX = 1000
@@ -201,9 +201,11 @@ class DictCommands(StructureState):
                     return False
             elif not expected or not self._are_alike(held.items[key], expected[0]):
                 return False
-        for name, _, _, seconds in changes:  # refuse invalid changes before the first one is applied
+        for name, _, value, seconds in changes:  # refuse invalid changes before the first one is applied
             self._find(DictState, name)
             check_seconds(seconds)
+            if value and self.context.feature_level >= STRICT_LEVEL:
+                check_name(name)
         for name, key, value, seconds in changes:
             if value:
                 held = self._find_or_add(DictState, name)

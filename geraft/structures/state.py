@@ -284,8 +284,7 @@ class StructureState(ReplicatedObject):
             return found
         if found is not None:
             raise WrongKind(f"wrong kind: {name!r} is a {found.kind}, and no {kind.kind}")
-        if type(name) is not str or not name:
-            raise Refused(f"the name of a structure must be text, not {describe_argument(name)}")
+        check_name(name)
         added = self._held[name] = kind()
         if not self.context._on_node:
             self._geraft_initial_names.add(name)
@@ -503,6 +502,12 @@ def last_key(items: dict[Any, Any]) -> Any:
     key, value = items.popitem()
     items[key] = value
     return key
+
+
+def check_name(name: str) -> None:
+    """Raises Refused unless a structure may have this name. Call it before any change."""
+    if type(name) is not str or not name:
+        raise Refused(f"the name of a structure must be text, not {describe_argument(name)}")
 
 
 def check_seconds(seconds: float) -> None:

@@ -9,10 +9,11 @@ from typing import Any, TypeVar
 from geraft.errors import Conflict, Refused
 from geraft.objects.methods import command
 from geraft.objects.values import Unserializable, pack, unpack
+from geraft.structures.copies import STRICT_LEVEL
 from geraft.structures.dict_state import DictChange, DictCommands, DictGuard
 from geraft.structures.handle import call_store, checked_key, checked_ttl
 from geraft.structures.queue_state import QueueCommands, QueueState, check_priority
-from geraft.structures.state import check_seconds
+from geraft.structures.state import check_name, check_seconds
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter
 
@@ -40,6 +41,8 @@ class TransactionCommands(DictCommands, QueueCommands):
             self._find(QueueState, name)
             check_priority(priority)
             check_seconds(delay_seconds)
+            if self.context.feature_level >= STRICT_LEVEL:
+                check_name(name)
         commands = type(self)  # `run` saves the copies that a call from Python makes
         if not commands.dicts_change.run(self, guards, changes):
             return False
@@ -68,6 +71,9 @@ class Transaction:
         """Apply the changes, unless a value that was read has changed; return whether they were applied."""
         guards = [guard for one in self._dicts.values() for guard in one.guards()]
         changes = [change for one in self._dicts.values() for change in one.changes()]
+        if self._store._geraft_link_or_none() is not None:  # below STRICT_LEVEL the nodes would apply a part of it
+            for name in [change[0] for change in changes if change[2]] + [put[0] for put in self._puts]:
+                check_name(name)
         if self._puts:
             return call_store(self._store.change_and_put, guards, changes, self._puts)
         if not changes and len(guards) < 2:

@@ -125,10 +125,16 @@ class StructureCalls(ObjectCalls):
             (self.name("dict"), key, [self.values.value()] if self._flag() else [], self._maybe_seconds())
             for key in self.values.keys()[:4]
         ]
-        return guards, changes
+        return guards, self._with_valid_names(changes)
 
     def change_and_put(self) -> Arguments:
-        return *self.dicts_change(), [self.queue_put()[:4] for _ in range(self.random.randrange(3))]
+        guards, changes = self.dicts_change()
+        puts = [self.queue_put()[:4] for _ in range(self.random.randrange(3))]
+        return guards, changes, self._with_valid_names(puts)
+
+    def _with_valid_names(self, parts: list[Any]) -> list[Any]:
+        """Below level 3, an empty name refuses a transaction after its earlier changes. Handles do not send one."""
+        return [part for part in parts if part[0] or self.reference.level > 2]
 
     def _cache_limits(self) -> Arguments:
         return self._maybe_seconds(), self.random.choice((0, 0, 0, 8, 1500)), self.random.choice((3, 3, 10, 0))

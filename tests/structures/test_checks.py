@@ -15,6 +15,7 @@ from geraft.objects.calls import pack_batch, read_answer, seal_method
 from geraft.objects.values import pack
 from geraft.structures import Structures
 from geraft.structures.argument_checks import check_arguments
+from geraft.testing.memory import MemoryCluster
 
 MODULUS = sys.hash_info.modulus
 
@@ -164,3 +165,32 @@ def test_refusal_does_not_show_a_set_whose_order_differs_between_nodes(command: 
 def test_handle_does_not_show_a_set_whose_order_differs_between_nodes() -> None:
     with pytest.raises(TypeError, match="a value of the type set"):
         Structures().dict({"a", "b"})
+
+
+@pytest.mark.parametrize("level", [2, 3])
+@pytest.mark.parametrize("puts", [False, True])
+def test_transaction_with_an_empty_name_changes_nothing(level: int, puts: bool) -> None:
+    def change(transaction: Any) -> None:
+        transaction.dict("d")["a"] = 1
+        if puts:
+            transaction.put("", 2)
+        else:
+            transaction.dict("")["b"] = 2
+
+    store = MemoryCluster(Structures, feature_level=level).object()
+    with pytest.raises(Refused, match="name of a structure"):
+        store.transact(change)
+    assert store.names() == {}
+
+
+@pytest.mark.parametrize("level", [2, 3])
+@pytest.mark.parametrize("puts", [False, True])
+def test_entry_with_an_empty_name_is_applied_in_part_only_below_level_3(level: int, puts: bool) -> None:
+    """Earlier releases kept the changes before it, and later entries of their logs may depend on these."""
+    store = MemoryCluster(Structures, feature_level=level).object()
+    with pytest.raises(Refused, match="name of a structure"):
+        if puts:
+            store.change_and_put([], [("d", "a", [1], 0)], [("", [2], 0, 0)])
+        else:
+            store.dicts_change([], [("d", "a", [1], 0), ("", "b", [2], 0)])
+    assert store.names() == ({"d": "dict"} if level < 3 else {})
