@@ -26,6 +26,7 @@ This package uses no gevent, gRPC, disk, clock or global random state: time arri
     replication         appends and heartbeats, on the leader and on followers
     election            votes and pre-votes
     state_checks        comparing the servers' states
+    leaving             a stopping server applies the commands in its log
     advisory_checks     the same without quarantine, for apps that did not ask for it
     time_entries        no-ops that advance log time while nobody writes
     reads               ReadIndex and lease reads

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from geraft.core import roles
+from geraft.core import leaving, roles
 from geraft.core.effects import LoadEntries, LogTruncated, ProposalAccepted, ProposalRefused, RefusalReason
 from geraft.core.entries import EntryBatch, EntryId, EntryKind, total_bytes
 from geraft.core.messages import (
@@ -34,6 +34,9 @@ def append_proposal(raft: RaftState, leader: Leadership, proposal: Propose) -> N
     """Append the commands as one batch, and send it while our own disk writes it (10.2.1)."""
     transfer = leader.transfer
     if raft.diverged or (transfer is not None and raft.now >= transfer.not_before_seconds):
+        raft.emit(ProposalRefused(token=proposal.token, reason=RefusalReason.TRANSFERRING))
+        return
+    if raft.is_leaving:
         raft.emit(ProposalRefused(token=proposal.token, reason=RefusalReason.TRANSFERRING))
         return
     if leader.uncommitted_bytes > raft.settings.uncommitted_bytes_max:
@@ -401,6 +404,8 @@ def answer_append(raft: RaftState, request: AppendEntries) -> None:
     roles.hear_leader(raft, request.sender)
     if detect_lost_entries(raft, request.acknowledged):
         return  # the leader probes again once a heartbeat reply reports the loss
+    if raft.is_leaving and leaving.ignores(raft, request):
+        return
     log = raft.log
     prev = request.prev
     if prev.index > log.base.index and log.term_at(prev.index) != prev.term:

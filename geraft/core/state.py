@@ -158,6 +158,7 @@ class RaftState:
         # State of this process, from ProcessHealth.
         self.starved_since_seconds: float | None = None
         self.needs_exclusive_lease = False
+        self.is_leaving = False  # the process stops, and first applies the commands in its log (leaving.py)
 
         # State of leaders.
         self.leadership: Leadership | None = None

@@ -2,7 +2,8 @@
 
 A node ends in this order, whether it is stopped or fails:
 
-1. It announces the end by the health service and the signal node_stopping. A stopped leader transfers its leadership.
+1. It announces the end by the health service and the signal node_stopping. A stopped node with a user's class
+   applies the commands in its log. A stopped leader transfers its leadership.
 2. The node loop ends, and with it the core. The stall detector no longer watches the hub for this node.
 3. Quiescence ends, the inbox closes, and every waiting caller gets an answer.
 4. After those answers have left, the transport stops. Then the signal node_stopped is sent.
@@ -18,6 +19,7 @@ A failing node takes steps 1 to 4 by itself, and the others when `stop` is calle
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from enum import Enum
 from functools import partial
 from typing import Any, Protocol
@@ -28,6 +30,7 @@ from gevent.event import Event as GeventEvent
 from geraft import signals
 from geraft.calls.requests import TransferRequest
 from geraft.common.logs import Logger
+from geraft.core import leaving
 from geraft.core.effects import Role
 from geraft.errors import GeraftError, NodeForked, NodeStopped, OutcomeUnknown, StorageFailed
 from geraft.names import join_address, split_address
@@ -43,6 +46,7 @@ LEAVE_SECONDS = 2.0
 """Time limit for steps 2 to 4 of a failing node."""
 TEAR_DOWN_SECONDS = 5.0
 """Time limit for releasing everything after a failed start."""
+SETTLE_POLL_SECONDS = 0.002
 HANG_MESSAGES = {
     "applier": "process_write hangs; its thread is abandoned",
     "snapshot_manager": "the app hangs while it makes a snapshot; its thread is abandoned",
@@ -336,7 +340,9 @@ class Lifecycle:
             if self.phase is Phase.RUNNING:
                 self._report_unhealthy()
                 self.parts.dispatcher.send(signals.node_stopping)
-                self._hand_over(timeout_seconds / 2)
+                if self.parts.has_user_code:
+                    self._settle_log(timeout_seconds / 8)
+                self._hand_over((deadline - monotonic()) / 2)
             with self._lock:
                 if self.phase is Phase.RUNNING:
                     self.phase = Phase.STOPPING
@@ -356,6 +362,23 @@ class Lifecycle:
         parts = self.parts
         workers = (parts.applier, parts.dispatcher, parts.log_writer, parts.snapshot_manager)
         return parts.readers.inside or any(worker.inside for worker in workers)
+
+    def _settle_log(self, timeout_seconds: float) -> None:
+        """Take no new commands, and wait until the last snapshots can contain those in the log (core/leaving.py)."""
+        raft, hub = self.parts.raft, self.hub
+        until = monotonic() + min(timeout_seconds, raft.settings.election_timeout_seconds / 2)
+
+        def settle() -> None:
+            raft.is_leaving = True
+            while not leaving.is_settled(raft) and monotonic() < until:
+                if raft.leadership is not None:
+                    raft.leadership.heartbeat_at_seconds = raft.now
+                    self.parts.loop.tick_now()
+                gevent.sleep(SETTLE_POLL_SECONDS)
+
+        if hub is not None and raft.peer_ids:
+            with suppress(GeraftError, TimeoutError):  # the hub hangs or has ended, which the next steps report
+                hub.call(settle, timeout_seconds=2 * timeout_seconds)
 
     def _hand_over(self, timeout_seconds: float) -> None:
         raft = self.parts.raft
@@ -390,7 +413,7 @@ class Lifecycle:
             if not parts.applier.ended:
                 log.warning(
                     "node %s may stop without a snapshot: its time ran out, or the caller of stop() can't wait, as in a"
-                    " signal handler of a patched process, which should call sys.exit() instead",
+                    " signal handler of a patched process",
                     self._label,
                 )
         for name in HANG_MESSAGES:

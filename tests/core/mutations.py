@@ -1403,4 +1403,25 @@ MUTATIONS = (
         "if True:",
         ("test_rule_20_advisory_difference_is_reported_once_and_quarantines_no_server",),
     ),
+    Mutation(
+        "a leaving follower goes on storing commands",
+        "replication.py",
+        "    if raft.is_leaving and leaving.ignores(raft, request):",
+        "    if False:",
+        ("test_rule_20_leaving_follower_stores_no_command_and_learns_which_are_committed",),
+    ),
+    Mutation(
+        "a leaving follower commits entries that it has not compared",
+        "leaving.py",
+        "    if raft.log.last_entry.term == request.term:",
+        "    if True:",
+        ("test_rule_20_leaving_follower_commits_no_entry_of_an_earlier_leader",),
+    ),
+    Mutation(
+        "a leaving leader goes on taking commands",
+        "replication.py",
+        "    if raft.is_leaving:",
+        "    if False:",
+        ("test_rule_20_leaving_leader_takes_no_command_and_waits_for_its_followers",),
+    ),
 )

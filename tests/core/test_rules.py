@@ -40,7 +40,7 @@ from core_servers import (
     written,
 )
 
-from geraft.core import election, replication
+from geraft.core import election, leaving, replication
 from geraft.core.effects import (
     Alarm,
     Apply,
@@ -2339,3 +2339,29 @@ def test_rule_20_advisory_difference_is_reported_once_and_quarantines_no_server(
         alarms += only(report_hashes(raft, index, b"same", b"same", third, full=True), Alarm)
         reports.append(raft.leadership.tally.difference.startswith("the state of 3 differs"))
     assert (len(alarms), reports) == (1, [True, True, True, False])
+
+
+def test_rule_20_leaving_follower_stores_no_command_and_learns_which_are_committed() -> None:
+    raft = following(2, 2, 2)
+    step(raft, from_peer(AppendEntries, term=3, prev=EntryId(2, 4), batches=(batch(3, 5, b"x"),), commit_index=4))
+    raft.is_leaving, raft.connected = True, {raft.leader_id}
+    assert not leaving.is_settled(raft)
+    step(raft, from_peer(AppendEntries, term=3, prev=EntryId(3, 5), batches=(batch(3, 6, b"y"),), commit_index=6))
+    assert (raft.log.last_entry.index, raft.commit_index, leaving.is_settled(raft)) == (5, 5, True)
+
+
+def test_rule_20_leaving_follower_commits_no_entry_of_an_earlier_leader() -> None:
+    raft = following(2, 2, 2)
+    raft.is_leaving, committed = True, raft.commit_index
+    step(raft, from_peer(AppendEntries, term=3, prev=EntryId(2, 3), batches=(batch(3, 4, b"x"),), commit_index=4))
+    assert raft.commit_index == committed < 4
+
+
+def test_rule_20_leaving_leader_takes_no_command_and_waits_for_its_followers() -> None:
+    raft = make_leader(matched="23")
+    raft.is_leaving, raft.connected = True, {"2", "3"}
+    assert only(step(raft, Propose(token=1, commands=(b"x",))), ProposalRefused)
+    answer_round(raft, "2", last_applied=raft.commit_index)
+    assert not leaving.is_settled(raft)
+    answer_round(raft, "3", last_applied=raft.commit_index)
+    assert leaving.is_settled(raft)
