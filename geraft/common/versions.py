@@ -56,7 +56,12 @@ FEATURE_LEVELS = (
     FeatureLevel(
         3,
         "0.3.0",
-        ("SQL statements compute what SQLite computes",),
+        (
+            "SQL statements compute what SQLite computes, with its own functions, table names and limit for values",
+            "SQL calls may defer foreign keys to their end, and may not use the present time in indexes",
+            "commands of a subclass of Structures fail if they store what no snapshot can hold",
+            "structures refuse to sort items without an order, and refuse a transaction with an empty name as a whole",
+        ),
         3,
         3,
     ),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator, MutableSequence
 from operator import index as integer
+from operator import le
 from typing import Any, SupportsIndex, TypeVar, overload
 
 from geraft.errors import Refused, WrongKind
@@ -134,6 +135,8 @@ class ListCommands(StructureState):
                 ordered = sorted(held.items, reverse=reverse)
             except TypeError:
                 raise WrongKind("wrong kind: the items of the list can't be compared with each other") from None
+            if self.context.feature_level > 2 and not _is_chain(ordered[::-1] if reverse else ordered):
+                raise WrongKind("wrong kind: the items of the list have no order, as with NaN or sets")
             self._changed(name)[:] = ordered
 
     @command
@@ -349,3 +352,11 @@ def _list_position(index: int | slice) -> Any:
         return integer(index)
     except TypeError:
         raise TypeError(f"list indices must be integers or slices, not {type(index).__name__}") from None
+
+
+def _is_chain(ordered: list[Any]) -> bool:
+    """Return whether each item is at most the next. Otherwise the result of a sort depends on the version of Python."""
+    try:
+        return all(map(le, ordered, ordered[1:]))
+    except TypeError:  # a class of the user that defines only __lt__
+        return True

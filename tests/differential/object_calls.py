@@ -104,7 +104,10 @@ class ObjectCalls:
         wrong_share = WRONG_SHARE if self.reference.level > 1 else WRONG_SHARE_AT_LEVEL_1
         is_valid = not arguments or random.random() > wrong_share
         if not is_valid:
-            arguments[random.randrange(len(arguments))] = random.choice((*WRONG_ARGUMENTS, self.values.value()))
+            wrong = random.choice((*WRONG_ARGUMENTS, self.values.value()))
+            if self.reference.level == 1 and isinstance(wrong, set | frozenset):
+                wrong = sorted(wrong, key=pack)  # level 1 iterates over it in hash order: a limit in docs/upgrades.md
+            arguments[random.randrange(len(arguments))] = wrong
         return GeneratedCall(attribute, tuple(arguments), _pack(self.kind, method, arguments)), is_valid
 
 

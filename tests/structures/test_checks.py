@@ -194,3 +194,15 @@ def test_entry_with_an_empty_name_is_applied_in_part_only_below_level_3(level: i
         else:
             store.dicts_change([], [("d", "a", [1], 0), ("", "b", [2], 0)])
     assert store.names() == ({"d": "dict"} if level < 3 else {})
+
+
+@pytest.mark.parametrize("items", [[2, 1, 1, 0, float("nan")], [(1, {2}), (1, {3})]])
+@pytest.mark.parametrize("reverse", [False, True])
+def test_items_without_an_order_are_not_sorted_from_level_3_on(items: list[Any], reverse: bool) -> None:
+    earlier, newest = (MemoryCluster(Structures, feature_level=level).object().list("l") for level in (2, 3))
+    earlier.extend(items)
+    newest.extend(items)
+    earlier.sort(reverse=reverse)
+    with pytest.raises(Refused, match="no order"):
+        newest.sort(reverse=reverse)
+    assert repr(newest.copy()) == repr(items)
