@@ -123,7 +123,9 @@ def test_prove_runs_the_differential_tests_also_with_the_newer_sqlite_and_python
     assert said.partition("\nprove: ok")[2].splitlines()[1:] == [
         "  differential: sql: seeds 1 to 2, own library own python, --entries 400",
         "  differential: sql: seeds 1 to 2, libm.so.6 own python, sql --entries 100",
-        f"  differential: sql: seeds 1 to 2, libm.so.6 newer python, --entries 100 --other-python {sys.executable}",
+        "  differential: sql: seeds 1 to 2, libm.so.6 newer python, --entries 100",
+        "  differential: sql: seeds 1 to 2, libm.so.6 newer python, --entries 100 --level 3"
+        f" --other-python {sys.executable}",
     ]
 
 
@@ -133,7 +135,7 @@ def test_prove_runs_the_differential_tests_also_with_the_newer_sqlite_and_python
 def test_a_difference_in_any_surroundings_fails_prove(tmp_path: Path, bad: str) -> None:
     code, said = prove_differential(tmp_path, bad)
     assert code == 1
-    assert said.partition("\nprove: FAILED")[2].count("  failed: ") == 1
+    assert said.partition("\nprove: FAILED")[2].count("  failed: ") == (2 if bad == "newer python" else 1)
 
 
 @pytest.mark.slow

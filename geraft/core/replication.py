@@ -36,7 +36,7 @@ def append_proposal(raft: RaftState, leader: Leadership, proposal: Propose) -> N
     if raft.diverged or (transfer is not None and raft.now >= transfer.not_before_seconds):
         raft.emit(ProposalRefused(token=proposal.token, reason=RefusalReason.TRANSFERRING))
         return
-    if raft.is_leaving:
+    if raft.is_leaving and transfer is None:  # a transfer takes writes while it waits for a lease to end
         raft.emit(ProposalRefused(token=proposal.token, reason=RefusalReason.TRANSFERRING))
         return
     if leader.uncommitted_bytes > raft.settings.uncommitted_bytes_max:

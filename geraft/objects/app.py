@@ -57,7 +57,7 @@ from geraft.objects.snapshots import (
     save,
 )
 from geraft.objects.user_code import UserCode
-from geraft.objects.values import DECODE_ERRORS, ClassMismatch, Malformed, Unserializable, unseal
+from geraft.objects.values import DECODE_ERRORS, ClassMismatch, Malformed, Unserializable, has_part, unseal
 from geraft.objects.versions import why_level_too_low
 from geraft.replicated.background_work import STEP_SECONDS, BackgroundWork
 from geraft.replicated.unknown_commands import UnknownCommandGuard
@@ -545,7 +545,8 @@ class ObjectApp(SimpleRaftApp):
             raise error
         seconds = self._undo()
         try:
-            said = repr(error)
+            has_set = has_part(error.args, lambda part: type(part) in (set, frozenset))
+            said = f"{type(error).__name__} about a set" if has_set else repr(error)  # its order differs by node
         except Exception:
             said = type(error).__name__
         return _shorten(f"{attribute} raised {said}"), seconds

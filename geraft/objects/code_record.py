@@ -105,8 +105,9 @@ class CodeRecord:
             raise ClassEdited(
                 f"the code of {methods} has changed since it applied {entries} that are in no snapshot. Applying them"
                 " again could change acknowledged results, and make calls take effect that have failed. Start the node"
-                " once with the earlier code and stop it cleanly, or run `geraft snapshot` for it; then start it with"
-                f" the edited code. To apply these entries with the edited code instead, set {VARIABLE}={mark}"
+                " once with the earlier code and stop it cleanly (a warning says if that makes no snapshot), or run"
+                " `geraft snapshot` for it; then start it with the edited code."
+                f" To apply these entries with the edited code instead, set {VARIABLE}={mark}"
             )
         log.warning("%s are applied again with the edited code of %s, as %s says", entries, methods, VARIABLE)
 

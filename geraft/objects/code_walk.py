@@ -96,7 +96,8 @@ class CodeWalk:
         module = owner.__module__ if issubclass(type(owner), type) else getattr(owner, "__name__", None)
         if type(module) is not str or not self._is_application(module):
             return
-        self.modules.add(module)
+        if source_path(module) or "__path__" not in vars(owner):  # a namespace package has no source
+            self.modules.add(module)
         if dataclasses.is_dataclass(owner):
             self._add_attribute(owner, "__post_init__")
             for place, field in enumerate(dataclasses.fields(owner)):

@@ -19,7 +19,7 @@ from types import CodeType
 from typing import Any, NamedTuple
 
 from geraft.objects.code_walk import OWN_CODE, CodeWalk, source_path
-from geraft.objects.values import Unserializable, pack
+from geraft.objects.values import pack
 
 BYTECODE = sys.implementation.cache_tag or sys.version
 """Fingerprints are comparable only if this is equal."""
@@ -131,7 +131,7 @@ def _describe_value(value: Any) -> str:
     if kind in (list, tuple):
         value = [one.value if issubclass(type(one), Enum) else one for one in value]
     if kind.__module__ in ("builtins", "collections", "datetime", "decimal", "uuid"):
-        with suppress(Unserializable, RuntimeError):  # another thread may change it
+        with suppress(Exception):  # it may hold any object, and another thread may change it
             return _digest(pack(value))
     return kind.__name__
 

@@ -474,3 +474,16 @@ def parts_of(value: Any) -> Iterable[Any]:
         return [*value, *value.values()]
     registered = by_kind.get(kind)
     return () if registered is None else [getattr(value, field) for field in registered.fields or ()]
+
+
+def has_part(value: Any, is_wanted: Callable[[Any], bool]) -> bool:
+    """Return whether the value or one of its parts is wanted. Visits each container once."""
+    waiting, seen = [value], set()
+    while waiting:
+        part = waiting.pop()
+        if is_wanted(part):
+            return True
+        if type(part) not in PLAIN and id(part) not in seen:
+            seen.add(id(part))
+            waiting += parts_of(part)
+    return False

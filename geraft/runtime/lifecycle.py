@@ -343,6 +343,8 @@ class Lifecycle:
                 if self.parts.has_user_code:
                     self._settle_log(timeout_seconds / 8)
                 self._hand_over((deadline - monotonic()) / 2)
+                if self.parts.has_user_code and self.parts.raft.needs_exclusive_lease:
+                    self._settle_log(timeout_seconds / 8)  # the writes during the wait for the end of the lease
             with self._lock:
                 if self.phase is Phase.RUNNING:
                     self.phase = Phase.STOPPING

@@ -264,6 +264,9 @@ class SnapshotCatalogue:
                 log.error("%s", self.damaged[snapshot.index])
                 self._report_failure(snapshot.index, error)
                 continue
+            except Exception as error:
+                error.add_note(f"The app can't load snapshot {snapshot.index}. If it is of another app, open that one.")
+                raise
             chosen = snapshot
             break
         if chosen is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
+from collections import Counter
 from collections.abc import Callable
 from itertools import count
 from typing import NamedTuple
@@ -117,6 +118,9 @@ class StatementWriter:
         self._deadline: Deadline | None = None  # of the running attempt
         self._uses_virtual_table = False  # whether the running call has
         self._defers_keys = False  # whether the running call has
+        self._missing_keys: Counter[tuple[object, ...]] = (
+            Counter()
+        )  # violations of foreign keys before it deferred them
         self._reads_counters = False  # whether the running call may
         self._uncommitted: list[Entry] = []  # to execute again if the transaction is lost
         self._checks = 0  # by the progress handler in the running call; on feature level 1 in the running statement
@@ -421,13 +425,16 @@ class StatementWriter:
     def _check_deferred_keys(self) -> None:
         """Check all foreign keys now, as the commit that SQLite would wait for includes other calls."""
         self._end_deferral()
-        with contextlib.closing(self.connection.execute("PRAGMA main.foreign_key_check")) as violations:
-            is_violated = violations.fetchone() is not None
-        if is_violated:
+        if self._find_missing_keys() - self._missing_keys:
             error = sqlite3.IntegrityError("FOREIGN KEY constraint failed")
             error.sqlite_errorcode = sqlite3.SQLITE_CONSTRAINT_FOREIGNKEY
             error.sqlite_errorname = "SQLITE_CONSTRAINT_FOREIGNKEY"
             raise error
+
+    def _find_missing_keys(self) -> Counter[tuple[object, ...]]:
+        """Return table, id and parent table of each row that violates a foreign key."""
+        with contextlib.closing(self.connection.execute("PRAGMA main.foreign_key_check")) as violations:
+            return Counter(row[:3] for row in violations)
 
     def _end_deferral(self) -> None:
         self._defers_keys = False
@@ -511,6 +518,8 @@ class StatementWriter:
         if keyword == "PRAGMA" and pragma_of(sql)[0] == DEFER_PRAGMA:
             if level < 3:
                 raise pragma_refusal(DEFER_PRAGMA)
+            if not self._defers_keys:
+                self._missing_keys = self._find_missing_keys()
             self._defers_keys = True
         if self._budget is not None and keyword not in LIGHT_KEYWORDS:
             raise TooCostly(is_certain=True)

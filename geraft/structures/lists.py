@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, MutableSequence
+from math import isnan
 from operator import index as integer
 from operator import le
 from typing import Any, SupportsIndex, TypeVar, overload
 
 from geraft.errors import Refused, WrongKind
 from geraft.objects.methods import command, query
-from geraft.objects.values import unpack
+from geraft.objects.values import has_part, unpack
 from geraft.structures.handle import StructureHandle, call_store, slice_parts
 from geraft.structures.pages import StructurePage, is_last, make_list_page
 from geraft.structures.state import Structure, StructureState, register_structure
@@ -135,7 +136,7 @@ class ListCommands(StructureState):
                 ordered = sorted(held.items, reverse=reverse)
             except TypeError:
                 raise WrongKind("wrong kind: the items of the list can't be compared with each other") from None
-            if self.context.feature_level > 2 and not _is_chain(ordered[::-1] if reverse else ordered):
+            if self.context.feature_level > 2 and _lacks_order(ordered[::-1] if reverse else ordered):
                 raise WrongKind("wrong kind: the items of the list have no order, as with NaN or sets")
             self._changed(name)[:] = ordered
 
@@ -354,9 +355,11 @@ def _list_position(index: int | slice) -> Any:
         raise TypeError(f"list indices must be integers or slices, not {type(index).__name__}") from None
 
 
-def _is_chain(ordered: list[Any]) -> bool:
-    """Return whether each item is at most the next. Otherwise the result of a sort depends on the version of Python."""
+def _lacks_order(ordered: list[Any]) -> bool:
+    """Return whether NaN or sets leave sorted items without an order. Then it depends on the version of Python."""
     try:
-        return all(map(le, ordered, ordered[1:]))
+        if all(map(le, ordered, ordered[1:])):
+            return False
     except TypeError:  # a class of the user that defines only __lt__
-        return True
+        return False
+    return has_part(ordered, lambda part: type(part) in (set, frozenset) or (type(part) is float and isnan(part)))

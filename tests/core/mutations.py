@@ -1420,7 +1420,7 @@ MUTATIONS = (
     Mutation(
         "a leaving leader goes on taking commands",
         "replication.py",
-        "    if raft.is_leaving:",
+        "    if raft.is_leaving and transfer is None:",
         "    if False:",
         ("test_rule_20_leaving_leader_takes_no_command_and_waits_for_its_followers",),
     ),

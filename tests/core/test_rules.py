@@ -2357,6 +2357,15 @@ def test_rule_20_leaving_follower_commits_no_entry_of_an_earlier_leader() -> Non
     assert raft.commit_index == committed < 4
 
 
+def test_leaving_leader_takes_commands_while_its_transfer_waits_for_a_lease() -> None:
+    raft = make_leader(matched="23")
+    assert raft.leadership is not None
+    raft.is_leaving, raft.connected = True, {"2", "3"}
+    raft.leadership.guaranteed_until_seconds = raft.now + 0.8
+    step(raft, TransferRequested(token=1, target="2"))
+    assert not only(step(raft, Propose(token=2, commands=(b"x",))), ProposalRefused)
+
+
 def test_rule_20_leaving_leader_takes_no_command_and_waits_for_its_followers() -> None:
     raft = make_leader(matched="23")
     raft.is_leaving, raft.connected = True, {"2", "3"}

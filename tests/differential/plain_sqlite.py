@@ -43,6 +43,13 @@ def is_listed(call: SqlCall) -> bool:
     return any(re.search(pattern, call.text, re.DOTALL) for pattern in LISTED_REFUSALS.values())
 
 
+def is_listed_error(call: SqlCall, error: Exception) -> bool:
+    """Return whether this is the error that docs/sql.md lists for text that is not UTF-8 beside 'now'."""
+    values = repr([parameters for _, parameters in call.statements])
+    is_of_function = repr(error) == "OperationalError('user-defined function raised exception')"
+    return is_of_function and "'now'" in call.text and "\\xff" in values
+
+
 class PlainDatabase:
     """Runs each call as one transaction, with foreign keys, and with log time as the present time."""
 

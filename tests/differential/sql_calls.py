@@ -11,7 +11,14 @@ from typing import Any
 
 from differential import sql_schema as schema
 from differential.entries import Finding, contrast
-from differential.plain_sqlite import PlainDatabase, SqlCall, is_listed, read_database, shared_with_plain
+from differential.plain_sqlite import (
+    PlainDatabase,
+    SqlCall,
+    is_listed,
+    is_listed_error,
+    read_database,
+    shared_with_plain,
+)
 from differential.reference import Reference
 from differential.sql_expressions import WORDS, Expressions
 from geraft.common.versions import FEATURE_LEVEL
@@ -134,7 +141,7 @@ class SqlCalls:
             outcome = error
         if isinstance(outcome, Exception):
             is_exhausted = len(log) > entries and log[-1].verdict is False
-            if is_exhausted or self._reference.level < FEATURE_LEVEL:
+            if is_exhausted or self._reference.level < FEATURE_LEVEL or is_listed_error(call, outcome):
                 return outcome
             if isinstance(outcome, Refused):
                 if not is_listed(call):

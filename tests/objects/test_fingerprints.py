@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import weakref
 from types import ModuleType
 from typing import Any
 
@@ -161,3 +162,13 @@ def test_long_chain_of_functions_is_followed() -> None:
     names: dict[str, Any] = {"__name__": "chain"}
     exec("".join(f"def step_{number}(): return step_{number + 1}()\n" for number in range(1100)), names)
     assert len(fingerprint_method(type("Chain", (), {}), names["step_0"], SourceFiles()).code) > 1000
+
+
+def test_dead_proxy_and_namespace_package_do_no_harm(monkeypatch: pytest.MonkeyPatch) -> None:
+    package = ModuleType("namespace_of_rules")
+    package.__path__ = []
+    monkeypatch.setitem(sys.modules, package.__name__, package)
+    names = {"__name__": __name__, "rules": package, "LISTENERS": [weakref.proxy(ModuleType("gone"))]}
+    exec("def notify(self): return LISTENERS, rules", names)
+    found = fingerprint_method(type("Shop", (), {}), names["notify"], SourceFiles())
+    assert ("LISTENERS" in found.values, list(found.files)) == (True, [__name__])

@@ -198,6 +198,11 @@ def test_undo_does_not_run_the_calls_that_a_batch_refused(refused: tuple[str, An
     assert shop.list("log").copy() == ["first", "last"]
 
 
+def test_failure_does_not_quote_a_set_in_the_order_of_one_node(bank: Bank) -> None:
+    with pytest.raises(CommandFailed, match=r"^transfer raised KeyError about a set$"):
+        bank.transfer((frozenset({"ann", "bob"}),), "eve", 1)  # type: ignore[arg-type]
+
+
 def test_undo_keeps_the_commands_before_snapshots_that_were_given_up() -> None:
     class Shop(Structures):
         @geraft.command

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import sqlite3
 from pathlib import Path
 from typing import Any
 
 import pytest
+from google.protobuf.message import DecodeError
 
 import geraft
 from geraft.errors import SnapshotFailed
 from geraft.kv import KeyValueApp
+from geraft.runtime import lifecycle
 from geraft.sql import Database
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
@@ -35,7 +38,8 @@ class Shop(geraft.ReplicatedObject):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wrong", [KeyValueApp, Shop, Structures, Database])
-def test_log_is_kept_until_the_right_app_is_opened(tmp_path: Path, wrong: Any) -> None:
+def test_log_is_kept_until_the_right_app_is_opened(tmp_path: Path, wrong: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lifecycle, "make_last_snapshot", lambda parts: None)  # as after a crash
     members = {"n1": free_addresses(1)[0]}
     with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:
         bank.deposit("ann", 5)
@@ -47,6 +51,21 @@ def test_log_is_kept_until_the_right_app_is_opened(tmp_path: Path, wrong: Any) -
                 node.take_snapshot()
     with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:
         assert bank.balance("ann") == 5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wrong", [KeyValueApp, Shop, Structures, Database])
+def test_snapshot_is_kept_until_the_right_app_is_opened(tmp_path: Path, wrong: Any) -> None:
+    members = {"n1": free_addresses(1)[0]}
+    with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:
+        bank.deposit("ann", 5)
+    refused = pytest.raises((DecodeError, sqlite3.DatabaseError, SnapshotFailed), match="of another app")
+    with refused, geraft.open(tmp_path, wrong, id="n1", members=members) as opened:  # an object goes on with the log
+        opened.node.wait_until_applied(opened.node.read_index())
+        opened.node.take_snapshot()
+    with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:
+        assert bank.balance("ann") == 5
+        assert bank.node.status().snapshot_index > 0
 
 
 def test_database_with_tables_makes_snapshots_despite_unknown_commands(tmp_path: Path) -> None:

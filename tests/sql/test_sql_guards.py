@@ -6,6 +6,7 @@ import contextlib
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -185,3 +186,21 @@ def test_deadline_reports_a_statement_that_it_can_not_interrupt(monkeypatch: pyt
     reported = threading.Event()
     with contextlib.closing(sqlite3.connect(":memory:")) as connection, deadline(connection, 0.0, reported.set):
         assert reported.wait(20)
+
+
+def test_deferred_keys_ignore_rows_that_violated_them_before(start: Start) -> None:
+    node, defer = start(3), "pragma defer_foreign_keys = on"
+    node.db.executescript(
+        "create table tree (id integer primary key, parent references tree); insert into tree values (1, null), (2, 1);"
+        "create table leaves (id integer primary key, parent references tree);"
+    )
+    node.replica.commit()
+    node.replica.app.close()
+    with closing(sqlite3.connect(node.replica.app.path)) as outside:  # as some changes of the schema leave such rows
+        outside.executescript("insert into leaves values (2, 9)")
+    node.replica.restart(commit=False)
+    node.replica.app.leader_first = node
+    node.db.executescript(f"{defer}; insert into leaves values (3, 4); insert into tree values (4, 1)")
+    with pytest.raises(sqlite3.IntegrityError):
+        node.db.executescript(f"{defer}; insert into leaves values (4, 9)")
+    assert node.rows("select id from leaves") == [(2,), (3,)]

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import dataclass
 from decimal import Decimal
+from functools import total_ordering
 from typing import Any
 from uuid import UUID
 
 import pytest
 
+import geraft
 from geraft.errors import Refused
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import pack_batch, read_answer, seal_method
@@ -206,3 +209,20 @@ def test_items_without_an_order_are_not_sorted_from_level_3_on(items: list[Any],
     with pytest.raises(Refused, match="no order"):
         newest.sort(reverse=reverse)
     assert repr(newest.copy()) == repr(items)
+
+
+def test_items_with_ties_are_sorted() -> None:
+    @geraft.register_type(name="job with a priority")
+    @total_ordering
+    @dataclass
+    class Job:
+        priority: int
+        name: str
+
+        def __lt__(self, other: Job) -> bool:
+            return self.priority < other.priority
+
+    jobs = MemoryCluster(Structures).object().list("jobs")
+    jobs.extend([Job(2, "c"), Job(1, "b"), Job(1, "a")])
+    jobs.sort()
+    assert [job.name for job in jobs.copy()] == ["b", "a", "c"]
