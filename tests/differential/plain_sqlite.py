@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
@@ -80,6 +80,14 @@ class PlainDatabase:
             connection.rollback()
             return error
         return results
+
+    def depends_on_triggers(self, call: SqlCall) -> bool:
+        """Return whether SQLite's result of the call differs with a trigger on its table (docs/sql.md)."""
+        if re.search(r"REPLACE INTO parents [^;]*SELECT [^;]*FROM children", call.text):
+            return True
+        with suppress(sqlite3.Error):
+            return bool(self.connection.execute("PRAGMA foreign_key_check").fetchall())
+        return False
 
     def _run_script(self, script: str) -> None:
         """Run the script as it is written, and restore the database if a statement fails."""

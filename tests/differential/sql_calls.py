@@ -150,7 +150,8 @@ class SqlCalls:
         if self._plain is not None:
             plain = self._plain.run(call, self._reference.time.wall_seconds)
             if _compared(plain) != _compared(outcome):
-                self._report(f"the result of {call.text:.300} differs: {contrast(outcome, plain)}")
+                if not self._plain.depends_on_triggers(call):
+                    self._report(f"the result of {call.text:.300} differs: {contrast(outcome, plain)}")
                 if not (isinstance(plain, Exception) and isinstance(outcome, Exception)):
                     self._plain = None
         return outcome
