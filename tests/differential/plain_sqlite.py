@@ -129,10 +129,11 @@ def read_database(source: sqlite3.Connection) -> dict[str, Any]:
             if "USING fts" in sql:
                 state[f"{name} matches"] = [rows(f"SELECT rowid FROM {name}('{word}*')") for word in WORDS[:3]]
                 damage += rows(f"INSERT INTO {name} ({name}) VALUES ('integrity-check')")
-    return {**state, "damage": damage}
+    # Like the shadow tables themselves, their statistics depend on the layout of an index, which may differ by node.
+    statistics = [row for row in state.get("sqlite_stat1", ()) if not SHADOW_TABLE.search(row)]
+    return {**state, "sqlite_stat1": statistics, "damage": damage}
 
 
 def shared_with_plain(state: dict[str, Any]) -> dict[str, Any]:
-    """Leave out random values, and the statistics of shadow tables, whose layout depends on the transactions."""
-    statistics = [row for row in state.get("sqlite_stat1", ()) if not SHADOW_TABLE.search(row)]
-    return {**state, "chance": None, "sqlite_stat1": statistics}
+    """Leave out random values."""
+    return {**state, "chance": None}
