@@ -62,7 +62,7 @@ def source_with(*edits: tuple[str, str]) -> str:
 
 
 def bank_class(*edits: tuple[str, str]) -> Any:
-    names: dict[str, Any] = {"__name__": "bank"}
+    names: dict[str, Any] = {"__name__": "edited bank"}  # no module has this name, so it has no source file
     exec(source_with(*edits), names)
     return names["Bank"]
 

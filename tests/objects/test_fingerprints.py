@@ -87,9 +87,9 @@ class Shop(Base):
 
 def fingerprint(old: str = "", new: str = "") -> Fingerprint:
     assert old in RULES + SHOP
-    rules = ModuleType("rules")
+    rules = ModuleType("edited_rules")
     exec(RULES.replace(old, new), vars(rules))
-    names: dict[str, Any] = {"__name__": "shop", "rules": rules}
+    names: dict[str, Any] = {"__name__": "edited shop", "rules": rules}
     exec(compile(SHOP.replace(old, new), "shop", "exec", dont_inherit=True), names)
     return fingerprint_method(names["Shop"], names["Shop"].buy.function, SourceFiles())
 
@@ -120,8 +120,8 @@ def edits(old: str, new: str) -> list[str]:
         ("// 10 * 10", "// 5 * 5", "rounded"),
         ("2 * self.cents", "3 * self.cents", "Order.doubled"),
         ("max(self.cents, 0)", "min(self.cents, 0)", "Order.__post_init__"),
-        ("RATE = 3", "RATE = 4", "RATE, rules.RATE"),
-        ("// 100", "// 1000", "rules.tax"),
+        ("RATE = 3", "RATE = 4", "RATE, edited_rules.RATE"),
+        ("// 100", "// 1000", "edited_rules.tax"),
     ],
 )
 def test_edit_is_detected_and_named(old: str, new: str, part: str) -> None:
