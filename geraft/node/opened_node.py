@@ -9,12 +9,11 @@ import os
 import time
 from collections.abc import Callable, Iterable
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Self, TypeVar
 
 from geraft.calls.fresh_reads import FreshReads
 from geraft.calls.requests import LOCAL_CONSISTENCIES, Consistency, checked_consistency
 from geraft.client.client import Client
-from geraft.client.gateway import Gateway
 from geraft.client.retry import retry_until
 from geraft.common.logs import Logger
 from geraft.core.membership import MembershipChange
@@ -29,6 +28,7 @@ from geraft.errors import (
     StorageLocked,
 )
 from geraft.feeds.items import FeedPage, FeedRequest
+from geraft.node.directory_client import directory_client, seeds_of
 from geraft.node.node_methods import NodeMethods
 from geraft.node.raft_node import NodeSession, RaftNode
 from geraft.node.signal_listener import SignalListener
@@ -419,26 +419,19 @@ class OpenedNode(NodeMethods):
     def seeds(self) -> tuple[str, ...]:
         """Return the addresses to try: that of the process which runs the node, or ran it last, and those of members
         known in advance."""
-        return _seeds(self._storage, self._addresses)
+        return seeds_of(self._storage, self._addresses)
 
     def make_client(self, *, exactly_once: bool = False) -> Client:
         """Return a client that follows the node from process to process.
 
         Its callbacks hold no reference to the OpenedNode, which can so be garbage-collected.
         """
-        last = self.seeds()
-        storage, addresses = self._storage, self._addresses
-
-        def seeds() -> tuple[str, ...]:
-            nonlocal last
-            last = _seeds(storage, addresses) or last  # the lock file has no address while the node starts
-            return last
-
-        def beside(address: str) -> str:
-            return storage.socket_path if holder_of(storage.lock_path)[1] == address else ""
-
-        return _LocalNodeClient(
-            beside, seeds, exactly_once=exactly_once, message_bytes_max=self._message_bytes_max, tls=self._tls
+        return directory_client(
+            self._storage,
+            self._addresses,
+            exactly_once=exactly_once,
+            message_bytes_max=self._message_bytes_max,
+            tls=self._tls,
         )
 
     def make_node(self) -> RaftNode:
@@ -449,24 +442,6 @@ class OpenedNode(NodeMethods):
     def lock_path(self) -> str:
         """Path of the file that is locked by the process which runs the node."""
         return self._storage.lock_path
-
-
-def _seeds(storage: DiskStorage, addresses: tuple[str, ...]) -> tuple[str, ...]:
-    address = holder_of(storage.lock_path)[1]
-    return (address, *addresses) if address else addresses
-
-
-class _LocalNodeClient(Client):
-    """Client that reaches the node of a directory by the Unix socket in it. beside: see Dialer."""
-
-    def __init__(self, beside: Callable[[str], str], *args: Any, **options: Any) -> None:
-        self._socket_path_of = beside
-        super().__init__(*args, **options)
-
-    def _make_gateway(self) -> Gateway:
-        gateway = super()._make_gateway()
-        gateway.dialer.beside = self._socket_path_of
-        return gateway
 
 
 class _NodeAccess:
