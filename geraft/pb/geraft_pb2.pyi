@@ -2384,20 +2384,30 @@ class RemoveServerReq(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
+    REPLACED_BY_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     timeout_ms: _builtins.int
     """As in AddServerReq."""
     forwarded: _builtins.bool
+    replaced_by: _builtins.str
+    """Store id of an empty server that takes the place of the member. The member then stays if it has this store, and
+    the request is refused while the member answers.
+    """
+    cluster_id: _builtins.str
+    """As in AddServerReq."""
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         timeout_ms: _builtins.int = ...,
         forwarded: _builtins.bool = ...,
+        replaced_by: _builtins.str = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["forwarded", b"forwarded", "id", b"id", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "forwarded", b"forwarded", "id", b"id", "replaced_by", b"replaced_by", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2529,13 +2539,26 @@ class ClusterInfoRep(_message.Message):
     LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
     CONFIGURATION_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    STORE_ID_FIELD_NUMBER: _builtins.int
+    UNDECIDED_FIELD_NUMBER: _builtins.int
+    LISTED_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader_id: _builtins.str
     """Empty if no leader is known."""
     leader_address: _builtins.str
     term: _builtins.int
+    node_id: _builtins.str
+    """The answering node and the identity of its store. Releases before 0.3.0 leave these and the following fields empty."""
+    store_id: _builtins.str
+    undecided: _builtins.bool
+    """The node has an empty log, and has neither founded nor joined a cluster yet. cluster_id then stands for its list."""
     @_builtins.property
     def configuration(self) -> Global___Configuration: ...
+    @_builtins.property
+    def listed(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
+        """The list of members in the node's settings."""
+
     def __init__(
         self,
         *,
@@ -2544,10 +2567,14 @@ class ClusterInfoRep(_message.Message):
         leader_address: _builtins.str = ...,
         configuration: Global___Configuration | None = ...,
         term: _builtins.int = ...,
+        node_id: _builtins.str = ...,
+        store_id: _builtins.str = ...,
+        undecided: _builtins.bool = ...,
+        listed: _abc.Iterable[Global___Member] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "configuration", b"configuration", "leader_address", b"leader_address", "leader_id", b"leader_id", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "configuration", b"configuration", "leader_address", b"leader_address", "leader_id", b"leader_id", "listed", b"listed", "node_id", b"node_id", "store_id", b"store_id", "term", b"term", "undecided", b"undecided"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

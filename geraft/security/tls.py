@@ -187,6 +187,9 @@ class Tls:
     Raises ConfigError, which names the file.
     """
 
+    is_from_secret = False
+    """Whether the credentials are derived from the secret of a cluster."""
+
     def __init__(
         self,
         directory: str | os.PathLike[str] = "",
