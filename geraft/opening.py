@@ -15,7 +15,8 @@ from geraft.node.raft_node import RaftNode
 from geraft.objects.factory import app_from_factory, object_on_node
 from geraft.objects.replicated import ReplicatedObject
 from geraft.plugins import STORES, names
-from geraft.security.tls import Tls, checked_tls
+from geraft.security.secret import credentials_from
+from geraft.security.tls import Tls
 from geraft.simple import SimpleRaftApp, to_raft_app
 from geraft.storage import LOG_NAMES, FileStorage, RaftStorage, RocksdbStorage, SqliteStorage
 from geraft.storage.disk import DiskStorage
@@ -37,6 +38,7 @@ def open(
     listen: str = "",
     advertise: str = "",
     config: Config | None = None,
+    secret: str | None = None,
     tls: Tls | str | os.PathLike[str] | None = None,
     insecure: bool = False,
     role: Literal["", "own", "attach"] = "",
@@ -53,6 +55,7 @@ def open(
     listen: str = "",
     advertise: str = "",
     config: Config | None = None,
+    secret: str | None = None,
     tls: Tls | str | os.PathLike[str] | None = None,
     insecure: bool = False,
     role: Literal["", "own", "attach"] = "",
@@ -69,6 +72,7 @@ def open(
     listen: str = "",
     advertise: str = "",
     config: Config | None = None,
+    secret: str | None = None,
     tls: Tls | str | os.PathLike[str] | None = None,
     insecure: bool = False,
     role: Literal["", "own", "attach"] = "",
@@ -84,6 +88,7 @@ def open(
     listen: str = "",
     advertise: str = "",
     config: Config | None = None,
+    secret: str | None = None,
     tls: Tls | str | os.PathLike[str] | None = None,
     insecure: bool = False,
     role: Literal["", "own", "attach"] = "",
@@ -106,7 +111,7 @@ def open(
     id: name of the node, which never changes.
     members: addresses by id of the first members of a new cluster, equal on each of them.
     join: instead of members, addresses of members of a cluster to join.
-    listen, advertise, config, tls, insecure: see RaftNode.
+    listen, advertise, config, secret, tls, insecure: see RaftNode.
     role: "own" requires to run the node, and raises StorageLocked if another process does. "attach" never runs it.
 
     Blocks until the node runs, or its process is known, not until there is a leader. Raises the errors of RaftNode and
@@ -128,13 +133,14 @@ def open(
             listen=listen,
             advertise=advertise,
             config=config,
+            secret="",
             tls=tls,
             insecure=insecure,
         )
 
     if not isinstance(config, Config | None):
         raise ConfigError(f"config must be a geraft.Config, not {config!r}")
-    tls = checked_tls(tls)
+    tls = credentials_from(tls, secret, id)
     founders = {} if members is None else checked_members(members, "members")
     if members is not None and join is not None:
         raise ConfigError("members found a cluster, and join enters one: pass only one of them")

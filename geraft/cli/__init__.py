@@ -5,6 +5,7 @@ serve           runs a node of the key-value store or of an app
 status, monitor, config, membership     status, settings and members of running nodes
 monitoring      state of a cluster over time, for `geraft monitor` and the page of geraft-web
 doctor          prints what geraft.doctor finds
+secret          prints a new secret
 access, certs   rules for clients, certificates and tokens
 backup, restore, backup_files   backups of a running cluster, and new clusters from them
 log, replay, recover            the log store of a stopped node
@@ -27,6 +28,7 @@ from geraft.cli.command import LazyVerbGroup
 SECTIONS = {
     "Run a node": {
         "serve": ("serve", "Run a node of the key-value store or of your app."),
+        "secret": ("secret", "Print a new secret for a cluster."),
         "certs": ("certs", "Create certificates for members and clients."),
         "doctor": ("doctor", "Find problems of a machine or a cluster."),
     },

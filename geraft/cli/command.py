@@ -416,7 +416,7 @@ def tls_option(verb: Verb) -> Verb:
         show_envvar=True,
         expose_value=False,
         callback=_keep_tls,
-        help="Directory with the certificate or token, as created by geraft certs.",
+        help="Directory with the certificate or token, as created by geraft certs. Not needed with GERAFT_SECRET.",
     )(verb)
 
 
@@ -428,9 +428,11 @@ def _keep_tls(context: click.Context, parameter: click.Parameter, value: Tls | N
 
 
 def current_credentials() -> Tls | None:
-    """Return the credentials from --tls-dir of the running verb; None without any."""
+    """Return the credentials from --tls-dir of the running verb, else from GERAFT_SECRET; None without any."""
+    from geraft.security.secret import credentials_from
+
     context = click.get_current_context(silent=True)
-    return context.meta.get(_TLS) if context is not None else None
+    return credentials_from(context.meta.get(_TLS) if context is not None else None, None)
 
 
 def client_of(seeds: Sequence[str], timeout_seconds: float, group: str) -> Client:

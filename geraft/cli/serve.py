@@ -207,7 +207,9 @@ class StorageParam(click.Choice[str]):
     type=click.Choice(["refuse", "accept", "dial"]),
     default="refuse",
     show_default=True,
-    help="With --tls-dir, while a cluster changes to TLS: also accept, or also open connections without TLS.",
+    envvar="GERAFT_PLAIN",
+    show_envvar=True,
+    help="While a cluster changes to TLS: also accept, or also open connections without TLS.",
 )
 @click.option(
     "--insecure",
@@ -272,7 +274,7 @@ def serve(
     if tls is not None:
         tls.plain = plain
     elif plain != "refuse":
-        raise click.UsageError("--plain needs --tls-dir")
+        raise click.UsageError("--plain needs --tls-dir or GERAFT_SECRET")
     own_address = advertise or listen
     if bootstrap is not None and own_address:
         bootstrap.setdefault(node_id, own_address)
@@ -326,7 +328,9 @@ def serve(
         from geraft.node.raft_host import RaftHost
 
         at = listen or advertise or (bootstrap or {}).get(node_id, "")
-        with RaftHost(at, advertise=advertise or "", config=config, dial=dial, tls=tls, insecure=insecure) as host:
+        with RaftHost(
+            at, id=node_id, advertise=advertise or "", config=config, dial=dial, tls=tls, insecure=insecure
+        ) as host:
             for group in groups:
                 at_group = f"{snapshots.rstrip('/')}/{group}" if snapshots else ""
                 group_dir = data_dir / group if data_dir else None

@@ -56,7 +56,8 @@ from geraft.names import checked_address
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.measurements import Measurements, decode_measurements
 from geraft.runtime.status import ClusterInfo, NodeStatus, decode_status
-from geraft.security.tls import Tls, checked_tls
+from geraft.security.secret import credentials_from
+from geraft.security.tls import Tls
 from geraft.threads.native import monotonic, start_native_thread
 from geraft.threads.per_process import ProcessBound, ProcessLocal
 from geraft.threads.waiters import check_timeout
@@ -115,6 +116,9 @@ class Client(MembershipCalls, RightsCalls, ProcessBound):
     read_from: the server that reads are sent to: "leader", or "any" for all members in turn. A server that does not
     lead asks the leader first, except for stale reads.
 
+    secret: the secret of the cluster, which allows every call. By default the variable GERAFT_SECRET, unless tls is
+    given; "" for none.
+
     tls: the client's certificate and the authorities of the cluster, as a Tls or the directory of the files. A call
     that the client's role does not allow raises AccessDenied.
     """
@@ -128,6 +132,7 @@ class Client(MembershipCalls, RightsCalls, ProcessBound):
         group: str = "",
         read_from: str = "leader",
         message_bytes_max: int = 256 * MIB,
+        secret: str | None = None,
         tls: Tls | str | os.PathLike[str] | None = None,
     ) -> None:
         _check_read_from(read_from)
@@ -140,7 +145,7 @@ class Client(MembershipCalls, RightsCalls, ProcessBound):
         self._read_from = read_from
         self._group = group
         self._message_bytes_max = message_bytes_max
-        self._tls = checked_tls(tls)
+        self._tls = credentials_from(tls, secret)
         self._exactly_once = exactly_once
         self._fresh_reads = FreshReads()
         self._closed = False

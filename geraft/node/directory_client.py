@@ -26,7 +26,9 @@ def directory_client(
     def beside(address: str) -> str:
         return storage.socket_path if holder_of(storage.lock_path)[1] == address else ""
 
-    return _LocalNodeClient(beside, seeds, exactly_once=exactly_once, message_bytes_max=message_bytes_max, tls=tls)
+    return _LocalNodeClient(
+        beside, seeds, exactly_once=exactly_once, message_bytes_max=message_bytes_max, secret="", tls=tls
+    )
 
 
 def seeds_of(storage: DiskStorage, addresses: tuple[str, ...]) -> tuple[str, ...]:

@@ -18,7 +18,8 @@ from geraft.names import checked_address, checked_dial, checked_member_address
 from geraft.node.plugin_pages import GroupPages
 from geraft.node.raft_node import RaftNode
 from geraft.runtime.shared_runtime import SharedRuntime
-from geraft.security.tls import Tls, checked_tls
+from geraft.security.secret import credentials_from
+from geraft.security.tls import Tls
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic, native_lock
 from geraft.threads.per_process import ProcessBound
@@ -51,7 +52,8 @@ class RaftHost(ProcessBound):
 
     listen: "host:port" to bind. Port 0 takes a free port.
     advertise: "host:port" under which other processes reach the host, if it differs.
-    dial, tls, insecure: as in RaftNode. With tls all nodes have the id in the certificate.
+    dial, secret, tls, insecure: as in RaftNode. With tls all nodes have the id in the certificate.
+    id: the id of all nodes of the host. Required with a secret.
     server: your own gRPC server, which serves the nodes beside your services at the address `listen`; see
     make_raft_service.
     config: of the host, and of every node without a config of its own. Its heartbeat interval is that of keep-alives.
@@ -71,6 +73,8 @@ class RaftHost(ProcessBound):
         advertise: str = "",
         config: Config | None = None,
         dial: Mapping[str, str] | None = None,
+        id: str = "",
+        secret: str | None = None,
         tls: Tls | str | os.PathLike[str] | None = None,
         insecure: bool = False,
         server: grpc.Server | None = None,
@@ -92,7 +96,10 @@ class RaftHost(ProcessBound):
         self.config = config if config is not None else Config()
         self._advertise = advertise
         self._dial = dial
-        self._tls = tls = checked_tls(tls)
+        self._tls = tls = credentials_from(tls, secret, id)
+        if tls is not None and tls.is_from_secret and not id:
+            raise ConfigError("with a secret all nodes of a host have one id: pass it to RaftHost as id")
+        self._id = id
         self._lock = native_lock()
         self._nodes: dict[str, RaftNode] = {}
         self._shared = SharedRuntime(
@@ -189,6 +196,8 @@ class RaftHost(ProcessBound):
         check_group(group)
         if not group:
             raise ConfigError("group must not be empty")
+        if self._id and id != self._id:
+            raise ConfigError(f"all nodes of this host have the id {self._id!r}, not {id!r}")
         node = RaftNode(
             app,
             storage,
@@ -201,6 +210,7 @@ class RaftHost(ProcessBound):
             advertise=self._advertise,
             config=config if config is not None else self.config,
             dial=self._dial,
+            secret="",
             tls=self._tls,
             shared=self._shared,
             group=group,

@@ -70,7 +70,8 @@ from geraft.runtime.node_runtime import NodeRuntime
 from geraft.runtime.settings import NodeSpec
 from geraft.runtime.shared_runtime import SharedRuntime
 from geraft.runtime.status import ClusterInfo, NodeStatus
-from geraft.security.tls import Tls, checked_tls
+from geraft.security.secret import credentials_from
+from geraft.security.tls import Tls
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic
 from geraft.threads.per_process import ProcessLocal
@@ -107,9 +108,11 @@ class RaftNode(NodeMethods):
     advertise: "host:port" under which the other members reach this node, if it differs from `listen`. A node that
     restarts with a new address registers it with the cluster.
     dial: addresses to connect to in place of those of members, for a tunnel or a proxy, by the address of the member.
-    tls: certificate of this node and authorities that it trusts, as a Tls or the directory of its files. Then only
-    callers with a certificate of the cluster are accepted (docs/security.md). Without tls the node refuses to listen on
-    addresses that other machines can reach, unless `insecure` permits them everything.
+    secret: the secret of the cluster, from `geraft secret`. Connections are encrypted, and only callers with the secret
+    are accepted (docs/security.md). By default the variable GERAFT_SECRET, unless tls is given; "" for none.
+    tls: instead of a secret, the certificate of this node and the authorities that it trusts, as a Tls or the directory
+    of its files. With neither, the node refuses to listen on addresses that other machines can reach, unless `insecure`
+    permits them everything.
 
     server: your own gRPC server, which serves the node beside your services at the address `listen`; see
     make_raft_service.
@@ -135,6 +138,7 @@ class RaftNode(NodeMethods):
         advertise: str = "",
         config: Config | None = None,
         dial: Mapping[str, str] | None = None,
+        secret: str | None = None,
         tls: Tls | str | os.PathLike[str] | None = None,
         insecure: bool = False,
         server: grpc.Server | None = None,
@@ -164,7 +168,7 @@ class RaftNode(NodeMethods):
             advertise = checked_member_address(advertise, "advertise")
         seeds = _seeds(join, bootstrap, listen, advertise)
         dial = checked_dial(dial)
-        tls = checked_tls(tls)
+        tls = credentials_from(tls, secret, id)
         if tls is not None:
             tls.check_member(id)
         self._tls = tls
@@ -632,7 +636,12 @@ class RaftNode(NodeMethods):
         after use."""
         bytes_max = self.config.largest_message_bytes
         return Client(
-            self.reached_at, group=self.group, exactly_once=exactly_once, message_bytes_max=bytes_max, tls=self._tls
+            self.reached_at,
+            group=self.group,
+            exactly_once=exactly_once,
+            message_bytes_max=bytes_max,
+            secret="",
+            tls=self._tls,
         )
 
     def _status_explanation(self) -> str:

@@ -5,6 +5,7 @@ All keys use the curve P-256: a handshake with them takes a fraction of a millis
 
 from __future__ import annotations
 
+import hmac
 import os
 import time
 from collections.abc import Sequence
@@ -45,13 +46,18 @@ LAST = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 """About the latest date that can be displayed."""
 SLOW_CLOCKS = timedelta(hours=1)
 """Certificates are valid from this long ago, as some clocks are slow."""
+ALWAYS = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+"""Validity of a certificate that depends on no clock."""
 
 
 class CertificateAuthority:
     """A certificate authority of one cluster, with its key. others: certificates of authorities that are trusted as
-    well, while one replaces another."""
+    well, while one replaces another. chain: certificates in PEM that follow each issued one."""
 
-    def __init__(self, certificate: x509.Certificate, key: Any, others: Sequence[x509.Certificate] = ()) -> None:
+    def __init__(
+        self, certificate: x509.Certificate, key: Any, others: Sequence[x509.Certificate] = (), chain: bytes = b""
+    ) -> None:
+        self._chain = chain
         self._certificate = certificate
         self._key = key
         self._others = others
@@ -64,10 +70,23 @@ class CertificateAuthority:
         _check_cluster(cluster)
         key = ec.generate_private_key(ec.SECP256R1())
         name = _subject(cluster, "geraft authority")
-        made = _builder(name, name, key.public_key(), days)
-        made = made.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        made = made.add_extension(_usage(signs_certificates=True), critical=True)
-        return cls(made.sign(key, hashes.SHA256()), key)
+        return cls(_signed_authority(_builder(name, name, key.public_key(), days), key, path_length=0), key)
+
+    @classmethod
+    def derived(cls, cluster: str, secret: bytes, old_secret: bytes = b"") -> CertificateAuthority:
+        """Return the authority of a secret. Its key and name are equal in all processes and all releases.
+
+        The authority of old_secret is trusted as well, and cross-signs the new one. So a process that has only one of
+        the two secrets accepts the issued certificates.
+        """
+        key, name = _derived_key_and_name(cluster, secret)
+        root = _signed_authority(_builder(name, name, key.public_key(), None), key, path_length=1)
+        if not old_secret:
+            return cls(root, key)
+        old = cls.derived(cluster, old_secret)
+        crossed = _builder(name, old._certificate.subject, key.public_key(), None)
+        chain = _signed_authority(crossed, old._key, path_length=0).public_bytes(serialization.Encoding.PEM)
+        return cls(root, key, [old._certificate], chain)
 
     @classmethod
     def read(cls, directory: str) -> CertificateAuthority:
@@ -105,11 +124,11 @@ class CertificateAuthority:
         _write(directory, AUTHORITY_KEY, _pem_of_key(self._key))
         _write(directory, AUTHORITIES, self.pem)
 
-    def issue(self, identity: TlsIdentity, days: float = DAYS) -> tuple[bytes, bytes]:
+    def issue(self, identity: TlsIdentity, days: float | None = DAYS) -> tuple[bytes, bytes]:
         """Issue a certificate, and return it with its key, in PEM. A client's certificate can't be used by a server.
 
         It expires no later than the authority, without which it would be useless, so its owner is warned in time.
-        Raises ConfigError if the authority has expired.
+        days: None for a certificate that is always valid. Raises ConfigError if the authority has expired.
         """
         last = self._certificate.not_valid_after_utc
         if last <= datetime.now(UTC):
@@ -133,7 +152,7 @@ class CertificateAuthority:
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         made = made.add_extension(issuer, critical=False)
         certificate = made.sign(self._key, hashes.SHA256())
-        return certificate.public_bytes(serialization.Encoding.PEM), _pem_of_key(key)
+        return certificate.public_bytes(serialization.Encoding.PEM) + self._chain, _pem_of_key(key)
 
 
 def save_credentials(directory: str, identity: TlsIdentity, authority: CertificateAuthority, days: float) -> str:
@@ -279,19 +298,43 @@ def _check_cluster(cluster: str) -> None:
         raise ConfigError("an authority belongs to one cluster, which its certificate names: name the cluster")
 
 
+def _derived_key_and_name(cluster: str, secret: bytes) -> tuple[ec.EllipticCurvePrivateKey, x509.Name]:
+    """Key and subject of the authority of a secret. Each has its own subject, by which TLS looks for the issuer."""
+    curve = ec.SECP256R1()
+    # Twice the bits of the key, so that the remainder is uniform.
+    number = int.from_bytes(hmac.digest(b"geraft authority key", secret, "sha512"))
+    key = ec.derive_private_key(number % (curve.group_order - 1) + 1, curve)
+    key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest
+    return key, _subject(cluster, f"geraft authority {key_id.hex()}")
+
+
+def _signed_authority(
+    made: x509.CertificateBuilder, issuer_key: ec.EllipticCurvePrivateKey, *, path_length: int
+) -> x509.Certificate:
+    """Complete the certificate of an authority. path_length: number of authorities that may be below it."""
+    made = made.add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True)
+    made = made.add_extension(_usage(signs_certificates=True), critical=True)
+    issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key())
+    return made.add_extension(issuer, critical=False).sign(issuer_key, hashes.SHA256())
+
+
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: float, last: datetime | None = None
+    subject: x509.Name,
+    issuer: x509.Name,
+    key: ec.EllipticCurvePublicKey,
+    days: float | None,
+    last: datetime | None = None,
 ) -> x509.CertificateBuilder:
-    """Builder with the fields that all certificates have. last: latest time of expiry."""
+    """Builder with the fields that all certificates have. days: None for no limit. last: latest time of expiry."""
     now = datetime.now(UTC)
-    end = now + timedelta(days=days)
+    begin, end = ALWAYS if days is None else (now - SLOW_CLOCKS, now + timedelta(days=days))
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - SLOW_CLOCKS)
+        .not_valid_before(begin)
         .not_valid_after(end if last is None else min(end, last))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )

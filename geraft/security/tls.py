@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property
-from typing import Any, Literal
+from typing import Any, Literal, cast, get_args
 
 from geraft.common.logs import Logger
 from geraft.common.platform import unshared_file
@@ -200,8 +200,6 @@ class Tls:
         client_authorities: str | os.PathLike[str] = "",
         plain: Plain = "refuse",
     ) -> None:
-        if plain not in ("refuse", "accept", "dial"):
-            raise ConfigError(f'plain must be "refuse", "accept" or "dial", not {plain!r}')
         if not directory and not (certificate and key and authorities):
             raise ConfigError("name the directory of the credentials, or certificate, key and authorities each")
         place = os.path.abspath(directory) if directory else ""
@@ -209,7 +207,7 @@ class Tls:
         def path(given: str | os.PathLike[str], name: str) -> str:
             return os.path.abspath(given) if given else os.path.join(place, name)
 
-        self.plain: Plain = plain
+        self.plain = checked_plain(plain)
         """May be changed until a node or client uses this object."""
         self._paths = path(certificate, CERTIFICATE), path(key, KEY), path(authorities, AUTHORITIES)
         self._client_authorities = path(client_authorities, CLIENT_AUTHORITIES) if client_authorities or place else ""
@@ -332,6 +330,13 @@ class Tls:
 
         with suppress(NodeStopped):  # an interpreter that is shutting down starts no threads, and needs no new files
             start_native_thread(run, name="geraft credentials")
+
+
+def checked_plain(given: str, what: str = "plain") -> Plain:
+    """Return the treatment of connections without TLS. what: its name in the message of the ConfigError."""
+    if given not in get_args(Plain):
+        raise ConfigError(f'{what} must be "refuse", "accept" or "dial", not {given!r}')
+    return cast(Plain, given)
 
 
 def checked_tls(given: Tls | str | os.PathLike[str] | None) -> Tls | None:

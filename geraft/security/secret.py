@@ -1,0 +1,152 @@
+"""The secret of a cluster, from which each process derives its TLS credentials (docs/security.md)."""
+
+from __future__ import annotations
+
+import copy
+import os
+import re
+import secrets
+from typing import Self
+
+from geraft.errors import ConfigError
+from geraft.names import check_id
+from geraft.security.identity import SecurityRole, TlsIdentity
+from geraft.security.text_files import text_of
+from geraft.security.tls import Plain, Tls, TlsCredentials, checked_plain, checked_tls
+
+VARIABLE = "GERAFT_SECRET"
+FILE_VARIABLE = "GERAFT_SECRET_FILE"
+PLAIN_VARIABLE = "GERAFT_PLAIN"
+CHARACTERS_MIN = 32
+FILE_BYTES_MAX = 4096
+CLUSTER = "secret"
+"""Name of the cluster in all derived certificates. The authority alone distinguishes clusters."""
+
+_PADDING = " \t\r\n\"'\ufeff\u2018\u2019\u201c\u201d"
+"""Characters that editors, shells and files of variables leave around a value."""
+
+
+def new_secret() -> str:
+    """Return 256 random bits, in characters that need no quoting in shells, URLs or YAML."""
+    return f"geraft_{secrets.token_hex(32)}"
+
+
+class SecretTls(Tls):
+    """Credentials that are derived from the secret of a cluster. The argument `secret` of nodes and clients creates it.
+
+    The secret determines the key of an authority, by which the process issues its own certificate, in memory. The
+    certificate does not expire, so it depends on no clock: a process with the secret could issue another at any time.
+
+    secret: one secret, or "new,old" during a rotation. member: id of the node; "" for a client, whose role is admin.
+    plain: as in Tls.
+
+    Raises ConfigError, whose message never contains the secret.
+    """
+
+    is_from_secret = True
+
+    def __init__(self, secret: str, *, member: str = "", plain: Plain = "refuse") -> None:
+        from geraft.security.authority import CertificateAuthority  # cryptography takes long to import
+
+        self.plain = checked_plain(plain)
+        self._authority = CertificateAuthority.derived(CLUSTER, *_split(secret, "the secret"))
+        self._issue(member)
+
+    def _issue(self, member: str) -> None:
+        self._member = member
+        role, name = (SecurityRole.MEMBER, check_id(member)) if member else (SecurityRole.ADMIN, _client_name())
+        trusted = self._authority.pem
+        self._credentials = TlsCredentials(
+            *self._authority.issue(TlsIdentity(CLUSTER, role, name), None), trusted, trusted
+        )
+
+    def __repr__(self) -> str:
+        return f"<Tls of {self._member or 'a client'} from a secret>"
+
+    def of_member(self, id: str) -> Self:
+        """Return the credentials of this member that are derived from the same secret."""
+        if id == self._member:
+            return self
+        other = copy.copy(self)
+        other._issue(id)
+        return other
+
+    @property
+    def certificate_path(self) -> str:
+        return ""
+
+    @property
+    def secret_paths(self) -> tuple[str, ...]:
+        return ()
+
+    @property
+    def credentials(self) -> TlsCredentials:
+        return self._credentials
+
+    def check_member(self, id: str) -> None:
+        if id != self._member:
+            raise ConfigError(f"this node is {id}, but its credentials are those of {self._member or 'a client'}")
+
+    def refresh(self) -> bool:
+        return False
+
+    def warn(self, now: float) -> None:
+        pass
+
+
+def credentials_from(tls: Tls | str | os.PathLike[str] | None, secret: str | None, member: str = "") -> Tls | None:
+    """Return the credentials for the arguments `tls` and `secret`, or without both for the secret in the environment.
+
+    secret: "" ignores the environment. member: id of the node; "" for a client. Raises ConfigError.
+    """
+    if tls is None:
+        secret = _secret_in_environment() if secret is None else secret
+        if secret == "":
+            return None
+        return SecretTls(
+            secret, member=member, plain=checked_plain(os.environ.get(PLAIN_VARIABLE) or "refuse", PLAIN_VARIABLE)
+        )
+    if secret not in (None, ""):
+        raise ConfigError("a secret replaces certificates: pass only one of secret and tls")
+    return tls.of_member(member) if member and isinstance(tls, SecretTls) else checked_tls(tls)
+
+
+def _secret_in_environment() -> str:
+    """Return the value of the variable or the content of the file; "" if neither is set. Raises ConfigError."""
+    secret, path = os.environ.get(VARIABLE, ""), os.environ.get(FILE_VARIABLE, "")
+    if secret and path:
+        raise ConfigError(f"{VARIABLE} and {FILE_VARIABLE} are both set: unset one of them")
+    if path:
+        try:
+            with open(path, "rb") as file:
+                content = file.read(FILE_BYTES_MAX + 1)
+        except OSError as error:
+            # Without the path, which may be the secret in the wrong variable.
+            raise ConfigError(f"the file that {FILE_VARIABLE} names can't be read: {error.strerror}") from None
+        if len(content) > FILE_BYTES_MAX:
+            raise ConfigError(f"{path}, which {FILE_VARIABLE} names, is too large for a secret")
+        secret = text_of(content)
+    if secret or path:
+        _split(secret, f"the secret in {path or VARIABLE}")
+    return secret
+
+
+def _split(secret: str, what: str) -> list[bytes]:
+    """Return the one or two secrets in a value. what: its name in the message of the ConfigError."""
+    if not isinstance(secret, str):
+        raise ConfigError(f"{what} must be a str, not {type(secret).__name__}")
+    parts = list(dict.fromkeys(filter(None, (part.strip(_PADDING) for part in re.split("[,\n]", secret)))))
+    advice = "create one by `geraft secret`"
+    if len(parts) > 2:
+        raise ConfigError(f'{what} has {len(parts)} parts, but only "new,old" may contain a comma: {advice}')
+    for part in parts or [""]:
+        if len(part) < CHARACTERS_MIN:
+            raise ConfigError(f"{what} has {len(part)} characters, and needs at least {CHARACTERS_MIN}: {advice}")
+        if not re.fullmatch("[!-~]+", part):
+            raise ConfigError(f"{what} has spaces or characters that are not printable ASCII: {advice}")
+    return [part.encode() for part in parts]
+
+
+def _client_name() -> str:
+    """Name of a client in the audit log: user and machine. The client chooses it, so it proves nothing."""
+    return re.sub("[^!-~]", "_", f"{os.environ.get('USER') or os.getuid()}@{os.uname().nodename}")[:64]
