@@ -11,6 +11,7 @@ from geraft.config import Config
 from geraft.errors import ConfigError
 from geraft.names import check_id, checked_addresses, checked_members
 from geraft.node.opened_node import AppUsed, OpenedNode
+from geraft.node.own_id import own_id
 from geraft.node.raft_node import RaftNode
 from geraft.objects.factory import app_from_factory, object_on_node
 from geraft.objects.replicated import ReplicatedObject
@@ -32,7 +33,7 @@ def open(
     directory: str | os.PathLike[str],
     app: Callable[[], Object],
     *,
-    id: str,
+    id: str = "",
     members: Mapping[str, str] | None = None,
     join: Iterable[str] | None = None,
     listen: str = "",
@@ -49,7 +50,7 @@ def open(
     directory: str | os.PathLike[str],
     app: type[Handle],
     *,
-    id: str,
+    id: str = "",
     members: Mapping[str, str] | None = None,
     join: Iterable[str] | None = None,
     listen: str = "",
@@ -66,7 +67,7 @@ def open(
     directory: str | os.PathLike[str],
     app: App | Callable[[], App],
     *,
-    id: str,
+    id: str = "",
     members: Mapping[str, str] | None = None,
     join: Iterable[str] | None = None,
     listen: str = "",
@@ -82,7 +83,7 @@ def open(
     directory: str | os.PathLike[str],
     app: Any,
     *,
-    id: str,
+    id: str = "",
     members: Mapping[str, str] | None = None,
     join: Iterable[str] | None = None,
     listen: str = "",
@@ -96,7 +97,7 @@ def open(
 ) -> Any:
     """Open the directory of a node, and create it if necessary: run the node, or attach to the process that does.
 
-        bank = geraft.open("n1", Bank, id="n1", members={"n1": "10.0.0.1:7001", "n2": ..., "n3": ...})
+        bank = geraft.open("data", Bank, members={"n1": "10.0.0.1:7001", "n2": ..., "n3": ...})
         bank.deposit("ann", 500)
 
     Every process of the machine can make the same call: the workers of a site, a shell, a script. The first one runs
@@ -108,7 +109,8 @@ def open(
     `node` is the OpenedNode, and which stops it at the end of a with block. geraft.sql.Database and every other
     AppHandle work the same way. Or a SimpleRaftApp, a RaftApp, or a callable that returns one. Then the result is the
     OpenedNode.
-    id: name of the node, which never changes.
+    id: name of the node, which never changes. By default the id that the directory has, else that of the only member
+    at an address of this machine.
     members: addresses by id of the first members of a new cluster, equal on each of them.
     join: instead of members, addresses of members of a cluster to join.
     listen, advertise, config, secret, tls, insecure: see RaftNode.
@@ -140,6 +142,8 @@ def open(
 
     if not isinstance(config, Config | None):
         raise ConfigError(f"config must be a geraft.Config, not {config!r}")
+    if id == "":
+        id = own_id(directory, members, advertise or listen)
     tls = credentials_from(tls, secret, id)
     founders = {} if members is None else checked_members(members, "members")
     if members is not None and join is not None:

@@ -15,6 +15,8 @@ os.environ["PYTHONDONTWRITEBYTECODE"] = ""
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 # Tests must not depend on installed plugins, neither here nor in the processes that they start.
 os.environ["GERAFT_PLUGINS_OFF"] = "all"
+# Nor on the secret of a cluster that the developer uses.
+os.environ.update(GERAFT_SECRET="", GERAFT_SECRET_FILE="", GERAFT_PLAIN="")
 
 import pytest
 from gevent._hub_local import get_hub_if_exists

@@ -23,7 +23,7 @@ INDEX_MOST = 1 << 56
 """Index of the last log entry that a backup may have. No cluster reaches it."""
 SEALED = "backup"
 SEALED_MAGIC = b"geraft encrypted 1\n"
-"""Copy of the constant in geraft.security.at_rest, which needs the package cryptography."""
+"""Copy of the constant in geraft.security.at_rest, which takes long to import."""
 NAME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}Z)-(\d+)\.geraft")
 NAMED_TIME = "%Y-%m-%dT%H-%M-%S.%fZ"
 CLOCKS_DIFFER = timedelta(hours=1)
@@ -106,7 +106,7 @@ def key_option(verb: Verb) -> Verb:
         default=None,
         envvar="GERAFT_BACKUP_KEY_FILE",
         show_envvar=True,
-        help="File with keys of 64 hexadecimal digits: the first encrypts, all can decrypt. Needs cryptography.",
+        help="File with keys of 64 hexadecimal digits: the first encrypts, all can decrypt.",
     )(verb)
 
 

@@ -19,7 +19,7 @@ TOKENS = "tokens"
 def certs() -> None:
     """Create certificates for the members of a cluster and for its clients, and show when they expire.
 
-    Needs the package cryptography: `pip install cryptography`.
+    Certificates give each client a role. Where all clients may be admins, geraft secret is simpler.
 
     \b
     Example: certificates for a cluster of three nodes and an admin

@@ -128,7 +128,7 @@ class LocalCluster:
     """Nodes n1, n2, ... on loopback, each with its data below `directory`. A context manager that always stops them.
 
     inside: ids of nodes that run in this process and are not started here. options: further options of geraft serve.
-    encrypted: use TLS with new certificates. Needs the extra `tls`.
+    encrypted: use TLS with new certificates.
     """
 
     node_kind = NodeProcess

@@ -73,9 +73,10 @@ class StorageParam(click.Choice[str]):
     "--id",
     "node_id",
     type=NodeIdParam(),
-    required=True,
+    default=None,
     metavar="NAME",
-    help="Id of the node in the cluster. It never changes.",
+    help="Id of the node in the cluster. It never changes.  [default: that in --data-dir, else that of this machine in"
+    " --bootstrap]",
 )
 @click.option(
     "--listen",
@@ -218,7 +219,7 @@ class StorageParam(click.Choice[str]):
 )
 @click.option("--until-stdin-closes", is_flag=True, hidden=True, help="Stop when the parent process has ended.")
 def serve(
-    node_id: str,
+    node_id: str | None,
     listen: str | None,
     advertise: str | None,
     data_dir: Path | None,
@@ -245,13 +246,16 @@ def serve(
     """Run one node of the key-value store, or of your own app with --app, until SIGTERM or SIGINT (Ctrl-C).
 
     Prints one line when the node is ready. Each node needs an id, an address and a data directory of its own. All nodes
-    of a new cluster get the same --bootstrap list.
+    get the same --bootstrap list, and on several machines the same GERAFT_SECRET, which geraft secret creates.
 
     \b
     Example: a cluster of one node
       geraft serve --id n1 --listen 127.0.0.1:7001 --data-dir n1 --bootstrap n1=127.0.0.1:7001
     \b
-    Example: the second of three nodes
+    Example: the same command on each of three machines
+      geraft serve --data-dir node --bootstrap n1=10.0.0.1:7001,n2=10.0.0.2:7001,n3=10.0.0.3:7001
+    \b
+    Example: the second of three nodes on one machine
       geraft serve --id n2 --listen 127.0.0.1:7002 --data-dir n2 \\
           --bootstrap n1=127.0.0.1:7001,n2=127.0.0.1:7002,n3=127.0.0.1:7003
     \b
@@ -276,6 +280,11 @@ def serve(
     elif plain != "refuse":
         raise click.UsageError("--plain needs --tls-dir or GERAFT_SECRET")
     own_address = advertise or listen
+    if node_id is None:
+        from geraft.node.own_id import own_id
+
+        first_dir = data_dir.joinpath(*groups[:1]) if data_dir else None
+        node_id = own_id(first_dir, bootstrap, own_address or "", setting="--id")
     if bootstrap is not None and own_address:
         bootstrap.setdefault(node_id, own_address)
     if bootstrap is not None and node_id not in bootstrap:

@@ -95,7 +95,7 @@ def request_backup(
         try:
             return mode.call(take)
         except grpc.RpcError as error:
-            raise error_from_rpc(error, address) from None
+            raise error_from_rpc(error, address, has_secret=gateway.dialer.has_secret) from None
 
     def begin() -> Any:
         method: Any = channel.get().unary_stream("/geraft.Raft/Backup")

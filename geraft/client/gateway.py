@@ -677,7 +677,7 @@ class Gateway:
                 answer = wire.parse_answer(answer_type.FromString, future.result())
             except grpc.RpcError as error:
                 sent = changes_something and not failures.never_connected(error)
-                answered(None, failures.error_from_rpc(error, address, sent=sent))
+                answered(None, failures.error_from_rpc(error, address, sent=sent, has_secret=self.dialer.has_secret))
             except grpc.FutureCancelledError:
                 answered(None, Unreachable(f"{address}: the connection was closed"))
             except BadMessage:

@@ -13,6 +13,8 @@ from geraft.security.tls import DAY, WARNED_SECONDS, Tls, tls_error_reason
 
 def check(tls: Tls, now: float) -> Iterator[Finding]:
     """Yield the problems of these credentials. now: Unix time in seconds."""
+    if tls.is_from_secret:
+        return  # they have no files, and do not expire
     path = tls.certificate_path
     for secret in tls.secret_paths:
         if os.path.exists(secret) and os.stat(secret).st_mode & 0o077:

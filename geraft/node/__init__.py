@@ -5,6 +5,7 @@ raft_host        RaftHost: the nodes of many groups in one process
 node_methods     feeds and membership changes, which RaftNode and OpenedNode have in common
 opened_node      OpenedNode, returned by geraft.open: one process runs the node, the others are attached to it
 directory_client the client of a process that has opened a directory
+own_id           the id of a node, from its directory or from the addresses of the machine
 takeover         how another process continues the node when its owner dies
 signal_listener  passes the signals of the node to attached processes
 plugin_pages     routes for the web pages of plugins

@@ -1,4 +1,4 @@
-"""EncryptedRepository and encrypted backups. Needs the extra `tls`.
+"""EncryptedRepository and encrypted backups.
 
 Each file has a key of its own, derived from the user's key and a random salt at the beginning of the file. The data is
 split into pieces, each encrypted with AES-256-GCM. The nonce contains the number of the piece and whether it is the

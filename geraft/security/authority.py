@@ -1,4 +1,4 @@
-"""Creates certificate authorities, and the certificates and tokens of members and clients. Needs the extra `tls`.
+"""Creates certificate authorities, and the certificates and tokens of members and clients.
 
 All keys use the curve P-256: a handshake with them takes a fraction of a millisecond.
 """

@@ -140,7 +140,7 @@ class DiskStorage(RaftStorage):
 
         Raises as `open` does, and NodeForked if the store was open when this process was forked.
         """
-        if self.path in _opened_by_parents:
+        if self.was_open_in_parent:
             raise NodeForked(
                 f"{self.path} was open when this process was forked, and can't be opened here:"
                 " run the node in a process of its own, or in one that was not forked"
@@ -148,6 +148,11 @@ class DiskStorage(RaftStorage):
         with self._errors("opening it"):
             self._check_place()
             claim(self.lock_path, self.path)
+
+    @property
+    def was_open_in_parent(self) -> bool:
+        """Whether the store was open when this process was forked. Its library can't be used for it here."""
+        return self.path in _opened_by_parents
 
     def announce(self, address: str) -> None:
         self._address = address

@@ -184,6 +184,17 @@ class SqliteStorage(DiskStorage):
         self._last_write = WriteNumber.first()
         self._format = INITIAL_FORMAT
 
+    def peek_node_id(self) -> str:
+        """Return the id of the store's node, also while another process has it open; "" if it has none or can't be
+        read. Reads as a SQL tool does, and leaves all checks to `open`."""
+        if self.was_open_in_parent:
+            return ""
+        try:
+            with contextlib.closing(self._connect("ro")) as reader:
+                return next((str(id) for (id,) in reader.execute("SELECT node_id FROM meta").fetchall()), "")
+        except sqlite3.Error:
+            return ""
+
     # RaftStorage -----------------------------------------------------------------------------------------------------
 
     def _check_place(self) -> None:

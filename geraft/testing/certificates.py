@@ -1,4 +1,4 @@
-"""Certificates: credentials for tests, created on first use. Needs the extra `tls`."""
+"""Certificates: credentials for tests, created on first use."""
 
 from __future__ import annotations
 

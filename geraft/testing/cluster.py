@@ -28,6 +28,7 @@ from geraft.common.platform import stands_still
 from geraft.errors import GeraftError
 from geraft.kv import put
 from geraft.runtime.status import NodeStatus
+from geraft.security.secret import FILE_VARIABLE, VARIABLE
 from geraft.testing import fork_server
 from geraft.testing.certificates import Certificates
 from geraft.testing.fork_server import ForkedProcess, start_forked
@@ -107,6 +108,8 @@ class NodeProcess:
         self.arguments = list(arguments)
         """Arguments of `geraft serve` for the next start."""
         module = ["-m", "gevent.monkey", "--module", "geraft"] if patched else ["-m", "geraft"]
+        self.environment: dict[str, str] = {}
+        """Variables for the next start, in addition to those of the present process."""
         self._interpreter = [*prefix, sys.executable, *module]
         self._may_be_forked = fork_server.POSSIBLE and not prefix
         self._modules = fork_server.PATCHED if patched else fork_server.MODULES
@@ -130,7 +133,7 @@ class NodeProcess:
         assert not self.running, f"{self.id} runs already"
         source = str(Path(geraft.__file__).resolve().parent.parent)
         path = os.pathsep.join(filter(None, [source, os.environ.get("PYTHONPATH", "")]))
-        environment = {**os.environ, "PYTHONPATH": path}
+        environment = {**os.environ, **self.environment, "PYTHONPATH": path}
         command = ["serve", "--until-stdin-closes", *self.arguments]
         log: IO[str]
         with self.log_path.open("a") as log:
@@ -194,6 +197,11 @@ class NodeProcess:
         return code
 
 
+def _environment_with(secret: str) -> dict[str, str]:
+    """Variables that give a node this secret, or none, whatever the present process has."""
+    return {VARIABLE: secret, FILE_VARIABLE: ""}
+
+
 class Cluster:
     """Key-value nodes n1, n2, ... in separate processes; a context manager that starts them and always ends them.
 
@@ -202,6 +210,7 @@ class Cluster:
     for all nodes; options_of: returns those of a single node. patched: number of nodes, counted from the last, that run
     in a process monkey-patched by gevent. prefix_of: returns a command for the node that replaces itself with the
     command after it. certificates: issues the credentials of nodes and clients, and turns on TLS for all connections.
+    secret: instead of certificates, the secret of nodes and clients.
     """
 
     def __init__(
@@ -216,7 +225,9 @@ class Cluster:
         patched: int = 0,
         prefix_of: Callable[[str], Iterable[str]] = lambda node: (),
         certificates: Certificates | None = None,
+        secret: str = "",
     ) -> None:
+        self._secret = secret
         self._certificates = certificates
         self.directory = directory
         self.nodes: dict[str, NodeProcess] = {}
@@ -250,6 +261,7 @@ class Cluster:
                 patched=patched,
                 prefix=self._prefix_of(node),
             )
+            self.nodes[node].environment = _environment_with(self._secret)
 
     def address(self, node: str) -> str:
         """Return the address on which the node listens."""
@@ -266,6 +278,13 @@ class Cluster:
     def credentials(self) -> str | None:
         """Directory of an admin's credentials; None without TLS."""
         return self._certificates.client("admin") if self._certificates is not None else None
+
+    def set_secret(self, secret: str) -> None:
+        """Use this secret for new clients, and for each node from its next start on."""
+        self._secret = secret
+        for node in self.nodes.values():
+            node.environment.update(_environment_with(secret))
+        self._close_observer()
 
     # Life
 
@@ -305,6 +324,7 @@ class Cluster:
         arguments += ["--data-dir", str(self.data(node)), "--log-level", "info", *self._credentials_of(node)]
         arguments += [*self._options, *options]
         self.nodes[node] = NodeProcess(node, arguments, self.directory / f"{node}.log")
+        self.nodes[node].environment = _environment_with(self._secret)
         self.nodes[node].start()
         self.nodes[node].wait_until_ready()
 
@@ -324,6 +344,9 @@ class Cluster:
                 node.wait_until_ended()
             except subprocess.TimeoutExpired:
                 node.kill()
+        self._close_observer()
+
+    def _close_observer(self) -> None:
         if self._observer is not None:
             self._observer.close()
             self._observer = None
@@ -382,7 +405,9 @@ class Cluster:
 
     def client(self, timeout_seconds: float = 10.0) -> Client:
         """Return a client of the cluster; the caller closes it."""
-        return Client([self.address(node) for node in self.members], timeout_seconds, tls=self.credentials)
+        return Client(
+            [self.address(node) for node in self.members], timeout_seconds, secret=self._secret, tls=self.credentials
+        )
 
     def status(self, node: str, timeout_seconds: float = 15.0) -> NodeStatus:
         """Return the node's status. Raises Unreachable or ReadTimeout.
@@ -458,7 +483,9 @@ class LinkedCluster(Cluster):
         options_of: Callable[[str], Iterable[str]] = lambda node: (),
         patched: int = 0,
         certificates: Certificates | None = None,
+        secret: str = "",
     ) -> None:
+        self._secret = secret
         nodes = [f"n{number}" for number in range(1, size + 1)]
         listen = dict(zip(nodes, free_addresses(size), strict=True))
         self.links = Links()
@@ -501,7 +528,9 @@ class NamespacedCluster(Cluster):
         options_of: Callable[[str], Iterable[str]] = lambda node: (),
         patched: int = 0,
         certificates: Certificates | None = None,
+        secret: str = "",
     ) -> None:
+        self._secret = secret
         nodes = [f"n{number}" for number in range(1, size + 1)]
         self.links = Namespaces(nodes, OUTSIDE)
         super().__init__(

@@ -74,8 +74,11 @@ CALL_ROLES: dict[CallKind, SecurityRole] = {
 }
 """Role that each kind of call needs, over rpc Call and in frames."""
 
-TLS_REQUIRED = "this port takes TLS only: pass tls=, or --tls-dir, with a certificate by `geraft certs`"
-CERTIFICATE_REQUIRED = "show a certificate, which `geraft certs` makes"
+TLS_REQUIRED = (
+    "this port takes TLS only: set GERAFT_SECRET (secret=) to the secret of the cluster, or pass tls= (--tls-dir) with"
+    " a certificate by `geraft certs`"
+)
+CERTIFICATE_REQUIRED = "show a certificate: set GERAFT_SECRET, or make one by `geraft certs`"
 PLAIN = [b"insecure"]
 """gRPC's name for a connection without TLS."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import socket
+import ssl
 from _socket import socket as native_socket
 from collections.abc import Callable, Mapping, Sequence
 from concurrent import futures
@@ -22,6 +23,7 @@ from geraft.names import split_address
 from geraft.security.tls import Tls, TlsCredentials
 from geraft.threads.hub import HubThread
 from geraft.threads.native import interpreter_is_ending, native_lock, start_native_thread
+from geraft.transport.failures import error_from_secret
 from geraft.transport.frames import shut
 from geraft.transport.grpc_mode import run_task
 from geraft.transport.lazy_grpc import grpc
@@ -157,6 +159,11 @@ class Dialer:
         return self._tls is not None
 
     @property
+    def has_secret(self) -> bool:
+        """Whether all connections use TLS with credentials from a secret."""
+        return self._tls is not None and self._tls.is_from_secret
+
+    @property
     def token(self) -> str:
         """Token that is sent in place of a certificate; "" without one."""
         return self._tls.credentials.token if self._tls is not None else ""
@@ -208,8 +215,10 @@ class Dialer:
             if not encrypted.proven_member or encrypted.proven_member != (id or encrypted.proven_member):
                 wanted = f"member {id}" if id else "a member"
                 raise AccessDenied(f"{address} shows the certificate of {encrypted.identity}, not of {wanted}")
-        except BaseException:
+        except BaseException as error:
             encrypted.close()
+            if self.has_secret and isinstance(error, ssl.SSLError):
+                raise error_from_secret(str(error.reason), address) or error from None
             raise
         self._dialled.add(encrypted)
         return encrypted

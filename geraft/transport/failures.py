@@ -135,9 +135,9 @@ def _fitting(sentence: str) -> str:
     return sentence
 
 
-def error_from_rpc(error: Any, address: str, *, sent: bool = False) -> GeraftError:
+def error_from_rpc(error: Any, address: str, *, sent: bool = False, has_secret: bool = False) -> GeraftError:
     """The error of a failed unary call: the server's pb.Failure, or else a connection that broke. sent: the request
-    would change something, and the server may have received it."""
+    would change something, and the server may have received it. has_secret: see Dialer."""
     for key, value in error.trailing_metadata() or ():
         if key == FAILURE_KEY:
             try:
@@ -147,8 +147,24 @@ def error_from_rpc(error: Any, address: str, *, sent: bool = False) -> GeraftErr
             return with_server_address(address, failure)
     if (turned_away := _TURNED_AWAY.search(str(error.details()))) is not None:
         return errors.AccessDenied(printable(f"{address}: {turned_away[1]}"))
+    if has_secret and never_connected(error) and (denied := error_from_secret(str(error.details()), address)):
+        return denied
     sentence = f"{address}: {reason_of(error)}"
     return OutcomeUnknown(sentence) if sent else Unreachable(sentence)
+
+
+def error_from_secret(codes: str, address: str) -> GeraftError | None:
+    """The error of a process with a secret whose handshake failed because the server has another one, or none.
+
+    codes: text with the error code, which OpenSSL and gRPC's TLS name alike.
+    """
+    for code, has in (("CERTIFICATE_VERIFY_FAILED", "another one, or certificates"), ("WRONG_VERSION_NUMBER", "none")):
+        if code in codes:
+            return errors.AccessDenied(
+                f"the secrets differ: this process has a secret, and {address} has {has}. Set GERAFT_SECRET (secret=)"
+                " to the same value for both"
+            )
+    return None
 
 
 def with_server_address(address: str, failure: GeraftError) -> GeraftError:

@@ -100,7 +100,7 @@ class SeedClient:
             try:
                 finish([waiter], [future.result()])
             except grpc.RpcError as error:
-                fail([waiter], failures.error_from_rpc(error, address))
+                fail([waiter], failures.error_from_rpc(error, address, has_secret=self._dialer.has_secret))
             except grpc.FutureCancelledError:
                 fail([waiter], Unreachable(f"{address}: the connection was closed"))
             finally:

@@ -26,6 +26,8 @@ log = Logger(__name__)
 
 TLS_BYTE = b"\x16"
 """First byte of every TLS connection."""
+UNKNOWN_AUTHORITY = "TLSV1_ALERT_UNKNOWN_CA"
+"""OpenSSL's code for the alert of a caller that does not know the authority of this node."""
 OUTDATED_SECONDS = 1.0
 """Interval at which expired certificates are looked for."""
 HTTP = (b"G", b"H", b"D", b"O", b"PO", b"PU", b"PA")
@@ -73,7 +75,11 @@ class TlsTerminator:
         self._handshake_limiter.wait_for_turn(sock.remote_host)
         try:
             sock.shake_hands(self._hub)
-        except ssl.SSLError:
+        except ssl.SSLError as error:
+            if self._tls.is_from_secret and error.reason == UNKNOWN_AUTHORITY:
+                log.warning(
+                    "a caller at %s does not trust this node: the secrets differ, or it has none", sock.remote_host
+                )
             self._wait_for_close(sock)  # the TLS alert had the reason
             raise
         self._handshake_limiter.took(sock.handshake_seconds)

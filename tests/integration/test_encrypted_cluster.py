@@ -119,7 +119,7 @@ def test_node_without_a_certificate_is_rejected_at_once(certificates: Certificat
     try:
         joining = {"bootstrap": None, "join": nodes.members.values(), "listen": "127.0.0.1:0"}
         stranger = nodes.make("n2", **joining)
-        with pytest.raises(JoinRefused, match="takes TLS only: pass tls="):
+        with pytest.raises(JoinRefused, match=r"takes TLS only: .* pass tls="):
             stranger.start(1000.0)
         nodes.make("n2", **joining, tls=certificates.member("n2")).start()
         wait_until("both are voters", lambda: len(nodes["n1"].cluster_info().members) == 2)

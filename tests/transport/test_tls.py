@@ -498,9 +498,9 @@ def test_only_local_health_checks_are_served_without_tls(node: Peer, monkeypatch
 
 @pytest.mark.slow
 def test_connections_without_tls_are_rejected_with_the_reason(node: Peer) -> None:
-    with Client(node.address, 20.0) as client, pytest.raises(AccessDenied, match="takes TLS only: pass tls="):
+    with Client(node.address, 20.0) as client, pytest.raises(AccessDenied, match=r"takes TLS only: .* pass tls="):
         client.status(node.address)
-    with Client(node.address, 20.0) as client, pytest.raises(AccessDenied, match="takes TLS only: pass tls="):
+    with Client(node.address, 20.0) as client, pytest.raises(AccessDenied, match=r"takes TLS only: .* pass tls="):
         client.apply(b"w")
     with Peer("n2") as n2:
         n2.transport.set_peers({"n1": node.address})

@@ -1,0 +1,59 @@
+"""The id of a node whose settings are the same on every machine."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Mapping
+
+from geraft.errors import ConfigError
+from geraft.names import checked_address, checked_members, split_address
+from geraft.storage import LOG_NAMES, SqliteStorage
+
+
+def own_id(
+    directory: str | os.PathLike[str] | None,
+    members: Mapping[str, str] | None,
+    address: str = "",
+    *,
+    setting: str = "id",
+) -> str:
+    """Return the id of the node in this directory. The first of these that exists applies:
+
+    1. the id in the directory's SQLite store;
+    2. the member with this address, at which the node advertises itself or listens;
+    3. the only member whose host is an address of this machine.
+
+    Changes no data. May block for DNS queries. Raises ConfigError, which advises to set `setting`.
+    """
+    if directory and (stored := SqliteStorage(os.path.join(directory, LOG_NAMES["sqlite"])).peek_node_id()):
+        return stored
+    if members is None:
+        raise ConfigError(f"this node has no id yet, and no list of members in which to find it: set {setting}")
+    members = checked_members(members, "members")
+    found = [id for id, listed in members.items() if address and listed == checked_address(address)]
+    found = found or [id for id, listed in members.items() if _is_of_this_machine(split_address(listed)[0])]
+    if len(found) == 1:
+        return found[0]
+    if found:
+        raise ConfigError(
+            f"the members {', '.join(found)} have addresses of this machine: set {setting} to one of them"
+        )
+    listed = ", ".join(f"{id}={listed}" for id, listed in members.items())
+    raise ConfigError(f"no member has an address of this machine ({listed}): correct the list, or set {setting}")
+
+
+def _is_of_this_machine(host: str) -> bool:
+    """Whether a socket can be bound to an address of the host. Sends nothing to it."""
+    try:
+        found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+    except OSError:
+        return False  # an orchestrator may publish the name of another member only when that member starts
+    for family, kind, protocol, _, where in found:
+        try:
+            with socket.socket(family, kind, protocol) as probe:
+                probe.bind(where)
+        except OSError:
+            continue
+        return True
+    return False
