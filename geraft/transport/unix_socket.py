@@ -31,8 +31,8 @@ def listen_unix(path: str) -> socket:
     listener = socket(AF_UNIX, SOCK_STREAM)
     try:
         listener.setblocking(False)
-        with _reachable(path) as (directory, name):
-            temporary, last = f"{name}-new", os.path.basename(name)
+        with _reachable(f"{path}-new") as (directory, temporary):
+            last = os.path.basename(path)
             with suppress(FileNotFoundError):
                 os.unlink(f"{last}-new", dir_fd=directory)
             listener.bind(temporary)

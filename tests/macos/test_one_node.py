@@ -51,3 +51,19 @@ def test_clock_of_leases_continues_while_a_mac_sleeps() -> None:
         assert 3600.0 <= monotonic() - before < 3700.0, monotonic() - before
     """
     run_python("-c", textwrap.dedent(program))
+
+
+def test_socket_paths_around_the_longest_one_work() -> None:
+    """The socket is bound under a temporary name, which is longer."""
+    program = """
+        import os, tempfile
+        from geraft.transport.unix_socket import connect_unix, listen_unix
+        with tempfile.TemporaryDirectory(dir="/tmp") as top:
+            for length in range(95, 110):
+                path = f"{top}/".ljust(length - len("/log.db.sock"), "d") + "/log.db.sock"
+                os.mkdir(os.path.dirname(path))
+                listener = listen_unix(path)
+                connect_unix(path).close()
+                listener.close()
+    """
+    run_python("-c", textwrap.dedent(program))
