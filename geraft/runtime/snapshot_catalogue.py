@@ -7,11 +7,13 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from zlib import crc32
 
+from google.protobuf.message import DecodeError
+
 from geraft.app import RaftApp
 from geraft.common.logs import Logger
 from geraft.core.entries import EntryId
 from geraft.core.snapshots import Snapshot
-from geraft.errors import StorageCorrupt, StorageError
+from geraft.errors import StorageCorrupt, StorageError, StorageForeign
 from geraft.storage.base import StoredState
 from geraft.threads.native import native_lock
 from geraft.threads.queues import CooperativeLock
@@ -250,9 +252,9 @@ class SnapshotCatalogue:
 
         Returns that snapshot, or None if there is none and the log begins at 1. Reports damaged ones. Call on the
         applier's thread before any other work. Raises StorageCorrupt if no readable snapshot is left that the log
-        continues.
+        continues, and StorageForeign for the snapshots of another app.
         """
-        chosen = None
+        chosen = foreign = None
         for snapshot in reversed(state.snapshots):
             if not state.base.index <= snapshot.index <= state.last_entry.index:
                 continue
@@ -260,17 +262,25 @@ class SnapshotCatalogue:
                 self._check(snapshot)
                 self._app.install_snapshot(snapshot.index)
             except StorageError as error:
+                if isinstance(error, StorageForeign):
+                    foreign = error
                 self.damaged[snapshot.index] = f"snapshot {snapshot.index} can't be read: {error}"
                 log.error("%s", self.damaged[snapshot.index])
                 self._report_failure(snapshot.index, error)
                 continue
             except Exception as error:
-                error.add_note(f"The app can't load snapshot {snapshot.index}. If it is of another app, open that one.")
+                advice = f"snapshot {snapshot.index}. If it is of another app, open that one"
+                if isinstance(error, DecodeError) or getattr(error, "sqlite_errorname", "") == "SQLITE_NOTADB":
+                    # The checksum is right, so the bytes have another format.
+                    raise StorageForeign(f"the app can't load {advice} ({error})") from error
+                error.add_note(f"The app can't load {advice}.")
                 raise
             chosen = snapshot
             break
         if chosen is None:
             if state.base.index > 0:
+                if foreign is not None:
+                    raise foreign
                 reasons = "; ".join(self.damaged.values()) or "the catalogue has none"
                 raise StorageCorrupt(
                     f"the log begins after entry {state.base.index}, and no readable snapshot reaches that entry"

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import sqlite3
 from pathlib import Path
 from typing import Any
 
 import pytest
-from google.protobuf.message import DecodeError
 
 import geraft
-from geraft.errors import SnapshotFailed
+from geraft.errors import SnapshotFailed, StorageForeign
 from geraft.kv import KeyValueApp
 from geraft.runtime import lifecycle
 from geraft.sql import Database
@@ -59,13 +57,26 @@ def test_snapshot_is_kept_until_the_right_app_is_opened(tmp_path: Path, wrong: A
     members = {"n1": free_addresses(1)[0]}
     with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:
         bank.deposit("ann", 5)
-    refused = pytest.raises((DecodeError, sqlite3.DatabaseError, SnapshotFailed), match="of another app")
+    refused = pytest.raises(
+        StorageForeign if wrong in (KeyValueApp, Database) else SnapshotFailed, match="of another app"
+    )
     with refused, geraft.open(tmp_path, wrong, id="n1", members=members) as opened:  # an object goes on with the log
         opened.node.wait_until_applied(opened.node.read_index())
         opened.node.take_snapshot()
     with geraft.open(tmp_path, Bank, id="n1", members=members) as bank:
         assert bank.balance("ann") == 5
         assert bank.node.status().snapshot_index > 0
+
+
+@pytest.mark.slow
+def test_snapshot_of_another_class_before_a_compacted_log_is_foreign(tmp_path: Path) -> None:
+    options: dict[str, Any] = {"members": {"n1": free_addresses(1)[0]}, "config": geraft.Config(trailing_entries=0)}
+    with geraft.open(tmp_path, Bank, id="n1", **options) as bank:
+        while not bank.node.status().log_base_index:
+            bank.deposit("ann", 5)
+            bank.node.take_snapshot()
+    with pytest.raises(StorageForeign, match="is of a Bank, not of a Shop"):
+        geraft.open(tmp_path, Shop, id="n1", **options)
 
 
 def test_database_with_tables_makes_snapshots_despite_unknown_commands(tmp_path: Path) -> None:
