@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
+from geraft.common.signatures import signature_of
 from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, PartlyApplied, Refused
 from geraft.objects.context import Context
 
@@ -93,16 +94,16 @@ class Method(Generic[P, R]):
         self.attribute = function.__name__
         self.__doc__ = function.__doc__
         self.__wrapped__ = function  # for help() and inspect
-        if not inspect.signature(function).parameters:
+        if not signature_of(function).parameters:
             raise ConfigError(f"{function.__qualname__} must take the object as its first argument: add self")
-        _, *parameters = inspect.signature(function).parameters.values()
+        _, *parameters = signature_of(function).parameters.values()
         if any(one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in parameters):
             raise ConfigError(f"{function.__qualname__} must name its arguments: take a list or a dict, no * and **")
         self._before: dict[int, Self] = {}
         self._take(parameters)
 
     def _take(self, parameters: Sequence[inspect.Parameter]) -> None:
-        returns = inspect.signature(self.function).return_annotation
+        returns = signature_of(self.function).return_annotation
         self.signature = inspect.Signature(parameters, return_annotation=returns)
         self.parameters = tuple(one.name for one in parameters)
         self.required = sum(one.default is one.empty for one in parameters)

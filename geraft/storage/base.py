@@ -8,9 +8,9 @@ import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from inspect import signature
 from typing import Any, ClassVar, NamedTuple
 
+from geraft.common.signatures import signature_of
 from geraft.core.entries import NO_ENTRY, Ballot, EntryBatch, EntryId
 from geraft.core.membership import Configuration
 from geraft.core.snapshots import Snapshot
@@ -120,7 +120,7 @@ class RaftStorage(ABC):
         super().__init_subclass__(**options)
         cls.native = vars(cls).get("native", False)
         recover = vars(cls).get("recover")
-        if recover is not None and "batch" in signature(recover).parameters:
+        if recover is not None and "batch" in signature_of(recover).parameters:
             cls.recover = _taking_batches(recover)  # type: ignore[method-assign]
 
     @property

@@ -23,6 +23,7 @@ from traceback import format_exception
 from typing import Any, Generic, ParamSpec, TypeVar, overload
 
 from geraft import PerProcess
+from geraft.common.signatures import signature_of
 from geraft.errors import ConfigError, Rejected
 from geraft.structures import Message, Queue, Structures, Worker
 from geraft_jobs.places import place_of, store_at
@@ -108,7 +109,7 @@ class Task(Generic[P, R]):
         delay_seconds: earliest start, from now. priority: the lowest comes first. Arguments have the types of
         replicated objects. Raises TypeError if they do not fit the function.
         """
-        inspect.signature(self._function).bind(*args, **kwargs)
+        signature_of(self._function).bind(*args, **kwargs)
         id = os.urandom(12).hex()
         call = {"id": id, "task": self.name, "args": list(args), "kwargs": kwargs, "failures": 0}
         self._tasks.queue(self.queue).put(call, priority=priority, delay_seconds=delay_seconds)
@@ -176,7 +177,7 @@ class Tasks:
             raise ConfigError(f"retries must be a whole number from 0 on, not {retries!r}")
 
         def make(function: Callable[..., Any]) -> Task[..., Any]:
-            taken = [one for one in inspect.signature(function).parameters if one in OPTIONS]
+            taken = [one for one in signature_of(function).parameters if one in OPTIONS]
             if taken:
                 raise ConfigError(f"{function.__qualname__}: `later` takes {taken[0]} itself, so rename the parameter")
             own_name = name or f"{function.__module__}.{function.__qualname__}"
