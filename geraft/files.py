@@ -9,6 +9,8 @@ import contextlib
 import errno
 import fcntl
 import os
+import pwd
+import stat
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -63,7 +65,10 @@ def open_file(path: str | os.PathLike[str], flags: int) -> int:
     placed it there.
     """
     occupy_standard_descriptors()
-    return os.open(path, flags | os.O_CLOEXEC | os.O_NOFOLLOW, FILE_MODE)
+    descriptor = os.open(path, flags | os.O_CLOEXEC | os.O_NOFOLLOW, FILE_MODE)
+    if flags & os.O_CREAT:
+        pass_on(path)
+    return descriptor
 
 
 def close_now(descriptor: int) -> None:
@@ -157,6 +162,7 @@ def make_directory(directory: str | os.PathLike[str]) -> None:
     make_directory(parent)
     with contextlib.suppress(FileExistsError):
         os.mkdir(path, DIRECTORY_MODE)
+        pass_on(path)
     sync(parent)
 
 
@@ -212,3 +218,76 @@ def write_all(descriptor: int, pieces: list[bytes], offset: int) -> None:
                 written -= len(rest.pop(0))
             if written:
                 rest[0] = memoryview(rest[0])[written:]
+
+
+# Files of other users ------------------------------------------------------------------------------------------------
+
+_owners: dict[str, os.stat_result] = {}
+"""By the real path of a directory: status of a file of the user for whom this process creates files there."""
+
+
+def create_files_for(owner: os.stat_result | None, directory: str) -> None:
+    """Make new files in and below the directory usable for the owner of this file; None: for this user only."""
+    if owner is not None:
+        _owners[os.path.realpath(directory)] = owner
+    elif _owners:
+        _owners.pop(os.path.realpath(directory), None)
+
+
+def pass_on(path: str | os.PathLike[str]) -> None:
+    """Make a new file, directory or socket usable for the user that create_files_for has named, if there is one."""
+    if not _owners:
+        return
+    parent, name = os.path.split(os.path.abspath(path))
+    parent = top = os.path.realpath(parent)
+    while top not in _owners and top != "/":
+        top = os.path.dirname(top)
+    owner = _owners.get(top)
+    if owner is not None:
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            directory = os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | os.O_NOFOLLOW)
+            stack.callback(close_now, directory)
+            if parent == top or os.geteuid() != 0 or os.fstat(directory).st_uid == owner.st_uid:
+                give_to_owner(owner, name, directory)
+
+
+def give_to_owner(owner: os.stat_result, name: str, directory: int | None) -> None:
+    """Make a file of this user usable for the owner of another file, where the system permits it.
+
+    Root gives the file away. Other users can't, so they give it the group and the permissions of the owner's file.
+    directory: descriptor of the directory that contains `name`; None if that is a whole path.
+    """
+    with contextlib.suppress(OSError):
+        found = os.stat(name, dir_fd=directory, follow_symlinks=False)
+        is_directory = stat.S_ISDIR(found.st_mode)
+        if found.st_uid != os.geteuid() or stat.S_ISLNK(found.st_mode) or (found.st_nlink > 1 and not is_directory):
+            return  # a link may lead to a file outside of the store
+        if found.st_uid != 0:
+            shared = owner.st_mode & 0o066
+            entering = (shared & 0o044) >> 2 if is_directory else 0
+            os.chmod(name, stat.S_IMODE(found.st_mode) | shared | entering, dir_fd=directory)
+        user = owner.st_uid if found.st_uid == 0 else -1
+        os.chown(name, user, owner.st_gid, dir_fd=directory, follow_symlinks=False)
+
+
+def why_denied(path: str, access: int) -> str:
+    """Return the reason and the remedy if this process lacks access (os.R_OK, ...) to a file of another user; else ""."""
+    user = os.geteuid()
+    try:
+        owner = os.stat(path).st_uid
+        if owner == user or os.access(path, access, effective_ids=True) or os.statvfs(path).f_flag & os.ST_RDONLY:
+            return ""
+    except OSError:
+        return ""
+    return (
+        f"{path} belongs to the user {_name_of(owner)}, and is not readable and writable for this process of the user"
+        f" {_name_of(user)}. Nothing is damaged: run the process as the owner, or stop the node and run"
+        f" `chown -R {_name_of(user)}` as root for its files"
+    )
+
+
+def _name_of(user: int) -> str:
+    try:
+        return pwd.getpwuid(user).pw_name
+    except KeyError:
+        return str(user)

@@ -70,6 +70,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "common.forks",
         "common.versions",
         "feeds.items",
+        "files",
         "replicated.applied_time",
         "rights",
         "security",

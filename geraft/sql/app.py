@@ -21,7 +21,7 @@ import msgpack
 from geraft.app import DiskRaftApp, LogTime, MakeSnapshot
 from geraft.common.logs import Logger
 from geraft.errors import ReadFailed, StorageCorrupt, StorageFailed
-from geraft.files import make_directory, sync, wait_for_disk
+from geraft.files import make_directory, sync, wait_for_disk, why_denied
 from geraft.objects.omitted import OmittedEntries, explain, way_out
 from geraft.replicated.costly_commands import CostlyCommand, LeaderFirst
 from geraft.simple import FileRepository
@@ -111,6 +111,9 @@ class DatabaseApp(DiskRaftApp):
             self._temporary = tempfile.TemporaryDirectory(prefix="geraft-sql-")
             self.keep_beside(os.path.join(self._temporary.name, "snapshots"))
         path = self.path
+        for file in (path, f"{path}-wal", f"{path}-shm"):
+            if reason := why_denied(file, os.R_OK | os.W_OK):
+                raise StorageFailed(reason, path=file)
         try:
             make_directory(os.path.dirname(path))
             self._repository = FileRepository(self.snapshots_directory)

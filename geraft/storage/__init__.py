@@ -10,6 +10,7 @@ segment.py         the format of one of these files
 rocksdb.py         RocksdbStorage, which needs the extra `rocksdb`
 
 disk.py            the common part of all stores on disk, also after a failed write
+ownership.py       keeps a store usable for its owner while root or another user has it open
 store_lock.py      lock files and claims: one process per store
 transitions.py     the effect of each operation on the state of a store
 state_encoding.py  that state as protobuf

@@ -16,6 +16,7 @@ from geraft.core.entries import NO_ENTRY, Ballot, EntryBatch
 from geraft.errors import BootstrapRefused, NodeForked, StorageCorrupt, StorageError, StorageFailed, StorageLocked
 from geraft.files import NO_DESCRIPTOR
 from geraft.storage.base import Identity, RaftStorage, StoredState
+from geraft.storage.ownership import check_usable, give_back, keep_owner
 from geraft.storage.store_lock import FileLock, claim, lock_directory, lock_ignoring_claims, lock_store
 
 log = Logger(__name__)
@@ -116,6 +117,7 @@ class DiskStorage(RaftStorage):
                 f"{self.path} is open already in this object (process {self._pid}): close it first", path=self.path
             )
         with self._errors("opening it"):
+            self._respect_owner()
             self._check_place()
             lock = lock_store(self.lock_path, self.path)
             try:
@@ -125,6 +127,8 @@ class DiskStorage(RaftStorage):
             except BaseException:
                 self._release(lock)
                 raise
+            finally:
+                give_back(self.path, self.snapshots_path)
         self._lock, self._pid, self._failure = lock, os.getpid(), None
         self._state, self._truncations = state, 0
         self._files, self._next_file_check, self._files_replaced = {}, 0.0, False
@@ -146,8 +150,13 @@ class DiskStorage(RaftStorage):
                 " run the node in a process of its own, or in one that was not forked"
             )
         with self._errors("opening it"):
+            self._respect_owner()
             self._check_place()
             claim(self.lock_path, self.path)
+
+    def _respect_owner(self) -> None:
+        keep_owner(self.path, self._snapshots_directory)
+        check_usable(self.path, self._snapshots_directory)
 
     @property
     def was_open_in_parent(self) -> bool:
@@ -204,6 +213,7 @@ class DiskStorage(RaftStorage):
             self.let_go_after_fork()
         else:
             self._close_files()
+            give_back(self.path, self.snapshots_path)
         self._state = self._lock = None
         self._release(lock)
         _open_stores.discard(self)

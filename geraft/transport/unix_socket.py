@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from geraft.common.platform import short_path
+from geraft.files import pass_on
 
 SOCKET_MODE = 0o600
 BACKLOG = 128
@@ -27,7 +28,10 @@ def _reachable(path: str) -> Iterator[tuple[int, str]]:
 
 
 def listen_unix(path: str) -> socket:
-    """Listen at the path, replacing any earlier socket. Only the same user can connect. Raises OSError."""
+    """Listen at the path, replacing any earlier socket. Only this user, or the store's owner, can connect.
+
+    Raises OSError.
+    """
     listener = socket(AF_UNIX, SOCK_STREAM)
     try:
         listener.setblocking(False)
@@ -37,6 +41,7 @@ def listen_unix(path: str) -> socket:
                 os.unlink(f"{last}-new", dir_fd=directory)
             listener.bind(temporary)
             os.chmod(f"{last}-new", SOCKET_MODE, dir_fd=directory)  # before anything can connect
+            pass_on(f"{path}-new")
             listener.listen(BACKLOG)
             os.rename(f"{last}-new", last, src_dir_fd=directory, dst_dir_fd=directory)
     except BaseException:

@@ -1,0 +1,74 @@
+"""Keeps a store usable for its owner while a process of another user, such as root, has it open.
+
+A store belongs to the user who owns its log. Before there is a log, that is the user who creates it, except that root
+creates it for the owner of the directory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterator
+
+from geraft.errors import StorageFailed
+from geraft.files import create_files_for, give_to_owner, why_denied
+
+SNAPSHOT_FILE = re.compile(r"snapshot-\d+|applied-code\.json")
+
+
+def other_owner(path: str) -> os.stat_result | None:
+    """Return the status of a file of the user who owns the store at path; None if that is this user, or root."""
+    user = os.geteuid()
+    try:
+        is_made = os.path.isfile(path) or (os.path.isdir(path) and bool(os.listdir(path)))
+        if not is_made and user != 0:
+            return None
+        owner = os.stat(path if os.path.exists(path) else os.path.dirname(path))
+    except OSError:
+        return None
+    return None if owner.st_uid in (0, user) else owner
+
+
+def keep_owner(path: str, snapshots_directory: str = "") -> None:
+    """Make the files that this process creates from now on beside the store at path usable for the store's owner."""
+    owner = other_owner(path)
+    create_files_for(owner, os.path.dirname(path))
+    with contextlib.suppress(OSError):
+        if owner is None or os.stat(snapshots_directory).st_uid == owner.st_uid:
+            create_files_for(owner, snapshots_directory or os.path.dirname(path))
+
+
+def give_back(path: str, snapshots_path: str) -> None:
+    """Make the files of this user in the store usable for its owner: those of libraries, and of earlier releases."""
+    owner = other_owner(path)
+    if owner is not None:
+        for file, directory in _files_of(path, snapshots_path):
+            give_to_owner(owner, file if directory is None else os.path.basename(file), directory)
+
+
+def check_usable(path: str, snapshots_directory: str) -> None:
+    """Raise StorageFailed if this process can't use a file of the store because it belongs to another user."""
+    directory = os.path.dirname(path)
+    needs = [(directory, os.X_OK)]
+    for file, _ in _files_of(path, snapshots_directory):
+        needs.append((file, os.R_OK if os.path.dirname(file) == snapshots_directory else os.R_OK | os.W_OK))
+    for file, access in needs:
+        if reason := why_denied(file, access):
+            raise StorageFailed(reason, path=file)
+
+
+def _files_of(path: str, snapshots_directory: str) -> Iterator[tuple[str, int | None]]:
+    """Yield the path of each possible file and directory of a store, and a descriptor of its directory if one is open.
+
+    Follows no symbolic links, which the owner could point to files of root.
+    """
+    for file in (path, f"{path}.lock", f"{path}-wal", f"{path}-shm", snapshots_directory):
+        yield file, None
+    for top in (path, snapshots_directory):
+        if os.path.isdir(top):  # SQLite loses its locks when the process opens and closes its file
+            with contextlib.suppress(OSError):
+                for parent, _, names, descriptor in os.fwalk(top):
+                    for name in names:
+                        if top == path or SNAPSHOT_FILE.fullmatch(name):
+                            yield os.path.join(parent, name), descriptor
