@@ -84,6 +84,10 @@ class Unreachable(NothingHappened):
     """No server answered at the given addresses."""
 
 
+class WrongCluster(Unreachable):
+    """The server at an address belongs to another cluster than that of the client or the opened directory."""
+
+
 class UnknownGroup(NothingHappened):
     """The server has no node of the requested group. The message lists the groups that it has."""
 

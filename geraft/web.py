@@ -31,6 +31,7 @@ from geraft.errors import (
     Refused,
     StartRefused,
     StorageError,
+    WrongCluster,
     WrongKind,
 )
 from geraft.plugins import complaints
@@ -96,7 +97,8 @@ def answer_to(error: BaseException) -> Answer | None:
     for kind, status, seconds, sentence in ANSWERS:
         if isinstance(error, kind):
             headers = {"Retry-After": str(seconds)} if seconds else {}
-            return Answer(status, headers, sentence, needs_repair=issubclass(kind, StartRefused | StorageError))
+            needs_repair = isinstance(error, WrongCluster) or issubclass(kind, StartRefused | StorageError)
+            return Answer(status, headers, sentence, needs_repair=needs_repair)
     return None
 
 

@@ -2,6 +2,7 @@
 
 client         Client: apply, commit, read, status, cluster_info; retries what is safe to retry
 gateway        Gateway: finds the leader, and keeps the connections to the servers
+binding        decides whether a server belongs to the cluster of the client
 retry          retry policy: which errors are retried, with which pauses, and until when
 session        exactly-once writes: numbers them, and repeats each until its outcome is known
 write_batches  splitting and awaiting of many commands that are written together

@@ -723,4 +723,5 @@ def _cluster_info(record: pb.ClusterInfoRep) -> ClusterInfo:
         leader_address=record.leader_address,
         members=tuple(sorted(everyone)),
         learners=learners,
+        identity=record.identity,
     )

@@ -61,6 +61,7 @@ FEATURE_LEVELS = (
             "SQL calls may defer foreign keys to their end, and may not use the present time in indexes",
             "commands of a subclass of Structures fail if they store what no snapshot can hold",
             "structures refuse to sort items without an order, and refuse a transaction with an empty name as a whole",
+            "the cluster has a random identity, which backups keep",
         ),
         3,
         3,
@@ -69,6 +70,8 @@ FEATURE_LEVELS = (
 """Any change of how entries are applied needs a new row. Released rows never change."""
 FEATURE_LEVEL = FEATURE_LEVELS[-1].number
 """The highest level that this release supports."""
+IDENTITY_LEVEL = 3
+"""From this level on a cluster has an identity."""
 WIRE_VERSION = FEATURE_LEVELS[-1].wire_version
 LOG_VERSION = FEATURE_LEVELS[-1].log_version
 

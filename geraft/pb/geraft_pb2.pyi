@@ -7,6 +7,9 @@ RPC names are those of the original library. Terms and indexes are at most 2^63 
 
 Where a process runs several groups, the metadata geraft-group names the group that an RPC is for. If the receiver
 has no such group, the status is NOT_FOUND, with the failure UnknownGroup.
+
+The optional metadata geraft-store-bin names the node that an RPC is for: cluster_id and store_id of its
+ClusterInfoRep, with a space between them. Any other node answers UNAVAILABLE, with the failure WrongCluster.
 """
 
 from collections import abc as _abc
@@ -307,16 +310,20 @@ class LevelCommand(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     LEVEL_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
     level: _builtins.int
     """At least 1. A level that is not above the cluster's has no effect."""
+    identity: _builtins.str
+    """From level 3 on: a random name that the leader draws. The first one in the log becomes the cluster's identity."""
     def __init__(
         self,
         *,
         level: _builtins.int = ...,
+        identity: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["level", b"level"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["identity", b"identity", "level", b"level"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -691,10 +698,13 @@ class SessionTable(_message.Message):
     STATE_HASHES_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
     bytes_max: _builtins.int
     """Size limit, from the entry that opened the newest session."""
     feature_level: _builtins.int
     """The cluster's feature level; 0 in snapshots of releases without levels."""
+    identity: _builtins.str
+    """The cluster's identity, from a LevelCommand; empty below feature level 3."""
     @_builtins.property
     def sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Session]: ...
     @_builtins.property
@@ -733,10 +743,11 @@ class SessionTable(_message.Message):
         state_hashes: _abc.Iterable[Global___StateHash] | None = ...,
         feature_level: _builtins.int = ...,
         refused: _abc.Iterable[_builtins.int] | None = ...,
+        identity: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "bytes_max", b"bytes_max", "feature_level", b"feature_level", "feeds", b"feeds", "not_applied", b"not_applied", "refused", b"refused", "sessions", b"sessions", "state_hashes", b"state_hashes", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "bytes_max", b"bytes_max", "feature_level", b"feature_level", "feeds", b"feeds", "identity", b"identity", "not_applied", b"not_applied", "refused", b"refused", "sessions", b"sessions", "state_hashes", b"state_hashes", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2543,6 +2554,7 @@ class ClusterInfoRep(_message.Message):
     STORE_ID_FIELD_NUMBER: _builtins.int
     UNDECIDED_FIELD_NUMBER: _builtins.int
     LISTED_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader_id: _builtins.str
     """Empty if no leader is known."""
@@ -2553,6 +2565,8 @@ class ClusterInfoRep(_message.Message):
     store_id: _builtins.str
     undecided: _builtins.bool
     """The node has an empty log, and has neither founded nor joined a cluster yet. cluster_id then stands for its list."""
+    identity: _builtins.str
+    """As in StatusRep."""
     @_builtins.property
     def configuration(self) -> Global___Configuration: ...
     @_builtins.property
@@ -2571,10 +2585,11 @@ class ClusterInfoRep(_message.Message):
         store_id: _builtins.str = ...,
         undecided: _builtins.bool = ...,
         listed: _abc.Iterable[Global___Member] | None = ...,
+        identity: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "configuration", b"configuration", "leader_address", b"leader_address", "leader_id", b"leader_id", "listed", b"listed", "node_id", b"node_id", "store_id", b"store_id", "term", b"term", "undecided", b"undecided"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "configuration", b"configuration", "identity", b"identity", "leader_address", b"leader_address", "leader_id", b"leader_id", "listed", b"listed", "node_id", b"node_id", "store_id", b"store_id", "term", b"term", "undecided", b"undecided"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2640,6 +2655,7 @@ class StatusRep(_message.Message):
     CLOCK_AHEAD_SECONDS_FIELD_NUMBER: _builtins.int
     DATE_AHEAD_SECONDS_FIELD_NUMBER: _builtins.int
     STATE_DIFFERENCE_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     cluster_id: _builtins.str
     role: _builtins.str
@@ -2701,6 +2717,10 @@ class StatusRep(_message.Message):
     date_ahead_seconds: _builtins.float
     state_difference: _builtins.str
     """On a leader: which members have different states, if none of them is in quarantine for it; else empty."""
+    identity: _builtins.str
+    """The cluster's random identity, which a restore or a recovery keeps. Empty below feature level 3, and until the node
+    has applied the entry that sets it.
+    """
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]:
         """What a leader knows of the other members."""
@@ -2755,10 +2775,11 @@ class StatusRep(_message.Message):
         clock_ahead_seconds: _builtins.float = ...,
         date_ahead_seconds: _builtins.float = ...,
         state_difference: _builtins.str = ...,
+        identity: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "date_ahead_seconds", b"date_ahead_seconds", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "date_ahead_seconds", b"date_ahead_seconds", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

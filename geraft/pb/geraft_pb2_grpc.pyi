@@ -7,6 +7,9 @@ RPC names are those of the original library. Terms and indexes are at most 2^63 
 
 Where a process runs several groups, the metadata geraft-group names the group that an RPC is for. If the receiver
 has no such group, the status is NOT_FOUND, with the failure UnknownGroup.
+
+The optional metadata geraft-store-bin names the node that an RPC is for: cluster_id and store_id of its
+ClusterInfoRep, with a space between them. Any other node answers UNAVAILABLE, with the failure WrongCluster.
 """
 
 from collections import abc as _abc

@@ -10,7 +10,7 @@ from zlib import crc32
 
 from google.protobuf.message import DecodeError
 
-from geraft.common.versions import FEATURE_LEVEL, __version__
+from geraft.common.versions import FEATURE_LEVEL, IDENTITY_LEVEL, __version__
 from geraft.core.entries import (
     COMMAND_KINDS,
     HASH_VERSION_BYTES,
@@ -227,9 +227,12 @@ def decode_batch(received: bytes | memoryview) -> EntryBatch:
     )
 
 
-def encode_level(level: int) -> bytes:
-    """Encode the command of a LEVEL entry, which raises the cluster's feature level."""
-    return pb.LevelCommand(level=level).SerializeToString()
+def encode_level(level: int, identity: str = "") -> bytes:
+    """Encode the command of a LEVEL entry, which raises the cluster's feature level.
+
+    identity: becomes that of the cluster, if the level has identities and the cluster has none yet.
+    """
+    return pb.LevelCommand(level=level, identity=identity if level >= IDENTITY_LEVEL else "").SerializeToString()
 
 
 def decode_level(command: bytes) -> int:
@@ -242,6 +245,12 @@ def decode_level(command: bytes) -> int:
         raise BadRecord("an entry that raises the feature level to 0")
     check_level(level)
     return level
+
+
+def identity_in_level(command: bytes) -> str:
+    """Return the identity in a command that decode_level accepts; "" if its level has no identities."""
+    record = pb.LevelCommand.FromString(command)
+    return record.identity if record.level >= IDENTITY_LEVEL else ""
 
 
 def check_level(level: int) -> None:

@@ -1,4 +1,4 @@
-"""The session table: client sessions with the answers to their writes, log time and feature level.
+"""The session table: client sessions with the answers to their writes, log time, feature level and identity.
 
 A client opens a session through the log, numbers its writes, and repeats a write that was not answered. The table knows
 which numbers were applied and with what answer, so a repeated write is not applied again and gets its first answer
@@ -27,6 +27,7 @@ from geraft.replicated.encoding import (
     decode_session_write,
     decode_state_hash,
     encode_state_hash,
+    identity_in_level,
 )
 from geraft.rights import AccessRules, changed, decode_rules, encode_rules
 
@@ -92,12 +93,16 @@ def restored_session_table(time: pb.AppliedTime, before: bytes = b"") -> bytes:
 
     time: log time of the backup. before: session table of the backup. Its access rules stay in force, so that no client
     gains rights by a restore. Its feature level stays, because the state was made by the rules of that level.
+    Its identity stays, so that clients continue with the restored cluster.
     """
     beginning = pb.AppliedTime(
         elapsed_us=time.elapsed_us, wall_us=time.wall_us, generation=time.generation, begins=True
     )
     kept = pb.SessionTable.FromString(before)
-    return pb.SessionTable(time=beginning, access=kept.access, feature_level=kept.feature_level).SerializeToString()
+    table = pb.SessionTable(
+        time=beginning, access=kept.access, feature_level=kept.feature_level, identity=kept.identity
+    )
+    return table.SerializeToString()
 
 
 def feed_mark_command(mark: bytes) -> bytes:
@@ -193,6 +198,8 @@ class SessionTable:
 
         No entry raises it to 1: the first entry that needs level 1 shows that all members support it.
         """
+        self.identity = ""
+        """The cluster's random identity; "" below feature level 3. Never changes once it is set. Any thread."""
         self.refused: tuple[int, ...] = ()
         """Indexes of the latest costly entries that were refused, ascending, at most REFUSED_MAX."""
         self._not_applied: dict[int, None] = {}
@@ -320,6 +327,7 @@ class SessionTable:
     def raise_level(self, command: bytes) -> bool:
         """Apply the command of a LEVEL entry; return whether the feature level has risen."""
         level = decode_level(command)
+        self.identity = self.identity or identity_in_level(command)
         if level <= self.feature_level:
             return False
         self.feature_level = level
@@ -411,6 +419,7 @@ class SessionTable:
             time=self.time.encode(),
             state_hashes=hashes,
             feature_level=self.feature_level,
+            identity=self.identity,
         ).SerializeToString()
 
     def _encoded_feeds(self) -> bytes:
@@ -445,6 +454,7 @@ class SessionTable:
             raise BadRecord(f"not a table of sessions: {error}") from None
         check_level(record.feature_level)
         table.feature_level = record.feature_level or _level_shown_by(record)
+        table.identity = record.identity
         table._bytes_max = record.bytes_max or table._bytes_max
         table.time = AppliedTime.decode(record.time)
         table.feeds = FeedMarks(record.feeds)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Callable
 
 from geraft.calls.requests import (
@@ -210,7 +211,7 @@ class CallHandler:
 
     def _propose_level(self, level: int) -> int:
         """Append the entry that raises the cluster's feature level; returns its index, or 0 if Raft refused it."""
-        return self._propose_own(EntryKind.LEVEL, encode_level(level))
+        return self._propose_own(EntryKind.LEVEL, encode_level(level, uuid.uuid4().hex))
 
     def propose_verdict(self, verdict: Verdict) -> None:
         """Append the verdict, if this node leads. The applier proposes it again if Raft refuses it."""

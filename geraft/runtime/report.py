@@ -85,6 +85,7 @@ class StatusReporter:
             leader_address=leader.address if leader is not None else "",
             members=tuple(configuration.members[id] for id in sorted(configuration.members)),
             learners=configuration.learners,
+            identity=self._parts.applier.sessions.identity,
         )
 
     def lease_seconds(self) -> float:
@@ -172,6 +173,7 @@ class StatusReporter:
             log_version=LOG_VERSION,
             state_error=parts.applier.state_error,
             state_difference=difference,
+            identity=parts.applier.sessions.identity,
             feature_level=parts.applier.sessions.feature_level,
             feature_level_supported=FEATURE_LEVEL,
             feature_level_allowed=loop.levels.allowed,

@@ -97,6 +97,9 @@ class NodeServices(Services):
         info = self._report.cluster_info(self._life.reached_at)
         return pb.ClusterInfoRep(
             cluster_id=info.cluster_id,
+            identity=info.identity,
+            node_id=self.node_id,
+            store_id=self.store_id,
             term=info.term,
             leader_id=info.leader_id,
             leader_address=info.leader_address,

@@ -97,6 +97,7 @@ class NodeStatus:
     node's settings permit. All three are 0 before 0.2.0. clock_ahead_seconds, date_ahead_seconds: on a leader, how far
     its wall clock, and the date and time that apps get, are ahead of the majority's wall clocks. state_difference: on a
     leader, which members have different states without being in quarantine for it; "" if none is known to.
+    identity: as in ClusterInfo.
     """
 
     id: str
@@ -140,11 +141,16 @@ class NodeStatus:
     clock_ahead_seconds: float = 0.0
     date_ahead_seconds: float = 0.0
     state_difference: str = ""
+    identity: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterInfo:
-    """The leader and the members, as far as the asked node knows. leader_id: "" if no leader is known."""
+    """The leader and the members, as far as the asked node knows. leader_id: "" if no leader is known.
+
+    cluster_id: changes with a restore or a recovery. identity: random, and kept by both; "" below feature level 3, and
+    until the node has applied the entry that sets it.
+    """
 
     cluster_id: str
     term: int
@@ -152,6 +158,7 @@ class ClusterInfo:
     leader_address: str
     members: tuple[Member, ...]
     learners: tuple[Member, ...]
+    identity: str = ""
 
 
 def encode_status(status: NodeStatus) -> pb.StatusRep:

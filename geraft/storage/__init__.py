@@ -12,6 +12,7 @@ rocksdb.py         RocksdbStorage, which needs the extra `rocksdb`
 disk.py            the common part of all stores on disk, also after a failed write
 ownership.py       keeps a store usable for its owner while root or another user has it open
 store_lock.py      lock files and claims: one process per store
+identity_file.py   a copy of a store's identity, for other processes
 transitions.py     the effect of each operation on the state of a store
 state_encoding.py  that state as protobuf
 write_numbers.py   numbers in a write-ahead log, which reveal lost writes

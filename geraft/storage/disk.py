@@ -16,6 +16,7 @@ from geraft.core.entries import NO_ENTRY, Ballot, EntryBatch
 from geraft.errors import BootstrapRefused, NodeForked, StorageCorrupt, StorageError, StorageFailed, StorageLocked
 from geraft.files import NO_DESCRIPTOR
 from geraft.storage.base import Identity, RaftStorage, StoredState
+from geraft.storage.identity_file import copy_identity
 from geraft.storage.ownership import check_usable, give_back, keep_owner
 from geraft.storage.store_lock import FileLock, claim, lock_directory, lock_ignoring_claims, lock_store
 
@@ -134,6 +135,7 @@ class DiskStorage(RaftStorage):
         self._files, self._next_file_check, self._files_replaced = {}, 0.0, False
         self._check_files_in_place()  # records the present files
         _open_stores.add(self)
+        copy_identity(self.path, state.identity)
         return state
 
     def keep_for_itself(self, directory: str) -> None:
@@ -175,9 +177,11 @@ class DiskStorage(RaftStorage):
                 f"{self.path} already holds the state of {state.identity or 'a log without identity'}"
             )
         self._write(state, identity, None, batches)
+        copy_identity(self.path, identity)
 
     def recover(self, identity: Identity, ballot: Ballot, batches: Sequence[EntryBatch]) -> None:
         self._write(self._writable_state(), identity, ballot, batches)
+        copy_identity(self.path, identity)
 
     def write(self, ballot: Ballot | None, batches: Sequence[EntryBatch]) -> None:
         state = self._writable_state()

@@ -138,6 +138,22 @@ def holder_of(name: str) -> tuple[int, str]:
         os.close(descriptor)
 
 
+def is_held(name: str) -> bool:
+    """Whether a process holds the lock file. If none does, a process that tries to lock it at this moment fails."""
+    try:
+        descriptor = open_file(name, os.O_RDONLY)
+    except OSError:
+        return False
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, fcntl.LOCK_UN)  # a child that was forked meanwhile would keep the lock
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    finally:
+        close_now(descriptor)
+    return False
+
+
 # Claims: locks taken before their store is opened. A first start closes and reopens the store; the claim keeps other
 # processes out in between.
 

@@ -95,7 +95,7 @@ def test_missing_directories_are_created_and_any_path_works(tmp_path: Path) -> N
     assert storage.open().last_entry == EntryId(1, 20)
     assert len(storage.read(1, 20, UNLIMITED)) == 2
     storage.close()
-    assert {file.name for file in path.parent.iterdir()} == {path.name, path.name + ".lock"}
+    assert {file.name for file in path.parent.iterdir()} == {path.name + end for end in ("", ".lock", ".identity")}
 
 
 @pytest.mark.parametrize("path", ["", ":memory:"])
@@ -194,7 +194,7 @@ def test_sql_tool_never_deletes_the_wal_of_an_open_store(tmp_path: Path) -> None
     """The system drops SQLite's locks when the process closes any descriptor of the file."""
     storage = written(tmp_path / "n1.db", 20)
     copied = files(tmp_path)
-    assert len(copied) == 4, "the WAL and its index too"
+    assert len(copied) == 5, "the WAL and its index too"
     with pytest.raises(StorageLocked):
         SqliteStorage(tmp_path / "n1.db").open()
     children.run("sqlite3.connect(sys.argv[1]).execute('SELECT count(*) FROM log').fetchone()", tmp_path / "n1.db")

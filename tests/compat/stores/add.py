@@ -18,7 +18,7 @@ from pathlib import Path
 from stored_data import PARTS
 
 HERE = Path(__file__).resolve().parent
-LEFT_OUT = re.compile(r"LOCK|LOG(\.old.*)?|.*(\.sock|\.lock|-shm)")
+LEFT_OUT = re.compile(r"LOCK|LOG(\.old.*)?|.*(\.sock|\.lock|\.identity|-shm)")
 """Files without data: sockets, locks, and logs of RocksDB."""
 
 

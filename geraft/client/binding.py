@@ -1,0 +1,139 @@
+"""Bindings decide whether a server belongs to the cluster of a client, by its answer to a request for the leader.
+
+An address proves nothing, as addresses are reused. Neither does a cluster id, which may be a hash of the member list.
+Two values are random:
+
+- The identity of a cluster. It is replicated state from feature level 3 on, and survives a restore or a recovery. A
+  node reports it once it has applied the entry.
+- The ids of the members' stores. Every release records them in the configuration, and a node reports them from its
+  start on. A restore creates new stores.
+
+A cluster from its founding, restore or recovery to the next one is an *incarnation*.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from geraft.errors import WrongCluster
+from geraft.names import printable
+from geraft.pb import geraft_pb2 as pb
+
+
+class Incarnation(NamedTuple):
+    """What is known of an incarnation. identity: "" if it is unknown. stores: the known store ids, by member id."""
+
+    cluster_id: str
+    identity: str
+    stores: Mapping[str, str]
+
+    @classmethod
+    def of(cls, answer: pb.ClusterInfoRep) -> Incarnation:
+        configuration = answer.configuration
+        members = (*configuration.outgoing, *configuration.learners, *configuration.voters)
+        stores = {member.id: member.store_id for member in members if member.store_id}
+        if answer.store_id:
+            stores[answer.node_id] = answer.store_id
+        return cls(answer.cluster_id, answer.identity, stores)
+
+    def shares_store_with(self, other: Incarnation) -> bool:
+        return any(other.stores.get(id) == store for id, store in self.stores.items())
+
+    def contradicts(self, other: Incarnation) -> bool:
+        """Whether the two have different identities, or different stores under one member id."""
+        if self.identity and other.identity and self.identity != other.identity:
+            return True
+        return any(other.stores.get(id, store) != store for id, store in self.stores.items())
+
+    def updated(self, newer: Incarnation) -> Incarnation:
+        return Incarnation(self.cluster_id, newer.identity or self.identity, {**self.stores, **newer.stores})
+
+    def __str__(self) -> str:
+        return printable(f"cluster {self.cluster_id}" + (f" (identity {self.identity})" if self.identity else ""))
+
+
+class OtherIncarnation(WrongCluster):
+    """The server's cluster was restored or recovered from that of the client, or the other way round."""
+
+    def __init__(self, message: str, *, answer: pb.ClusterInfoRep) -> None:
+        super().__init__(message)
+        self.answer = answer
+
+
+class Binding(ABC):
+    """The cluster of one client. For one thread at a time; a forked child continues with its copy."""
+
+    _known: Incarnation | None = None
+
+    @abstractmethod
+    def check(self, address: str, answer: pb.ClusterInfoRep) -> None:
+        """Raise WrongCluster unless the server that gave this answer belongs to the cluster."""
+
+    def follow(self, answer: pb.ClusterInfoRep) -> None:
+        """Go over to the incarnation of this answer, for which `check` has raised OtherIncarnation."""
+        self._known = Incarnation.of(answer)
+
+
+class FirstCluster(Binding):
+    """Binds to the first cluster that answers and has had a leader."""
+
+    def check(self, address: str, answer: pb.ClusterInfoRep) -> None:
+        known, found = self._known, Incarnation.of(answer)
+        if known is None:
+            has_had_leader = answer.leader_id or any(member.store_id for member in answer.configuration.voters)
+            if has_had_leader and not answer.undecided:
+                self._known = found
+            return
+        if answer.undecided:
+            raise WrongCluster(f"{address} is empty, and not yet a member of {known}, which this client uses")
+        shares_store = known.shares_store_with(found)
+        if found.cluster_id == known.cluster_id and (shares_store or not known.contradicts(found)):
+            self._known = known.updated(found)
+        elif shares_store or (known.identity and known.identity == found.identity):
+            raise OtherIncarnation(
+                f"{address} belongs to {found}, a restored or recovered copy of {known}, which this client uses as long"
+                " as a member of it answers",
+                answer=answer,
+            )
+        else:
+            raise WrongCluster(
+                f"{address} belongs to {found}, which is not the one that this client first reached, {known}: correct"
+                " the address, or make a new Client for the new cluster"
+            )
+
+
+class ClusterOfStore(Binding):
+    """Binds to the incarnation of which a store is a member.
+
+    place: the store, for people. stored: returns its cluster with the store as the only member, or None if that is
+    unknown; an empty cluster id stands for any. runs_at: whether the node of an unknown store runs at an address.
+    """
+
+    def __init__(self, place: str, stored: Callable[[], Incarnation | None], runs_at: Callable[[str], bool]) -> None:
+        self._place = place
+        self._stored = stored
+        self._runs_at = runs_at
+        self._own: Incarnation | None = None
+
+    def check(self, address: str, answer: pb.ClusterInfoRep) -> None:
+        own, found = self._stored(), Incarnation.of(answer)
+        if own != self._own:  # the store was initialised, emptied, restored or recovered
+            self._known = own
+            self._own = own
+        known = self._known
+        if known is not None and known.cluster_id in ("", found.cluster_id) and known.shares_store_with(found):
+            self._known = known.updated(found)
+        elif own is None and self._runs_at(address):
+            self._known = found
+        elif known is None:
+            raise WrongCluster(
+                f"{address} belongs to {found}, and {self._place} is not known to be part of it: its node has not"
+                " started yet. If another site or cluster uses this address, give each one addresses of its own"
+            )
+        else:
+            raise WrongCluster(
+                f"{address} belongs to {found}, of which {self._place} is not a member: give each site or cluster"
+                " addresses of its own"
+            )
