@@ -11,7 +11,7 @@ inside are recognised in the same way.
 from __future__ import annotations
 
 import os
-from _socket import AF_UNIX, IPPROTO_TCP, MSG_PEEK, SHUT_WR, TCP_NODELAY, socket
+from _socket import AF_UNIX, IPPROTO_TCP, SHUT_WR, TCP_NODELAY, socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from secrets import token_urlsafe
@@ -32,7 +32,7 @@ from geraft.transport.frames import PREFACE, READ, WRITE, FrameConnection, Frame
 from geraft.transport.grpc_server import LazyGrpcServer
 from geraft.transport.limits import ConcurrencyLimit, client_for_quotas
 from geraft.transport.tls_socket import TlsSocket, frame_connection, unix_pair
-from geraft.transport.tls_terminator import HTTP, PROTOCOL_BYTES, TlsTerminator, protocol_of
+from geraft.transport.tls_terminator import HTTP, TlsTerminator, wait_for_protocol
 from geraft.transport.unix_socket import listen_unix
 from geraft.transport.wire import BadMessage
 
@@ -150,7 +150,7 @@ class Port:
             sock.setblocking(False)
             if not is_unix:
                 sock.setsockopt(IPPROTO_TCP, TCP_NODELAY, 1)
-            first = self._wait_for_protocol(sock)
+            first = wait_for_protocol(self._hub, sock)
             if terminator is not None:
                 if terminator.begins_tls(first):
                     sock = terminator.encrypted(sock)
@@ -184,21 +184,6 @@ class Port:
         if first in HTTP:
             return self._serve_http
         return self._relay if first else None
-
-    def _wait_for_protocol(self, sock: socket) -> bytes:
-        """Wait for the first bytes and leave them in the socket. Returns them as protocol_of does, or b"" if the
-        connection ends first."""
-        readable = self._hub.hub.loop.io(sock.fileno(), READ)
-        try:
-            while True:
-                self._hub.hub.wait(readable)
-                try:
-                    return protocol_of(sock.recv(PROTOCOL_BYTES, MSG_PEEK))
-                except (BlockingIOError, InterruptedError):
-                    continue
-        finally:
-            readable.stop()
-            readable.close()
 
     def _relay(self, sock: socket, identified: Callable[[], object]) -> None:
         """Relay the connection to the gRPC server, which closes connections that are idle or do not speak HTTP/2."""

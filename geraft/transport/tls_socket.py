@@ -127,10 +127,14 @@ class TlsSocket(socket):
     # Interface of a socket
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
-        """Return received data, up to this size; b"" at the end. Raises BlockingIOError if there is none."""
+        """Return received data, up to this size; b"" at the end. Raises BlockingIOError if there is none.
+
+        With MSG_PEEK it also raises that if nothing was added to the few bytes that the last such call returned.
+        """
         with self._lock:
             if flags & MSG_PEEK:
-                self._peeked = self._peeked or self._decrypted(ALL_BYTES)
+                if len(self._peeked) < size:
+                    self._peeked += self._decrypted(ALL_BYTES)
                 self.has_more = True
                 return self._peeked[:size]
             if self._peeked:

@@ -34,11 +34,31 @@ HTTP = (b"G", b"H", b"D", b"O", b"PO", b"PU", b"PA")
 """First bytes of GET, HEAD, DELETE, OPTIONS, POST, PUT and PATCH."""
 PROTOCOL_BYTES = 2
 """Bytes needed to recognise a protocol: HTTP/2 begins with PRI, HTTP/1 may begin with P, too."""
+AMBIGUOUS = b"P"
+AMBIGUOUS_PAUSE_SECONDS = 0.05
+"""Interval at which a connection is checked for its second byte. With an unread byte a socket is always readable."""
 
 
-def protocol_of(begun: bytes) -> bytes:
-    """The bytes that identify the protocol: the first one, or two where HTTP/1 and HTTP/2 begin alike."""
-    return begun if begun in HTTP else begun[:1]
+def wait_for_protocol(hub: HubThread, sock: socket) -> bytes:
+    """Wait for the bytes that identify the protocol, and leave them in the socket. The caller limits the time.
+
+    Returns the first byte, two where HTTP/1 and HTTP/2 begin alike, or b"" if the connection ends without any. Raises
+    OSError.
+    """
+    readable = hub.hub.loop.io(sock.fileno(), READ)
+    try:
+        while True:
+            try:
+                begun = sock.recv(PROTOCOL_BYTES, MSG_PEEK)
+            except (BlockingIOError, InterruptedError):
+                hub.hub.wait(readable)
+                continue
+            if begun != AMBIGUOUS:
+                return begun if begun in HTTP else begun[:1]
+            gevent.sleep(AMBIGUOUS_PAUSE_SECONDS)
+    finally:
+        readable.stop()
+        readable.close()
 
 
 INADEQUATE_SECURITY = 12
@@ -83,17 +103,7 @@ class TlsTerminator:
             self._wait_for_close(sock)  # the TLS alert had the reason
             raise
         self._handshake_limiter.took(sock.handshake_seconds)
-        readable = self._hub.hub.loop.io(sock.fileno(), READ)
-        try:
-            while True:
-                try:
-                    first = protocol_of(sock.recv(PROTOCOL_BYTES, MSG_PEEK))
-                    break
-                except (BlockingIOError, InterruptedError):
-                    self._hub.hub.wait(readable)
-        finally:
-            readable.stop()
-            readable.close()
+        first = wait_for_protocol(self._hub, sock)
         try:
             sock.identify()
         except AccessDenied as error:

@@ -288,6 +288,22 @@ def test_health_and_readiness_over_http(node: Peer) -> None:
     assert (ask("/health"), ask("/ready"), ask("/ready", "HEAD")) == ((200, b"yes\n"), (200, b"yes\n"), (200, b""))
 
 
+@pytest.mark.parametrize("method", ["GET", "POST", "PUT", "PATCH"])
+def test_http_request_whose_first_byte_comes_alone_is_answered(stranger: Stranger, method: str) -> None:
+    request = f"{method} /nothing HTTP/1.1\r\nContent-Length: 0\r\n\r\n".encode()
+    stranger.send(request[:1])
+    time.sleep(0.1)  # the port reads the first byte by itself
+    stranger.send(request[1:])
+    assert stranger.read(9) == b"HTTP/1.1 "
+
+
+def test_wait_for_the_second_byte_ends(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(port, "FIRST_SECONDS", 0.2)
+    with Stranger(node) as stranger:
+        stranger.send(b"P")
+        assert stranger.ended()
+
+
 def visited(node: Peer, method: str = "GET", path: str = "/page", body: bytes = b"") -> http.client.HTTPResponse:
     connection = http.client.HTTPConnection(*split_address(node.address), timeout=20)
     connection.request(method, path, body)

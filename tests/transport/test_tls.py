@@ -6,6 +6,7 @@ import http.client
 import random
 import socket
 import ssl
+import time
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
@@ -445,6 +446,21 @@ def test_only_health_is_available_without_a_certificate(certificates: Certificat
     assert tls_terminator.CERTIFICATE_REQUIRED.encode() in greeting(
         node.address, nobody, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
     )
+
+
+@pytest.mark.parametrize(
+    ("rest", "expected"),
+    [(b"OST /health HTTP/1.1\r\n\r\n", b"HTTP/1.1 503"), (b"RI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b"\0\0\0\4")],
+)
+def test_protocol_is_recognised_when_its_first_byte_comes_alone(
+    certificates: Certificates, node: Peer, rest: bytes, expected: bytes
+) -> None:
+    nobody = context_of(authorities=f"{certificates.member('n1')}/ca.crt")
+    with socket.create_connection(split_address(node.address), 20) as plain, nobody.wrap_socket(plain) as sock:
+        sock.sendall(b"P")
+        time.sleep(0.2)  # the port reads the first byte by itself
+        sock.sendall(rest)
+        assert sock.recv(65536).startswith(expected)
 
 
 def test_a_page_gets_the_role_of_the_certificate_or_token(certificates: Certificates, node: Peer) -> None:
