@@ -9,7 +9,7 @@ from typing import Any, Literal, TypeVar, overload
 from geraft.app import AppHandle, RaftApp, handle_class
 from geraft.config import Config
 from geraft.errors import ConfigError
-from geraft.names import check_id, checked_addresses, checked_members
+from geraft.names import check_id, checked_addresses, checked_members, is_loopback, join_address, split_address
 from geraft.node.opened_node import AppUsed, OpenedNode
 from geraft.node.own_id import own_id
 from geraft.node.raft_node import RaftNode
@@ -22,6 +22,7 @@ from geraft.simple import SimpleRaftApp, to_raft_app
 from geraft.storage import LOG_NAMES, FileStorage, RaftStorage, RocksdbStorage, SqliteStorage
 from geraft.storage.disk import DiskStorage
 from geraft.threads.native import fork_generation
+from geraft.transport.listening_sockets import bind
 
 App = SimpleRaftApp | RaftApp
 Object = TypeVar("Object", bound=ReplicatedObject)
@@ -42,6 +43,7 @@ def open(
     secret: str | None = None,
     tls: Tls | str | os.PathLike[str] | None = None,
     insecure: bool = False,
+    any_port: bool = False,
     role: Literal["", "own", "attach"] = "",
     timeout_seconds: float = 30.0,
 ) -> Object: ...
@@ -59,6 +61,7 @@ def open(
     secret: str | None = None,
     tls: Tls | str | os.PathLike[str] | None = None,
     insecure: bool = False,
+    any_port: bool = False,
     role: Literal["", "own", "attach"] = "",
     timeout_seconds: float = 30.0,
 ) -> Handle: ...
@@ -76,6 +79,7 @@ def open(
     secret: str | None = None,
     tls: Tls | str | os.PathLike[str] | None = None,
     insecure: bool = False,
+    any_port: bool = False,
     role: Literal["", "own", "attach"] = "",
     timeout_seconds: float = 30.0,
 ) -> OpenedNode: ...
@@ -92,6 +96,7 @@ def open(
     secret: str | None = None,
     tls: Tls | str | os.PathLike[str] | None = None,
     insecure: bool = False,
+    any_port: bool = False,
     role: Literal["", "own", "attach"] = "",
     timeout_seconds: float = 30.0,
 ) -> Any:
@@ -114,6 +119,8 @@ def open(
     members: addresses by id of the first members of a new cluster, equal on each of them.
     join: instead of members, addresses of members of a cluster to join.
     listen, advertise, config, secret, tls, insecure: see RaftNode.
+    any_port: for the only member of a cluster, on a loopback address. If its port is in use, the node moves to a free
+    one instead of raising AddressInUse. Other processes find the node through the directory alone.
     role: "own" requires to run the node, and raises StorageLocked if another process does. "attach" never runs it.
 
     Blocks until the node runs, or its process is known, not until there is a leader. Raises the errors of RaftNode and
@@ -125,7 +132,7 @@ def open(
     apps = _AppSource(app)
     directory = os.path.abspath(directory)
 
-    def make_node(storage: RaftStorage) -> RaftNode:
+    def make_node(storage: RaftStorage, advertise: str = advertise) -> RaftNode:
         return RaftNode(
             apps.next(),
             storage,
@@ -140,6 +147,10 @@ def open(
             insecure=insecure,
         )
 
+    def make_moved_node(storage: RaftStorage) -> RaftNode | None:
+        address = _free_address(storage, founders) if any_port and not (listen or advertise) else ""
+        return make_node(storage, address) if address else None
+
     if not isinstance(config, Config | None):
         raise ConfigError(f"config must be a geraft.Config, not {config!r}")
     if id == "":
@@ -152,10 +163,11 @@ def open(
         raise ConfigError(f"members must include this node, {id!r}, not only {sorted(founders)}")
     join = tuple(join) if join is not None and not isinstance(join, str) else join
     node = OpenedNode(
-        lambda: _storage_in(directory),
+        lambda: storage_in(directory),
         make_node,
+        make_moved_node,
         id=id,
-        addresses=[*founders.values(), *checked_addresses(join or (), "join address")],
+        addresses=[] if any_port else [*founders.values(), *checked_addresses(join or (), "join address")],
         role=role,
         message_bytes_max=(config or Config()).largest_message_bytes,
         tls=tls,
@@ -207,7 +219,24 @@ class _AppSource:
         return to_raft_app(app) if isinstance(app, SimpleRaftApp) else app
 
 
-def _storage_in(directory: str | os.PathLike[str]) -> DiskStorage:
+def _free_address(storage: RaftStorage, founders: Mapping[str, str]) -> str:
+    """Return an address with a free port for the node of the store; "" unless it is the only member, on loopback.
+
+    A member of a larger cluster must not move by itself: its directory may be a copy of one whose node runs.
+    """
+    state = storage.open()
+    storage.close()
+    stored = [member.address for _, known in state.configurations[-1:] for member in known.members.values()]
+    hosts = [split_address(address)[0] for address in stored or founders.values()]
+    if len(hosts) != 1 or not is_loopback(hosts[0]):
+        return ""
+    sockets, address, _ = bind(join_address(hosts[0], 0))
+    for each in sockets:
+        each.close()
+    return address
+
+
+def storage_in(directory: str | os.PathLike[str]) -> DiskStorage:
     """Return a store of the kind found in the directory, SQLite by default.
 
     A store of another kind would begin with an empty log, and so lose the node's votes and acknowledgements.

@@ -200,7 +200,11 @@ MAY_IMPORT: dict[str, set[str]] = {
         "threads",
         "watches",
     },
-    "opening": {"app", "node", "objects", "plugins", "security", "simple", "storage", "threads.native", *PLAIN},
+    "opening": {
+        *("app", "node", "objects", "plugins", "security", "simple", "storage", "threads.native"),
+        *("transport.listening_sockets", *PLAIN),
+    },
+    "sites": {"client", "config", "errors", "names", "node", "opening", "security", "storage.store_lock"},
     "webhook": {"common.logs", "errors", "feeds", "names", "node", "words"},
     "web": {"calls.requests", "errors", "plugins", "runtime.status"},
     "service": {"app", "common.forks", "node", "security", "storage.base", "threads", "transport", *PLAIN},

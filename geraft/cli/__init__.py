@@ -9,7 +9,7 @@ secret          prints a new secret
 access, certs   rules for clients, certificates and tokens
 backup, restore, backup_files   backups of a running cluster, and new clusters from them
 log, replay, recover            the log store of a stopped node
-kv, feed        data of a cluster
+data, kv, feed  data of a cluster
 demo, bench, check_app, simulate, chaos     trials and tests
 plugins         packages that add something to geraft
 cluster         nodes in processes of their own, for demo and bench
@@ -19,11 +19,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.command import LazyVerbGroup
+from geraft.cli.command import LazyVerbGroup, SiteCall
+
+if TYPE_CHECKING:
+    from geraft.sites import Site
 
 SECTIONS = {
     "Run a node": {
@@ -55,6 +58,7 @@ SECTIONS = {
         "recover": ("recover", "Continue with one store after the quorum was lost."),
     },
     "Data": {
+        "data": ("data", "Show the structures of a cluster."),
         "kv": ("kv", "Read and write the key-value store."),
         "feed": ("feed", "Follow applied commands, and manage feeds."),
         "log": ("log", "Show the log store of a stopped node."),
@@ -106,3 +110,25 @@ def run_for(seeds: Iterable[str], arguments: Sequence[str], *, tls_dir: str = ""
     finally:
         for name in set_here:
             del os.environ[name]
+
+
+def run_for_site(site: Site, arguments: Sequence[str], **options: Any) -> None:
+    """Run the command with the class, directory, id, members and credentials of a site as its defaults.
+
+    options: as in run_for. Raises ConfigError if the directory holds a store that a site can't open.
+    """
+    defaults: dict[str, dict[str, Any]] = {
+        "restore": {"factory": lambda: site.app},
+        "replay": {"factory": lambda: site.app},
+        "doctor": {"members": site.members} if site.members else {},
+    }
+    if site.directory:
+
+        def voters() -> dict[str, str] | None:
+            return site.first_members(click.get_current_context().params["node_id"])
+
+        defaults["restore"] |= {"data_dir": site.directory, "node_id": site.node_id, "voters": voters}
+        defaults["replay"]["place"] = defaults["doctor"]["directory"] = site.directory
+        defaults |= {"recover": {"data_dir": site.directory}, "log": {"dump": {"place": site.directory}}}
+    call = SiteCall(site, has_other_seeds="GERAFT_SEEDS" in os.environ)
+    run_for(site.seeds(), arguments, tls_dir=str(site.tls_dir), obj=call, default_map=defaults, **options)

@@ -14,7 +14,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 
@@ -24,6 +24,7 @@ from geraft.names import check_id, check_text, checked_address, checked_addresse
 if TYPE_CHECKING:
     from geraft.client import Client
     from geraft.security.tls import Tls
+    from geraft.sites import Site
 
 Verb = TypeVar("Verb", bound=Callable[..., Any])
 Checked = TypeVar("Checked")
@@ -256,18 +257,9 @@ class MembersParam(click.ParamType[dict[str, str]]):
     def convert(self, value: Any, parameter: click.Parameter | None, context: click.Context | None) -> dict[str, str]:
         if not isinstance(value, str):
             return convert_or_fail(self, partial(checked_members, value), parameter, context)
-        members: dict[str, str] = {}
-        for part in filter(None, map(str.strip, value.split(","))):
-            member, equals, address = part.partition("=")
-            member = member.strip()
-            if not equals or not member:
-                self.fail(f"{part!r} is not of the form id=host:port", parameter, context)
-            if member in members:
-                self.fail(f"{member!r} is named twice", parameter, context)
-            members[member] = address.strip()
-        if not members:
-            self.fail("it names no member", parameter, context)
-        return convert_or_fail(self, partial(checked_members, members, "the list"), parameter, context)
+        from geraft.sites import members_in
+
+        return convert_or_fail(self, partial(members_in, value), parameter, context)
 
 
 class SettingParam(click.ParamType[tuple[str, float]]):
@@ -427,19 +419,46 @@ def _keep_tls(context: click.Context, parameter: click.Parameter, value: Tls | N
     context.meta[_TLS] = value
 
 
+class SiteCall(NamedTuple):
+    """The site whose command runs. has_other_seeds: GERAFT_SEEDS names the cluster instead of the site's settings."""
+
+    site: Site
+    has_other_seeds: bool
+
+
+def _site_call() -> SiteCall | None:
+    context = click.get_current_context(silent=True)
+    return context.find_object(SiteCall) if context is not None else None
+
+
+def current_site() -> Site | None:
+    """Return the site if the verb runs as `flask geraft` or `manage.py geraft`."""
+    call = _site_call()
+    return call.site if call is not None else None
+
+
 def current_credentials() -> Tls | None:
-    """Return the credentials from --tls-dir of the running verb, else from GERAFT_SECRET; None without any."""
+    """Return the credentials from --tls-dir, else from the site's secret or GERAFT_SECRET; None without any."""
     from geraft.security.secret import credentials_from
 
-    context = click.get_current_context(silent=True)
-    return credentials_from(context.meta.get(_TLS) if context is not None else None, None)
+    context, site = click.get_current_context(silent=True), current_site()
+    tls = context.meta.get(_TLS) if context is not None else None
+    return credentials_from(tls, site.secret if site is not None and tls is None else None)
 
 
 def client_of(seeds: Sequence[str], timeout_seconds: float, group: str) -> Client:
-    """Create a client with the credentials of the running verb."""
+    """Create a client with the credentials of the running verb.
+
+    The command of a site reaches only the cluster of the site's directory, unless the user has named other seeds.
+    """
     from geraft.client import Client
 
-    return Client(seeds, timeout_seconds, group=group, tls=current_credentials())
+    tls, call = current_credentials(), _site_call()
+    if call is not None and not call.has_other_seeds and not group:
+        is_typed = click.get_current_context().get_parameter_source("seeds") is click.core.ParameterSource.COMMANDLINE
+        if not is_typed and (client := call.site.client(timeout_seconds, tls)) is not None:
+            return client
+    return Client(seeds, timeout_seconds, group=group, tls=tls)
 
 
 def cluster_options(verb: Verb) -> Verb:

@@ -17,12 +17,13 @@ from geraft.cli.command import (
     MembersParam,
     client_of,
     current_credentials,
+    current_site,
     group_option,
     one_line,
     timeout_option,
 )
 from geraft.doctor.findings import Finding
-from geraft.errors import GeraftError
+from geraft.errors import ConfigError, GeraftError
 
 if TYPE_CHECKING:
     from geraft.client import Client
@@ -73,8 +74,10 @@ def doctor(
       geraft doctor --seeds 10.0.0.1:7001
       geraft doctor --app shop.wsgi
     """
-    findings = []
+    findings: list[Finding] = []
     for finding in _look(directory, members, seeds, module, group, timeout_seconds):
+        if finding in findings:  # about an address that is listed, and that the running cluster has too
+            continue
         findings.append(finding)
         if not as_json:
             click.echo(f"{finding.about}: {one_line(finding.sentence)}")
@@ -110,6 +113,11 @@ def _look(
             f"{directory or Path.cwd()} is not writable: {error.strerror or error}",
             "make the user that runs the node its owner, or choose another directory",
         )
+    if (site := current_site()) is not None and site.directory:
+        try:
+            site.node_id()
+        except ConfigError as error:
+            yield Finding("settings", str(error), "the site can't start its node here until that is corrected")
     tls = current_credentials()
     if tls is not None:
         yield from certificate.check(tls, time.time())

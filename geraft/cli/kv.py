@@ -5,14 +5,18 @@ from __future__ import annotations
 import base64
 import json
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from geraft.cli.command import Failed, TextParam, VerbGroup, client_of, cluster_options, for_terminal, timeout_option
+from geraft.errors import AccessDenied, ReadFailed, Refused
 from geraft.names import printable
 
 if TYPE_CHECKING:
+    from geraft.client import Client
     from geraft.kv.commands import CommandReply
 
 CONSISTENCIES = ("linearizable", "lease", "stale")
@@ -73,7 +77,7 @@ def get(key: str, seeds: tuple[str, ...], group: str, timeout_seconds: float, co
     """
     from geraft.kv import commands
 
-    with client_of(seeds, timeout_seconds, group) as client:
+    with _client_of_store(seeds, timeout_seconds, group) as client:
         value = commands.decode_value(client.read(commands.get(key), consistency=consistency))
     if value is None:
         raise Failed(f"there is no key {key!r}")
@@ -158,7 +162,7 @@ def list_(
     """
     from geraft.kv import read_pairs
 
-    with client_of(seeds, timeout_seconds, group) as client:
+    with _client_of_store(seeds, timeout_seconds, group) as client:
         for key, value in read_pairs(client, prefix, after=after, limit=limit, consistency=consistency):
             if as_json:
                 click.echo(json.dumps({"key": key, **_json_value(value)}))
@@ -199,7 +203,7 @@ def watch(
     from geraft.kv import watch as watch_keys
     from geraft.watches.watch import FellBehind
 
-    with client_of(seeds, timeout_seconds, group) as client:
+    with _client_of_store(seeds, timeout_seconds, group) as client:
         changes = watch_keys(client, prefix, after=after, timeout_seconds=idle_seconds)
         change: Any
         try:
@@ -229,10 +233,38 @@ def _bytes(value: str) -> bytes:
     return sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
 
 
+@contextmanager
+def _client_of_store(seeds: tuple[str, ...], timeout_seconds: float, group: str) -> Iterator[Client]:
+    """Provide a client. Raises Failed if the cluster runs another app, in whose log a command would stay for ever."""
+    with client_of(seeds, timeout_seconds, group) as client:
+        if other := other_app_than_kv(client):
+            raise Failed(f"the cluster holds a {other}, and no key-value store: geraft data shows structures")
+        yield client
+
+
+def other_app_than_kv(client: Client) -> str:
+    """Return the name of the cluster's app if it is no key-value store, else "". Raises the errors of a read.
+
+    A read decides rather than the name, as an app of another class may implement the commands of the store.
+    """
+    from google.protobuf.message import DecodeError
+
+    from geraft.kv import commands
+
+    try:
+        commands.decode_value(client.read(commands.get("geraft probe"), consistency="stale"))
+    except AccessDenied:
+        pass  # a rule restricts the client to other keys, and so rejects the commands of other apps too
+    except (ReadFailed, Refused, DecodeError):
+        if (name := client.status().app) != "KeyValueApp":
+            return name.removeprefix("object ")
+    return ""
+
+
 def _write(command: bytes, seeds: tuple[str, ...], group: str, timeout_seconds: float) -> CommandReply:
     from geraft.kv import commands
 
-    with client_of(seeds, timeout_seconds, group) as client:
+    with _client_of_store(seeds, timeout_seconds, group) as client:
         reply = commands.decode_command_reply(client.apply(command))
     if reply.refused:
         raise Failed(f"the store rejected it: {reply.refused}")

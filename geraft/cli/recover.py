@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from geraft.cli.command import Failed, MembersParam
+from geraft.cli.command import Failed, MembersParam, current_site
 from geraft.cli.log import find_store
 
 if TYPE_CHECKING:
@@ -60,6 +60,13 @@ def recover(data_dir: Path, voters: dict[str, str] | None, accepted: bool) -> No
     after = recover_store(storage, voters=voters)
     click.echo(f"It now is the beginning of cluster {after.identity.cluster_id}:")
     _print(after)
+    if current_site() is not None:
+        click.echo(
+            "Next steps:\n"
+            "  1. Move the directories of the other machines away. They belong to the old cluster and are rejected.\n"
+            "  2. Start the site on this machine, then on the others, which join with empty directories."
+        )
+        return
     node_id = after.identity.node_id
     address = after.configuration.members[node_id].address
     options = "" if kind == "sqlite" else f" --storage {kind}"

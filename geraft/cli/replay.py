@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from geraft.cli.command import AppFactoryParam, Failed, explain_state_errors, for_terminal, make_app
+from geraft.cli.data import print_data, structures_over
 from geraft.cli.log import open_log_store
 from geraft.files import new_file
 
@@ -38,6 +39,15 @@ if TYPE_CHECKING:
     "--read-base64", "request_base64", default=None, metavar="BASE64", help="As --read, for a query of bytes."
 )
 @click.option(
+    "--data",
+    "shown",
+    is_flag=False,
+    flag_value="",
+    default=None,
+    metavar="[NAME]",
+    help="Then list the structures, or print all items of the structure NAME, as geraft data does.",
+)
+@click.option(
     "--snapshot-to",
     type=click.Path(dir_okay=False, path_type=Path),
     default=None,
@@ -55,6 +65,7 @@ def replay(
     last: int | None,
     request: str | None,
     request_base64: str | None,
+    shown: str | None,
     snapshot_to: Path | None,
     snapshots: Path | None,
 ) -> None:
@@ -68,6 +79,9 @@ def replay(
     Example: the value of a before entry 1000
       geraft replay n1 geraft.kv:KeyValueApp --to 999 --read-base64 $(python -c \\
           'from geraft.kv import get; from base64 import b64encode; print(b64encode(get("a")).decode())')
+    \b
+    Example: the list "notes" of a site before entry 1000
+      geraft replay n1 geraft.structures:Structures --to 999 --data notes
     \b
     Example: compare the states of two nodes after the same entry
       geraft replay n1 bank:Bank --to 5000 --snapshot-to n1.state
@@ -130,6 +144,23 @@ def replay(
         if asked is not None:
             answer = app.process_read(asked)
             click.echo(for_terminal(answer) if sys.stdout.isatty() else answer)
+        if shown is not None:
+            print_data(structures_over(getattr(made, "kind", None), _ReadsOf(app)), shown, 0)
+
+
+class _ReadsOf:
+    """Stands in for the cluster of a replicated object, and answers its queries from an app of this process."""
+
+    def __init__(self, app: RaftApp) -> None:
+        self._app = app
+
+    def read(self, request: bytes, *_: Any, **__: Any) -> bytes:
+        return self._app.process_read(request)
+
+    def apply(self, command: bytes, *_: Any, **__: Any) -> bytes:
+        raise Failed("a replay applies only the commands of the log")
+
+    commit = apply
 
 
 def _write(target: Path, pieces: Iterable[bytes]) -> None:

@@ -14,7 +14,15 @@ from zlib import crc32
 import click
 
 from geraft.cli.backup_files import decrypted_backup, fetched_backup, key_option, read_app_state, read_verified_head
-from geraft.cli.command import AppFactoryParam, Failed, MembersParam, NodeIdParam, TextParam, explain_state_errors
+from geraft.cli.command import (
+    AppFactoryParam,
+    Failed,
+    MembersParam,
+    NodeIdParam,
+    TextParam,
+    current_site,
+    explain_state_errors,
+)
 from geraft.cli.log import open_log_store, read_batches
 from geraft.cli.replay import apply_log
 from geraft.cli.serve import STORAGES, make_app_and_storage
@@ -159,10 +167,11 @@ def restore(
                 with contextlib.suppress(OSError):
                     data_dir.rmdir()
             raise
+    start = f"start it with geraft serve --id {node_id} --data-dir {data_dir}"
+    start += ", and the same --app" if factory is not None else ""
     click.echo(
         f"{data_dir} holds node {node_id} with the state after entry {index};"
-        f" start it with geraft serve --id {node_id} --data-dir {data_dir}"
-        + (", and the same --app" if factory is not None else "")
+        f" {'start the site' if current_site() is not None else start}"
     )
 
 

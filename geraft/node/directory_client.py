@@ -13,7 +13,13 @@ from geraft.storage.store_lock import holder_of
 
 
 def directory_client(
-    storage: DiskStorage, addresses: tuple[str, ...], *, exactly_once: bool, message_bytes_max: int, tls: Tls | None
+    storage: DiskStorage,
+    addresses: tuple[str, ...],
+    *,
+    exactly_once: bool,
+    message_bytes_max: int,
+    tls: Tls | None,
+    timeout_seconds: float = 5.0,
 ) -> Client:
     """Return a client that follows the node of the store from process to process. addresses: of known members."""
     last = seeds_of(storage, addresses)
@@ -27,7 +33,13 @@ def directory_client(
         return storage.socket_path if holder_of(storage.lock_path)[1] == address else ""
 
     return _LocalNodeClient(
-        beside, seeds, exactly_once=exactly_once, message_bytes_max=message_bytes_max, secret="", tls=tls
+        beside,
+        seeds,
+        timeout_seconds,
+        exactly_once=exactly_once,
+        message_bytes_max=message_bytes_max,
+        secret="",
+        tls=tls,
     )
 
 

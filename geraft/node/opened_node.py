@@ -18,6 +18,7 @@ from geraft.client.retry import retry_until
 from geraft.common.logs import Logger
 from geraft.core.membership import MembershipChange
 from geraft.errors import (
+    AddressInUse,
     ConfigError,
     GeraftError,
     NodeForked,
@@ -81,6 +82,7 @@ class OpenedNode(NodeMethods):
         self,
         make_storage: Callable[[], DiskStorage],
         make_node: Callable[[DiskStorage], RaftNode],
+        make_moved_node: Callable[[DiskStorage], RaftNode | None] = lambda storage: None,
         *,
         id: str,
         addresses: Iterable[str],
@@ -90,8 +92,9 @@ class OpenedNode(NodeMethods):
         timeout_seconds: float,
         app: str = "",
     ) -> None:
-        """addresses: of members known in advance. app: required value of NodeStatus.app, "" for any. The other
-        arguments are those of geraft.open."""
+        """make_moved_node: returns a node for another address if the first is in use; None if the node can't move.
+        addresses: of members known in advance. app: required value of NodeStatus.app, "" for any. The other arguments
+        are those of geraft.open."""
         if role not in ROLES:
             raise ConfigError(f'role must be "own", "attach", or "" for either, not {role!r}')
         check_timeout(timeout_seconds)
@@ -100,6 +103,7 @@ class OpenedNode(NodeMethods):
         """Used for its paths only, and never opened."""
         self._make_storage = make_storage
         self._make_node = make_node
+        self._make_moved_node = make_moved_node
         self._addresses = tuple(address for address in addresses if not address.endswith(":0"))
         self._role = role
         self._message_bytes_max = message_bytes_max
@@ -468,7 +472,13 @@ class _NodeAccess:
             self._node, self._unstarted_node = self._unstarted_node or self._opened.make_node(), None
             if self._stopped:
                 raise NodeStopped(f"node {self._opened.id} was stopped while it started")
-            self.cluster = self._node.start(timeout_seconds)
+            try:
+                self.cluster = self._node.start(timeout_seconds)
+            except AddressInUse:
+                self._node = self._opened._make_moved_node(self._opened._make_storage())
+                if self._node is None or self._stopped:
+                    raise
+                self.cluster = self._node.start(timeout_seconds)
         finally:
             drop_claim(self._opened.lock_path)
         self.attached_at = None

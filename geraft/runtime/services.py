@@ -12,7 +12,7 @@ from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.core.entries import EntryId
 from geraft.core.events import PeerConnected, PeerDisconnected, PeerExited
-from geraft.core.membership import PeerRefusal, refusal_of
+from geraft.core.membership import Configuration, PeerRefusal, refusal_of
 from geraft.core.messages import AppendEntriesReply, Heartbeat, HeartbeatReply, PeerMessage, RequestVoteReply
 from geraft.core.snapshots import Snapshot
 from geraft.errors import GeraftError, NoLeader
@@ -95,6 +95,12 @@ class NodeServices(Services):
 
     def cluster_info(self) -> pb.ClusterInfoRep:
         info = self._report.cluster_info(self._life.reached_at)
+        configuration, leader_address = self._parts.raft.configuration, info.leader_address
+        advertised = self._spec.advertise
+        if advertised and configuration.members.keys() == {self.node_id}:
+            # The log may still have the former address, at which the original of a copied directory answers.
+            configuration = Configuration(voters=(configuration.members[self.node_id]._replace(address=advertised),))
+            leader_address = leader_address and advertised
         return pb.ClusterInfoRep(
             cluster_id=info.cluster_id,
             identity=info.identity,
@@ -102,8 +108,8 @@ class NodeServices(Services):
             store_id=self.store_id,
             term=info.term,
             leader_id=info.leader_id,
-            leader_address=info.leader_address,
-            configuration=encode_configuration(self._parts.raft.configuration),
+            leader_address=leader_address,
+            configuration=encode_configuration(configuration),
         )
 
     def status(self) -> pb.StatusRep:

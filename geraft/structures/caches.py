@@ -10,6 +10,7 @@ from geraft.objects.methods import command, query
 from geraft.replicated.layered_dict import first_keys
 from geraft.structures.dict_state import DictState, add_numbers, seconds_left, set_time_to_live
 from geraft.structures.handle import StructureHandle, call_store, checked_key, checked_ttl
+from geraft.structures.pages import StructurePage, make_page
 from geraft.structures.state import StructureState, check_seconds, describe_argument, register_structure
 
 V = TypeVar("V")
@@ -107,6 +108,17 @@ class CacheCommands(StructureState):
     def cache_seconds_left(self, name: str, key: Any) -> float | None:
         """Return the seconds until the key expires; None if it never does, or does not exist."""
         return seconds_left(self, CacheState, name, key)
+
+    @query
+    def cache_page(self, name: str, position: int, removed_before: int) -> StructurePage:
+        """Return keys with their values, as dict_page does. An item that is written meanwhile may be left out."""
+        held = self._find(CacheState, name)
+        if held is None:
+            return 0, 0, []
+        items = held.items
+        return make_page(held, self._windows_of(held), items, lambda key: (key, items[key]), position, removed_before)
+
+    cache_page.of_node = True
 
     @query
     def cache_length(self, name: str) -> int:

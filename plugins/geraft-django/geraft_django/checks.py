@@ -12,6 +12,7 @@ from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
 
 from geraft.errors import GeraftError
+from geraft.sites import Site
 from geraft_django import conf
 
 MIDDLEWARE = "geraft_django.middleware.GeraftMiddleware"
@@ -27,20 +28,18 @@ def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
         given = conf.read_settings()
     except ImproperlyConfigured as error:
         return [Error(str(error), id="geraft.E001")]
-    about_node = [*_what_a_node_says(given), *_directory(given["DIRECTORY"]), *_certificates(given)]
-    return [*about_node, *_caches(), *_sessions(), *_middleware(given)]
+    return [*_node(given), *_directory(given["DIRECTORY"]), *_caches(), *_sessions(), *_middleware(given)]
 
 
-def _what_a_node_says(given: Mapping[str, Any]) -> Iterator[CheckMessage]:
+def _node(given: Mapping[str, Any]) -> Iterator[CheckMessage]:
     """Create a node, which checks all its settings. It changes nothing before it is started."""
     from geraft import MemoryStorage, RaftNode, ReplicatedObject, to_raft_app
     from geraft.objects.app import ObjectApp
     from geraft.structures import Structures
 
     try:
-        wanted = conf.parameters(given)
-        app = conf.app_of(given)
-        made = app()
+        site = conf.site_of(given)
+        made = site.app()
         if not isinstance(made, ReplicatedObject):
             yield Error(
                 f"GERAFT: APP makes a {type(made).__name__}, and must make a ReplicatedObject", id="geraft.E002"
@@ -52,8 +51,19 @@ def _what_a_node_says(given: Mapping[str, Any]) -> Iterator[CheckMessage]:
                 hint=f"Make it a subclass of geraft.structures.Structures: class {type(made).__name__}(Structures).",
                 id="geraft.E003",
             )
-        of_node = {key: wanted[key] for key in ("id", "join", "listen", "advertise", "config") if key in wanted}
-        RaftNode(to_raft_app(ObjectApp(app)), MemoryStorage(), bootstrap=wanted.get("members"), **of_node)
+        id = site.id or next(iter(site.members or ()), "") or site.node_id()  # the settings must fit any machine
+        RaftNode(
+            to_raft_app(ObjectApp(site.app)),
+            MemoryStorage(),
+            id=id,
+            bootstrap=site.first_members(id),
+            join=site.join,
+            listen=site.listen,
+            advertise=site.advertise,
+            config=site.config,
+            secret="" if site.tls_dir else site.secret,
+        )
+        yield from _this_machine(site)
     except (GeraftError, ImproperlyConfigured) as error:
         yield Error(f"GERAFT: {error}", id="geraft.E002")
 
@@ -71,32 +81,25 @@ def _directory(directory: Any) -> Iterator[CheckMessage]:
             )
 
 
-def _certificates(given: Mapping[str, Any]) -> Iterator[CheckMessage]:
-    """Report what the node would refuse at its start. A host name may belong to another machine, so only IP addresses
-    are checked."""
-    from geraft import Tls
-
-    if given.get("TLS_DIR"):
-        try:
-            Tls(given["TLS_DIR"]).check_member(given["ID"])
-        except GeraftError as error:
-            yield Warning(
-                f"GERAFT: no node can start on this machine: {error}",
-                hint="TLS_DIR is the directory that `geraft certs` has made for the node.",
-                id="geraft.W003",
-            )
+def _this_machine(site: Site) -> Iterator[CheckMessage]:
+    """Report what the node would refuse at its start. A machine that runs no node, as for a build, gets a warning."""
+    try:
+        id = site.node_id()
+        if (tls := site.credentials(id)) is not None:
+            tls.check_member(id)
+    except GeraftError as error:
+        yield Warning(f"GERAFT: no node can start on this machine: {error}", id="geraft.W003")
         return
-    members = given.get("MEMBERS")
-    listed = members.get(given["ID"]) if isinstance(members, Mapping) else None
-    address = str(given.get("LISTEN") or given.get("ADVERTISE") or listed or "")
+    address = site.listen or site.advertise or (site.members or {}).get(id, "")
     try:
         exposed = not ip_address(address.rpartition(":")[0].strip("[]")).is_loopback
     except ValueError:
-        return
-    if exposed and not given.get("INSECURE"):
+        return  # a host name
+    if exposed and tls is None and not site.insecure:
         yield Error(
-            f"GERAFT: other machines reach {address}, and without certificates the node does not start there",
-            hint='Set "TLS_DIR" to a directory of `geraft certs`, or "INSECURE": True in a network that you trust.',
+            f"GERAFT: other machines reach {address}, and without a secret the node does not start there",
+            hint='Set "SECRET" or the variable GERAFT_SECRET to the output of `geraft secret`, or "INSECURE": True in a'
+            " network that you trust.",
             id="geraft.E006",
         )
 

@@ -11,32 +11,23 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from geraft.config import typed_path
+from geraft.config import Config, typed, typed_path
+from geraft.errors import ConfigError
 from geraft.names import checked_addresses
+from geraft.sites import HiddenText, Site, members_in
 
 EXAMPLE = 'GERAFT = {"DIRECTORY": BASE_DIR / "n1"}'
-ADDRESS = "127.0.0.1:7001"
-"""Address of a single node, if the settings name none."""
 
-PARAMETERS = {
-    "DIRECTORY": "directory",
-    "ID": "id",
-    "MEMBERS": "members",
-    "JOIN": "join",
-    "LISTEN": "listen",
-    "ADVERTISE": "advertise",
-    "TLS_DIR": "tls",
-    "INSECURE": "insecure",
-    "CONFIG": "config",
-    "ROLE": "role",
-    "OPEN_TIMEOUT_SECONDS": "timeout_seconds",
-}
-"""Parameters of geraft.open, by key."""
+NODE_KEYS = (
+    *("DIRECTORY", "ID", "MEMBERS", "JOIN", "LISTEN", "ADVERTISE", "SECRET", "TLS_DIR", "INSECURE", "CONFIG", "ROLE"),
+    "OPEN_TIMEOUT_SECONDS",
+)
+"""Keys for the fields of Site, which have the same names in lower case and without OPEN_."""
 OPTIONS = {"TIMEOUT_SECONDS": "timeout_seconds", "CONSISTENCY": "consistency", "EXACTLY_ONCE": "exactly_once"}
 """Parameters of with_options, which apply to all calls, by key."""
 OWN_WRITES = "own_writes"
 """A value of CONSISTENCY: this node answers reads, once it has applied the visitor's earlier writes."""
-KEYS = (*PARAMETERS, *OPTIONS, "APP", "SITE")
+KEYS = (*NODE_KEYS, *OPTIONS, "APP", "SITE")
 CHOICES: dict[str, tuple[Any, ...]] = {
     "CONSISTENCY": ("linearizable", "lease", "stale", OWN_WRITES),
     "ROLE": ("", "own", "attach"),
@@ -53,6 +44,8 @@ def refusal_of(key: str, value: Any) -> str:
         return ""
     if key in CHOICES and not any(type(value) is type(one) and value == one for one in CHOICES[key]):
         return f"{key} must be one of {', '.join(repr(one) for one in CHOICES[key])}, not {value!r}"
+    if key == "SECRET" and value and not isinstance(value, str):
+        return "SECRET must be text from `geraft secret`"
     if key == "SITE" and not isinstance(value, str):
         return f"SITE must be the name of this site among those of the cluster, not {value!r}"
     if key.endswith("_SECONDS") and not (type(value) in (int, float) and 0 < value <= SECONDS_MAX):
@@ -61,10 +54,9 @@ def refusal_of(key: str, value: Any) -> str:
 
 
 def read_settings() -> dict[str, Any]:
-    """Return the setting, with defaults for ID and MEMBERS. Raises ImproperlyConfigured, whose message says what to
-    do."""
-    given = getattr(settings, "GERAFT", None)
-    if not isinstance(given, Mapping) or not given:
+    """Return the checked setting. Raises ImproperlyConfigured, whose message says what to do."""
+    given = _with_hidden_secret(getattr(settings, "GERAFT", None))
+    if not given:
         raise ImproperlyConfigured(f"GERAFT must be a dict in your settings, as {EXAMPLE}")
     for key in given:
         if key not in KEYS:
@@ -80,18 +72,35 @@ def read_settings() -> dict[str, Any]:
             f"GERAFT: DIRECTORY must be an absolute path, as in {EXAMPLE}, and not {directory!r}: a script that is"
             " started elsewhere would open another one"
         )
-    id = given.get("ID") or os.path.basename(os.path.normpath(directory))
-    found = {**given, "ID": id}
-    if not given.get("MEMBERS") and not given.get("JOIN"):
-        found["MEMBERS"] = {id: given.get("LISTEN") or ADDRESS}
-    members = found.get("MEMBERS") or {}
+    members = given.get("MEMBERS") or {}
+    if isinstance(members, str):
+        try:
+            members = given["MEMBERS"] = members_in(typed(members))
+        except ConfigError as error:
+            raise ImproperlyConfigured(f"GERAFT: MEMBERS: {error}") from None
     if not isinstance(members, Mapping):
-        raise ImproperlyConfigured(f"GERAFT: MEMBERS must be a dict of addresses by name, not {members!r}")
-    if members and id not in members:
         raise ImproperlyConfigured(
-            f"GERAFT: the node {id!r} is none of MEMBERS, the first members of a new cluster. To join a running one,"
-            ' set "JOIN": ["host:port"] in place of MEMBERS'
+            f'GERAFT: MEMBERS must be a dict of addresses by name, or text as "n1=host:port,...", not {members!r}'
         )
+    if members and given.get("ID") and given["ID"] not in members:
+        raise ImproperlyConfigured(
+            f"GERAFT: the node {given['ID']!r} is none of MEMBERS, the first members of a new cluster. To join a"
+            ' running one, set "JOIN": ["host:port"] in place of MEMBERS'
+        )
+    return given
+
+
+def _with_hidden_secret(given: Any) -> dict[str, Any]:
+    """Return a copy of the setting for local variables, which the debug page shows; {} if it is no dict.
+
+    The value of a misspelled key is hidden too.
+    """
+    if not isinstance(given, Mapping):
+        return {}
+    found = dict(given)
+    for key, value in given.items():
+        if value and (key == "SECRET" or key not in KEYS):
+            found[key] = HiddenText(value) if isinstance(value, str) else type(value)
     return found
 
 
@@ -103,14 +112,15 @@ def _path_in(key: str, value: Any) -> Any:
         raise ImproperlyConfigured(f"GERAFT: {key}: {error}") from None
 
 
-def parameters(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of geraft.open, except for the app."""
-    found = {name: given[key] for key, name in PARAMETERS.items() if given.get(key) is not None}
+def site_of(given: Mapping[str, Any]) -> Site:
+    """Return the settings of the node. Raises ImproperlyConfigured and ConfigError."""
+    found = {key.removeprefix("OPEN_").lower(): given[key] for key in NODE_KEYS if given.get(key)}
     if isinstance(found.get("config"), Mapping):
-        from geraft import Config
-
         found["config"] = Config.of(found["config"])
-    return found
+    if "join" in found:
+        found["join"] = checked_addresses(found["join"], "JOIN")
+    found["directory"] = os.fspath(found["directory"])
+    return Site(app=app_of(given), setting_format='GERAFT["{}"]', **found)
 
 
 def app_of(given: Mapping[str, Any]) -> Callable[[], Any]:
@@ -130,8 +140,3 @@ def app_of(given: Mapping[str, Any]) -> Callable[[], Any]:
         raise ImproperlyConfigured(f"GERAFT: APP must be a class, or the path of one, not {app!r}")
     made: Callable[[], Any] = app
     return made
-
-
-def addresses(given: Mapping[str, Any]) -> list[str]:
-    """Return the known addresses of members. Raises ConfigError."""
-    return [*(given.get("MEMBERS") or {}).values(), *checked_addresses(given.get("JOIN") or (), "JOIN")]

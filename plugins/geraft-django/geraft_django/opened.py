@@ -31,7 +31,7 @@ def as_set(given: Mapping[str, Any], held: Any, cluster: Any) -> Any:
 
 def _open() -> Any:
     given = conf.read_settings()
-    opened = geraft.open(app=conf.app_of(given), **conf.parameters(given))
+    opened = conf.site_of(given).open()
     if not isinstance(opened, geraft.ReplicatedObject):
         opened.stop()
         raise ImproperlyConfigured("GERAFT: APP must make a ReplicatedObject, best a subclass of Structures")

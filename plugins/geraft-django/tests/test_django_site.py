@@ -15,14 +15,18 @@ pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 from django.conf import settings
 from django.core.cache import cache
 from django.core.checks import run_checks
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management import ManagementUtility
 from django.test import Client, SimpleTestCase, override_settings
+from django.views.debug import ExceptionReporter
 from geraft_django import signals, store
 from geraft_django.test import GeraftTestMixin
 
 import geraft.signals
-from geraft.errors import NoLeader
+from geraft.errors import ConfigError, NoLeader
+from geraft.security.secret import new_secret
 
+SECRET = new_secret()
 GOOD = {"DIRECTORY": "/srv/site/n1", "ID": "n1", "MEMBERS": {"n1": "10.0.0.1:7001"}, "INSECURE": True}
 
 
@@ -173,6 +177,12 @@ def cache_with(**options: Any) -> dict[str, Any]:
         ({"GERAFT": {**GOOD, "CONFIG": {"heartbeat_interval": 1}}}, "heartbeat_interval"),
         ({"GERAFT": {**GOOD, "INSECURE": False}}, "other machines reach 10.0.0.1:7001"),
         ({"GERAFT": {**GOOD, "INSECURE": False, "LISTEN": "[::]:7001"}}, "other machines reach [::]:7001"),
+        ({"GERAFT": {**GOOD, "INSECURE": False, "SECRET": SECRET}}, None),
+        ({"GERAFT": {**GOOD, "SECRET": "short"}}, "needs at least 32"),
+        ({"GERAFT": {**GOOD, "SECRET": SECRET, "TLS_DIR": "/nowhere"}}, "pass only one of secret and tls"),
+        ({"GERAFT": {**GOOD, "ID": None, "MEMBERS": '"a=127.0.0.1:7001, b=198.51.100.1:7001"\r'}}, None),
+        ({"GERAFT": {**GOOD, "ID": None, "MEMBERS": "b=198.51.100.1:7001"}}, 'correct the list, or set GERAFT["ID"]'),
+        ({"GERAFT": {**GOOD, "MEMBERS": "10.0.0.1:7001"}}, "MEMBERS: '10.0.0.1:7001' is not of the form"),
         ({"GERAFT": {**GOOD, "INSECURE": "0"}}, "INSECURE must be one of True, False, not '0'"),
         ({"GERAFT": {**GOOD, "EXACTLY_ONCE": 1}}, "EXACTLY_ONCE must be"),
         ({"GERAFT": {**GOOD, "CONSISTENCY": "fresh"}}, "CONSISTENCY must be one of 'linearizable'"),
@@ -239,3 +249,25 @@ def test_views_in_the_readme_work(cluster: Any) -> None:
         if not code.startswith("# settings.py"):
             exec(code, names)
     assert cache.get("front page") == "<p>" and store().dict("accounts")["ann"] == 5
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        {"SECRET": SECRET, "MEMBERS": {"n1": "no port"}},
+        {"SECRET": SECRET, "ROLE": "leader"},
+        {"SECRET": f"{SECRET},short"},
+        {"SECRET": f"{SECRET} with a space"},
+        {"SECRET": SECRET.encode()},
+        {"SECRET": SECRET, "CONFIG": {"heartbeat": 1}},
+        {"SECRETS": SECRET},
+    ],
+)
+def test_debug_page_does_not_show_the_secret(changed: dict[str, Any]) -> None:
+    with override_settings(GERAFT={**GOOD, **changed}, DEBUG=True):
+        del changed  # the page shows the variables of this frame too
+        try:
+            store()
+        except (ImproperlyConfigured, ConfigError) as error:
+            page = ExceptionReporter(None, type(error), error, error.__traceback__).get_traceback_html()
+    assert ("Local vars" in page, SECRET in page) == (True, False)

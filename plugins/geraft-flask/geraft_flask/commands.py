@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 import click
 from flask import Flask
 
@@ -9,9 +12,8 @@ from geraft.errors import ConfigError
 from geraft_flask.settings import read_settings
 
 
-def command_for(app: Flask, prefix: str) -> click.Command:
-    """Return the command `geraft`, or one named after the prefix of another extension. Its --seeds are the members in
-    the settings."""
+def command_for(app: Flask, make: Callable[[], Any], prefix: str) -> click.Command:
+    """Return the command `geraft`, or one named after the prefix of another extension."""
     name = prefix.lower()
 
     @click.command(
@@ -22,12 +24,12 @@ def command_for(app: Flask, prefix: str) -> click.Command:
     )
     @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
     def run(arguments: tuple[str, ...]) -> None:
-        from geraft.cli import run_for
+        from geraft.cli import run_for_site
 
         try:
             settings = read_settings(app.config, prefix)
         except ConfigError as error:  # from a setting that was changed after init_app
             raise click.ClickException(str(error)) from None
-        run_for(settings.seeds, arguments, tls_dir=settings.tls_dir, prog_name=f"flask {name}")
+        run_for_site(settings.of_node(make, prefix), arguments, prog_name=f"flask {name}")
 
     return run

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 from flask import Flask, current_app, has_app_context
 from werkzeug.local import LocalProxy
 
-import geraft
 from geraft import PerProcess, ReplicatedObject
 from geraft.errors import ConfigError
 from geraft.structures import Structures
@@ -62,7 +61,7 @@ class Geraft(Generic[Object]):
         app.extensions[name] = PerProcess(lambda: self._open(app, visits))
         self._apps.append(app)
         answer_errors(app)
-        app.cli.add_command(command_for(app, self._prefix))
+        app.cli.add_command(command_for(app, self._make, self._prefix))
 
     @property
     def object(self) -> Object:
@@ -122,19 +121,7 @@ class Geraft(Generic[Object]):
                 f"{self._prefix}_DIRECTORY must name the directory of this node: set it in app.config or in the"
                 " environment"
             )
-        opened: Any = geraft.open(
-            settings.directory,
-            self._make,
-            id=settings.id,
-            members=settings.members,
-            join=settings.join,
-            listen=settings.listen,
-            advertise=settings.advertise,
-            tls=settings.tls_dir or None,
-            insecure=settings.insecure,
-            config=settings.config,
-            role=cast(Any, settings.role),
-        )
+        opened = settings.of_node(self._make, self._prefix).open()
         if visits is not None:
             opened = type(opened).over(visits.through(opened.node))
         return opened.with_options(

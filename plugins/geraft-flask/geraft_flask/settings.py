@@ -10,9 +10,10 @@ from geraft import Config
 from geraft.config import typed, typed_number, typed_path
 from geraft.errors import ConfigError
 from geraft.names import checked_addresses, checked_members
+from geraft.sites import HiddenText, Site
 
 OWN_WRITES = "own_writes"
-AS_TYPED = ("directory", "tls_dir", "id", "site")
+AS_TYPED = ("directory", "tls_dir", "id", "site", "secret")
 """Settings whose text must not be changed, because it is checked elsewhere or names stored data."""
 CONSISTENCIES = ("linearizable", "lease", "stale", OWN_WRITES)
 
@@ -34,11 +35,12 @@ class Settings(NamedTuple):
     consistency: str = "linearizable"
     exactly_once: bool = False
     site: str = ""
+    secret: HiddenText | None = None
 
-    @property
-    def seeds(self) -> tuple[str, ...]:
-        """Known addresses of members."""
-        return tuple((self.members or {}).values()) or self.join or ()
+    def of_node(self, make: Callable[[], Any], prefix: str) -> Site:
+        """Return the settings of the node that holds the object from `make`."""
+        names = set(self._fields) - {"timeout_seconds", "consistency", "exactly_once", "site"}
+        return Site(app=make, setting_format=f"{prefix}_{{}}", **{name: getattr(self, name) for name in names})
 
 
 def read_settings(config: Mapping[str, Any], prefix: str = "GERAFT") -> Settings:
@@ -51,6 +53,8 @@ def read_settings(config: Mapping[str, Any], prefix: str = "GERAFT") -> Settings
     for name, read in READERS.items():
         setting = f"{prefix}_{name.upper()}"
         value = config.get(setting, os.environ.get(setting))
+        if name == "secret" and isinstance(value, str):
+            value = HiddenText(value)
         if isinstance(value, str) and name not in AS_TYPED:
             value = typed(value)
         if value is None or value == "":
@@ -62,13 +66,9 @@ def read_settings(config: Mapping[str, Any], prefix: str = "GERAFT") -> Settings
     settings = Settings(**given)
     if not settings.directory:
         return settings
-    if not settings.id:
-        settings = settings._replace(id=os.path.basename(os.path.abspath(settings.directory)))
-    if settings.members is None and settings.join is None:
-        settings = settings._replace(members={settings.id: settings.listen or "127.0.0.1:7001"})
     if settings.join and not (settings.listen or settings.advertise):
         raise ConfigError(f"{prefix}_JOIN needs {prefix}_LISTEN, too: the address at which the others reach this node")
-    if settings.members is not None and settings.id not in settings.members:
+    if settings.members is not None and settings.id and settings.id not in settings.members:
         raise ConfigError(
             f"the node {settings.id!r} is none of {prefix}_MEMBERS, the first members of a new cluster: correct"
             f" {prefix}_ID, or set {prefix}_JOIN instead to join a running cluster"
@@ -80,6 +80,12 @@ def _text(value: Any) -> str:
     if not isinstance(value, str | os.PathLike):
         raise ValueError(f"it must be text, not {value!r}")
     return os.fspath(value)
+
+
+def _secret(value: Any) -> HiddenText:
+    if not isinstance(value, HiddenText):
+        raise ValueError(f"it must be text from `geraft secret`, not a value of the type {type(value).__name__}")
+    return value
 
 
 def _path(value: Any) -> str:
@@ -165,6 +171,7 @@ READERS: dict[str, Callable[[Any], Any]] = {
     "join": _addresses,
     "listen": _text,
     "advertise": _text,
+    "secret": _secret,
     "tls_dir": _path,
     "insecure": _yes,
     "role": _one_of("own", "attach"),

@@ -15,7 +15,7 @@ pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
 from flask import Flask, request
 from geraft_flask import Geraft, current_geraft, pages
 from geraft_flask.own_writes import watch_visits
-from geraft_flask.settings import read_settings
+from geraft_flask.settings import Settings, read_settings
 
 import geraft
 from geraft.cli.cluster import free_addresses
@@ -137,15 +137,19 @@ def test_faults_are_logged_and_program_errors_raised(tmp_path: Path, caplog: Any
     assert app.test_client().get("/wrong").status_code == 500
 
 
+def id_of(settings: Settings) -> str:
+    return settings.of_node(Structures, "GERAFT").node_id()
+
+
 def test_settings_are_read_from_the_site_or_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GERAFT_DIRECTORY", "/data/n2")
     monkeypatch.setenv("GERAFT_MEMBERS", "n1=10.0.0.1:7001, n2=10.0.0.2:7001")
     monkeypatch.setenv("GERAFT_CONFIG", "election_timeout_seconds=2")
     settings = read_settings({"GERAFT_TIMEOUT_SECONDS": 3})
-    assert (settings.directory, settings.id, settings.timeout_seconds) == ("/data/n2", "n2", 3.0)
+    assert (settings.directory, id_of(settings), settings.timeout_seconds) == ("/data/n2", "n2", 3.0)
     assert settings.members == {"n1": "10.0.0.1:7001", "n2": "10.0.0.2:7001"}
     assert settings.config is not None and settings.config.election_timeout_seconds == 2
-    assert read_settings({"GERAFT_DIRECTORY": "/data/n1"}).id == "n1"
+    assert id_of(read_settings({"GERAFT_DIRECTORY": "/data/n1"})) == "n1"
 
 
 @pytest.mark.parametrize("typed", ['"{}/n1"', "'{}/n1'", "{}/n1\r", " {}/n1 ", "~/n1", "\ufeff{}/n1"])
@@ -154,7 +158,7 @@ def test_directory_may_have_quotes_and_a_tilde(typed: str, tmp_path: Path, monke
     monkeypatch.setenv("GERAFT_DIRECTORY", typed.format(tmp_path))
     monkeypatch.setenv("GERAFT_EXACTLY_ONCE", "true\r")
     settings = read_settings({})
-    assert (settings.directory, settings.id, settings.exactly_once) == (f"{tmp_path}/n1", "n1", True)
+    assert (settings.directory, id_of(settings), settings.exactly_once) == (f"{tmp_path}/n1", "n1", True)
 
 
 def test_existing_directory_with_the_literal_name_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -177,6 +181,7 @@ def test_existing_directory_with_the_literal_name_is_used(tmp_path: Path, monkey
         ("GERAFT_MEMBERS", ["10.0.0.1:7001"], "GERAFT_MEMBERS: it must be a dict, or text"),
         ("GERAFT_MEMBERS", {"n1": "10.0.0.1"}, "add the port"),
         ("GERAFT_MEMBERS", {"n2": "10.0.0.2:7001"}, "the node 'n1' is none of GERAFT_MEMBERS"),
+        ("GERAFT_SECRET", 1234, "GERAFT_SECRET: it must be text from `geraft secret`, not a value of the type int"),
         ("GERAFT_JOIN", 7001, "GERAFT_JOIN: an address must be host:port, or several in a list, not 7001"),
         ("GERAFT_JOIN", "10.0.0.1:7001", "GERAFT_JOIN needs GERAFT_LISTEN"),
         ("GERAFT_CONFIG", "election_timeout_seconds=soon", "election_timeout_seconds must be a number, not 'soon'"),
@@ -188,7 +193,7 @@ def test_existing_directory_with_the_literal_name_is_used(tmp_path: Path, monkey
 )
 def test_wrong_setting_is_reported_when_the_site_is_created(name: str, value: object, why: str) -> None:
     app = Flask(__name__)
-    app.config["GERAFT_DIRECTORY"] = "n1"
+    app.config.update(GERAFT_DIRECTORY="n1", GERAFT_ID="n1")
     app.config[name] = value
     with pytest.raises(ConfigError) as told:
         Geraft(app)

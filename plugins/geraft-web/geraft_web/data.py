@@ -10,6 +10,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from geraft import Client
+from geraft.cli.kv import other_app_than_kv
 from geraft.cli.monitoring.picture import Figures
 from geraft.errors import ConfigError, GeraftError, ReadFailed, Refused, WrongKind
 from geraft.feeds import FeedItem
@@ -76,9 +77,10 @@ def get_key(client: Client, key: str) -> bytes:
 
 
 def write_key(client: Client, command: bytes) -> bool:
-    """Send the command, and return whether it changed the key. Raises Refused."""
-    with _keys_of(client) as keys:
-        reply = commands.decode_command_reply(keys.apply(command))
+    """Send the command, and return whether it changed the key. Raises Refused and Missing."""
+    if other := other_app_than_kv(client):
+        raise Missing(f"the cluster holds a {other}, and no key-value store")
+    reply = commands.decode_command_reply(client.apply(command))
     if reply.refused:
         raise Refused(reply.refused)
     return reply.done

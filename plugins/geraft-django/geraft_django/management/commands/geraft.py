@@ -33,10 +33,7 @@ class Command(BaseCommand):  # type: ignore[misc]
 
 
 def _geraft(arguments: list[str], *, standalone_mode: bool) -> None:
-    from geraft.cli import run_for
+    from geraft.cli import run_for_site
 
-    given = conf.read_settings()
-    tls_dir = str(given.get("TLS_DIR") or "")
-    run_for(
-        conf.addresses(given), arguments, tls_dir=tls_dir, prog_name="manage.py geraft", standalone_mode=standalone_mode
-    )
+    site = conf.site_of(conf.read_settings())
+    run_for_site(site, arguments, prog_name="manage.py geraft", standalone_mode=standalone_mode)

@@ -1,0 +1,129 @@
+"""geraft data: shows the structures of a cluster. geraft replay shows those of an earlier state in the same way."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import islice
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from geraft.cli.command import Failed, TextParam, client_of, cluster_options, current_site, make_app, timeout_option
+from geraft.names import printable
+
+if TYPE_CHECKING:
+    from geraft.structures import Structures
+
+ITEMS_SHOWN = 100
+"""Default of --limit."""
+
+SIZES: dict[str, Callable[[Structures, str], int]] = {
+    "dict": lambda store, name: len(store.dict(name)),
+    "cache": lambda store, name: len(store.cache(name)),
+    "set": lambda store, name: len(store.set(name)),
+    "list": lambda store, name: len(store.list(name)),
+    "sorted set": lambda store, name: len(store.sorted_set(name)),
+    "queue": lambda store, name: sum(store.queue_sizes(name)),
+}
+"""Functions that count the items of a structure, by kind."""
+
+
+def _pages(read: Callable[..., Any], name: str) -> Iterator[Any]:
+    from geraft.structures.pages import read_pages
+
+    return read_pages(partial(read, name), itemgetter(0))
+
+
+def _claims(kind: str, store: Structures, name: str) -> list[tuple[str, Any]]:
+    holders = [("held by", holder[0]) for holder in store.claim_holders(kind, name)]
+    return [*holders, ("waiting", store.claim_waiting(kind, name))]
+
+
+ROWS: dict[str, Callable[[Structures, str], Iterable[Iterable[Any]]]] = {
+    "dict": lambda store, name: store.dict(name).items(),
+    "cache": lambda store, name: _pages(store.cache_page, name),
+    "set": lambda store, name: zip(store.set(name)),
+    "list": lambda store, name: zip(store.list(name)),
+    "sorted set": lambda store, name: store.sorted_set(name).items(),
+    "queue": lambda store, name: zip(("ready", "delayed", "taken", "dead"), store.queue_sizes(name), strict=True),
+    "counter": lambda store, name: [[store.counter_value(name)]],
+    "event": lambda store, name: [["set", store.event_is_set(name)]],
+    "once": lambda store, name: zip(("last slot", "running", "unfinished"), store.once_slots(name), strict=True),
+    **{
+        kind: partial(_claims, kind)
+        for kind in ("lock", "rwlock", "semaphore", "election", "party", "barrier", "double barrier")
+    },
+}
+"""Functions that return the content of a structure as rows, by kind."""
+
+
+@click.command()
+@click.argument("name", type=TextParam(), default="")
+@click.option(
+    "--limit",
+    type=click.IntRange(min=0),
+    default=ITEMS_SHOWN,
+    show_default=True,
+    help="Maximum number of items of NAME; 0 for all.",
+)
+@cluster_options
+@timeout_option
+def data(name: str, limit: int, seeds: tuple[str, ...], group: str, timeout_seconds: float) -> None:
+    """List the structures of a cluster with kind and number of items, or print the items of the structure NAME.
+
+    Columns are separated by tabs. Text is printed as it is, except that line breaks and control characters are escaped
+    as in Python (\\n, \\x1b). Other values are printed as Python writes them. For a queue it prints the numbers of
+    messages, and for a lock its holders.
+
+    \b
+    Example
+      geraft data
+      geraft data notes --limit 10
+    """
+    from geraft.structures import Structures
+
+    site = current_site()
+    with client_of(seeds, timeout_seconds, group) as client:
+        if site is not None:
+            kind = getattr(make_app(site.app), "kind", None)
+        else:
+            held = client.status().app
+            word, _, class_name = held.partition(" ")
+            if word != "object":
+                raise Failed(f"the cluster holds a {held}, which has no structures")
+            kind = type(class_name, (Structures,), {})
+        print_data(structures_over(kind, client).with_options(timeout_seconds=timeout_seconds), name, limit)
+
+
+def structures_over(kind: Any, cluster: Any) -> Structures:
+    """Return the object of this class that calls the cluster. Raises Failed unless it has structures."""
+    from geraft.structures import Structures
+
+    if not isinstance(kind, type) or not issubclass(kind, Structures):
+        raise Failed("the class of the cluster is no subclass of Structures: call its queries in a shell")
+    return kind.over(cluster)
+
+
+def print_data(store: Structures, name: str, limit: int) -> None:
+    """Print the items of a structure, or without a name the list of all structures. limit: 0 for all items."""
+    if not name:
+        while names := store.names(after=name):
+            for name, kind in names.items():
+                _print_row([name, kind, *([SIZES[kind](store, name)] if kind in SIZES else [])])
+        return
+    kind = store.names(name).get(name, "")
+    if not kind:
+        raise Failed(f"there is no structure {name!r}")
+    if kind not in ROWS:
+        raise Failed(f"{name!r} is a {kind}, whose content can't be shown")
+    rows = iter(ROWS[kind](store, name))
+    for row in islice(rows, limit or None):
+        _print_row(row)
+    if next(rows, None) is not None:
+        click.echo(f"these are the first {limit} items: geraft data has the option --limit", err=True)
+
+
+def _print_row(values: Iterable[Any]) -> None:
+    click.echo("\t".join(printable(value if type(value) is str else repr(value)) for value in values))
