@@ -95,6 +95,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "security",
         "signals",
         "storage.base",
+        "storage.newcomer_mark",
         "threads",
         "tracing",
         "transport",

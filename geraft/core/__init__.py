@@ -23,6 +23,7 @@ This package uses no gevent, gRPC, disk, clock or global random state: time arri
     invariants          checks after every step, for tests
 
     quiescence          whether a group is idle
+    founding            how a server with an empty log and a list of members gets into a cluster
     replication         appends and heartbeats, on the leader and on followers
     election            votes and pre-votes
     state_checks        comparing the servers' states

@@ -72,6 +72,8 @@ def may_campaign(raft: RaftState) -> bool:
         return False
     if raft.lost_data:
         return False
+    if not raft.was_member:
+        return False  # a voter with our id in this log is a lost server
     return bool(log.configuration.voters) and log.votes_since(raft.commit_index, raft.id)
 
 
@@ -156,6 +158,8 @@ def answer_vote_request(raft: RaftState, request: RequestVote) -> None:
         _answer(raft, request, granted=False)
         return
     up_to_date = request.last_entry >= raft.log.last_entry and not raft.lost_data
+    if raft.is_newcomer and not raft.was_member:
+        up_to_date = False  # the candidate takes us for a lost server, whose votes and entries we lack
     if request.pre_vote:
         granted = up_to_date and request.term > raft.term
         if granted:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind, EntryTime, StateHash
 from geraft.core.frozen import frozen_dataclass
-from geraft.core.membership import MembershipChange
+from geraft.core.membership import Configuration, MembershipChange
 from geraft.core.messages import PeerMessage
 from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
@@ -21,6 +21,13 @@ class Tick:
 
     now_seconds: float
     wall_us: int = 0
+
+
+@frozen_dataclass
+class Found:
+    """The server, whose log is empty, is one of the first voters of a new cluster."""
+
+    configuration: Configuration
 
 
 @frozen_dataclass
@@ -242,6 +249,7 @@ class SnapshotFetchFailed:
 Event = (
     PeerMessage
     | Tick
+    | Found
     | Propose
     | ReadRequested
     | Persisted

@@ -161,7 +161,13 @@ class AddServer:
 
 @frozen_dataclass
 class RemoveServer:
+    """Remove a member.
+
+    replaced_by: store id of an empty server that wants this id. A member with that store is not removed.
+    """
+
     id: str
+    replaced_by: str = ""
 
 
 @frozen_dataclass
@@ -218,6 +224,9 @@ def configuration_after(configuration: Configuration, change: MembershipChange) 
                 else:
                     (voters if change.id in voters else learners)[change.id] = member
         case RemoveServer():
+            known = configuration.members.get(change.id)
+            if change.replaced_by and (known is None or known.store_id == change.replaced_by):
+                return configuration  # a repeated request
             _require_member(configuration, change.id)
             voters.pop(change.id, None)
             learners.pop(change.id, None)

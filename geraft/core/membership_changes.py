@@ -17,6 +17,8 @@ from geraft.core.membership import (
     ChangeRefused,
     Configuration,
     DemoteServer,
+    MembershipChange,
+    RemoveServer,
     advice_after_data_loss,
     configuration_after,
     configuration_of,
@@ -82,7 +84,7 @@ def advance(raft: RaftState, leader: Leadership) -> None:
         return
     if change.target is None:
         try:
-            change.target = configuration_after(raft.configuration, change.wanted)
+            change.target = _target_of(raft, leader, change.wanted)
         except ChangeRefused as refused:
             _end(raft, leader, ChangeOutcome.REFUSED, str(refused))
             return
@@ -104,6 +106,15 @@ def advance(raft: RaftState, leader: Leadership) -> None:
         change.added_learners |= wanted.members.keys() - raft.configuration.members.keys()
         change.appended = True
         _append(raft, leader, wanted)
+
+
+def _target_of(raft: RaftState, leader: Leadership, wanted: MembershipChange) -> Configuration:
+    """Return the members after the change. Raises ChangeRefused, also if it would replace a member that answers."""
+    target = configuration_after(raft.configuration, wanted)
+    replaces = isinstance(wanted, RemoveServer) and wanted.replaced_by and wanted.id
+    if replaces and target != raft.configuration and replaces in replication.recently_heard(raft, leader):
+        raise ChangeRefused(f"{_named(raft, replaces)} still answers: two servers have the same id")
+    return target
 
 
 def _demote_lossy_voter(raft: RaftState, leader: Leadership) -> bool:

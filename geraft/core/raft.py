@@ -15,6 +15,7 @@ from geraft.core import (
     compaction,
     election,
     exclusive_lease,
+    founding,
     membership_changes,
     quarantine,
     reads,
@@ -36,6 +37,7 @@ from geraft.core.events import (
     DeadlineUpdated,
     EntriesLoaded,
     Event,
+    Found,
     LogCompacted,
     LogRetentionChanged,
     PeerConnected,
@@ -57,7 +59,7 @@ from geraft.core.events import (
     TransferRequested,
 )
 from geraft.core.leadership import Leadership
-from geraft.core.membership import advice_after_data_loss, refusal_of
+from geraft.core.membership import advice_after_data_loss
 from geraft.core.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -96,10 +98,9 @@ class Raft(RaftState):
         Messages of an earlier term are not handled; REPLIES_TO_STALE_LEADERS answers some of them. Vote requests are
         handled in any term.
         """
-        configuration = self.log.configuration
-        if refusal_of(configuration, self.store_ids, message.sender, message.sender_store) is not None:
+        if self.refusal_of(message.sender, message.sender_store) is not None:
             return False
-        members = configuration.members
+        members = self.log.configuration.members
         if message.term > self.term + TERM_LEAP_MAX and (self.term or members):
             # A cluster that adopted it would have no higher term left for its next election.
             self.alarm(
@@ -269,6 +270,7 @@ NOT_LEADING = (Role.FOLLOWER, Role.PRE_CANDIDATE, Role.CANDIDATE)
 HANDLERS: dict[tuple[Role, type[Any]], Handler] = _by_role(
     [
         (EVERY_ROLE, Tick, Raft.tick),
+        (EVERY_ROLE, Found, founding.found),
         (EVERY_ROLE, Persisted, Raft.persisted),
         (EVERY_ROLE, Applied, Raft.applied),
         (EVERY_ROLE, DeadlineUpdated, time_entries.update_deadline),

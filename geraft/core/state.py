@@ -41,7 +41,7 @@ from geraft.core.failure_detector import FailureDetector
 from geraft.core.leadership import Leadership
 from geraft.core.log import Log
 from geraft.core.log_time import LogClock
-from geraft.core.membership import Configuration, advice_after_data_loss
+from geraft.core.membership import NO_MEMBERS, Configuration, PeerRefusal, advice_after_data_loss, refusal_of
 from geraft.core.messages import AppendEntriesReply, PeerMessage
 from geraft.core.progress import FollowerProgress
 from geraft.core.settings import Settings
@@ -112,6 +112,7 @@ class RaftState:
         self.store_ids: dict[str, str] = {id: store_id}  # by member: id of the store from which its first message came
         # other members whose stores have lost votes or entries that they had acknowledged
         self.members_with_lost_data: set[str] = set()
+        self.is_newcomer = False  # we are no founder, and were added to the cluster with our store id
         self.removed_at = 0  # index of the last committed configuration known not to contain us
         members = log.configuration.members
         # peers that we need connections to
@@ -274,6 +275,26 @@ class RaftState:
     def is_removed(self) -> bool:
         """Whether we know that we are no longer a member. A later configuration may contain us again."""
         return self.removed_at >= self.log.configuration_index > 0
+
+    @property
+    def was_member(self) -> bool:
+        """Whether a configuration in the log contains us.
+
+        A new member also receives earlier configurations, in which its id may be that of a lost server.
+        """
+        stores = (self.store_id,) if self.is_newcomer else (self.store_id, "")
+        named = [configuration.members.get(self.id) for _, configuration in self.log.configurations]
+        return any(member is not None and member.store_id in stores for member in named)
+
+    def refusal_of(self, sender: str, sender_store: str) -> PeerRefusal | None:
+        """Return why messages of this sender are ignored; None if they are not.
+
+        Configurations from before our admission refuse no sender: the leader may have replaced a member in them.
+        """
+        refusal = refusal_of(self.log.configuration, self.store_ids, sender, sender_store)
+        if refusal is not None and self.is_newcomer and not self.was_member:
+            return refusal_of(NO_MEMBERS, self.store_ids, sender, sender_store)
+        return refusal
 
     def agrees(self, entry: EntryId) -> bool:
         """Return whether our log equals the leader's up to this committed entry."""
@@ -512,16 +533,11 @@ class RaftState:
         index = self.log.configuration_index
         if not before < index <= self.commit_index:
             return
-        if self.id not in self.configuration.members and self._was_member():
+        if self.id not in self.configuration.members and self.was_member:
             self.note_removal(index)
         if self.leadership is not None:
             for id in self.leadership.departing:  # heartbeats until then tell them of the commitment
                 self.leadership.departing[id] = self.now + self.settings.election_timeout_seconds
-
-    def _was_member(self) -> bool:
-        """Return whether a configuration has contained us: new members also receive earlier configurations."""
-        named = [configuration.members.get(self.id) for _, configuration in self.log.configurations]
-        return any(member is not None and member.store_id in ("", self.store_id) for member in named)
 
     def note_removal(self, index: int) -> None:
         """Record that the committed configuration at index does not contain us."""

@@ -8,6 +8,7 @@ node_runtime       starts a node: store, app, transport, threads
 lifecycle          the order in which a node starts, stops and fails
 node_components    creates the components below and connects them, for nodes and for the simulator
 joining            founds a cluster, joins one, or checks the list of members over existing state
+listed_entry       asks the listed members on behalf of a node with an empty log, which then founds, joins or replaces
 settings           identity and settings of a node, and how settings change while it runs
 shared_runtime     what the nodes of a RaftHost share
 

@@ -1,9 +1,9 @@
 """How a node becomes a member of a cluster: it founds one over an empty store, joins one, or resumes membership.
 
-A list of members (bootstrap=..., members=...) founds a cluster over empty stores. Over existing state it changes
-nothing, as the log has the members, and the list in a node's settings is often outdated: it may name the founders
-although one was replaced. So a list is rejected only if it can't be meant for the cluster of the store. A differing
-list is still useful for addresses: MovedMembers tries them for members that do not answer.
+A list of members (bootstrap=..., members=...) brings empty stores into a cluster (listed_entry.py). Over existing state
+it changes nothing, as the log has the members, and the list in a node's settings is often outdated: it may name the
+founders although one was replaced. So a list is rejected only if it can't be meant for the cluster of the store. A
+differing list is still useful for addresses: MovedMembers tries them for members that do not answer.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ import gevent
 from geraft.calls.requests import MembershipRequest
 from geraft.common.logs import Logger
 from geraft.core.effects import Role
-from geraft.core.entries import Ballot, EntryBatch, EntryKind
+from geraft.core.entries import Ballot, EntryBatch
+from geraft.core.founding import first_entry
 from geraft.core.membership import (
     AddServer,
     Configuration,
@@ -39,11 +40,13 @@ from geraft.errors import (
     StorageForeign,
     Unreachable,
 )
+from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import decode_configuration
 from geraft.runtime.lifecycle import Lifecycle, Phase
 from geraft.runtime.node_components import NodeComponents
 from geraft.runtime.settings import NodeSpec
 from geraft.storage.base import Identity, RaftStorage, StoredState, is_store_of, new_store_id
+from geraft.storage.newcomer_mark import NewcomerMark
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter
 from geraft.transport.grpc_mode import sleep
@@ -52,53 +55,69 @@ from geraft.transport.seeds import SeedClient
 log = Logger(__name__)
 
 
+def is_undecided(spec: NodeSpec, state: StoredState) -> bool:
+    """Whether the node has to ask the listed members before it founds or joins a cluster (listed_entry.py).
+
+    Groups of a RaftHost do not ask, as thousands of them would each open connections.
+    """
+    return len(spec.bootstrap or ()) > 1 and not spec.group and state.took_no_part and not state.last_entry.index
+
+
 def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, joined_id: str = "") -> StoredState:
     """Check that the store belongs to this node and the given cluster; initialise it if it is empty.
 
     state: what the open store holds; the possibly changed state is returned. joined_id: id of the cluster to join, ""
     if there is none. Raises ConfigError, BootstrapRefused, StorageForeign.
     """
-    id, bootstrap = spec.id, spec.bootstrap
-    cluster_id = initial_cluster_id(bootstrap, spec.cluster_name) if bootstrap is not None else ""
-    if bootstrap is not None and id not in bootstrap:
-        raise ConfigError(f"the bootstrap list {sorted(bootstrap)} does not name this node, {id!r}")
-    identity = state.identity
-    corrected = identity is not None and (identity.cluster_id, identity.node_id) != (cluster_id, id)
-    if bootstrap is not None and corrected and state.took_no_part:
-        log.warning("%s: the first start never completed, so its store takes the new bootstrap list", spec.label)
-        storage.recover(Identity(cluster_id, id, new_store_id(spec.cluster_name)), Ballot(0), [_founding(bootstrap)])
-        storage.close()
-        return prepare_store(spec, storage, storage.open())
-    if identity is None:
-        if joined_id:
-            storage.initialise(Identity(joined_id, id, new_store_id(spec.cluster_name or None)), [])
-            storage.close()
-            return prepare_store(spec, storage, storage.open(), joined_id)
-        if bootstrap is None:
-            raise BootstrapRefused(
-                "the store is empty and no voters are given: pass bootstrap={id: address, ...}, or members=... to"
-                " geraft.open, the same on each node, to found a cluster; or join=[address, ...] of members to join one"
-            )
-        storage.initialise(Identity(cluster_id, id, new_store_id(spec.cluster_name)), [_founding(bootstrap)])
-        storage.close()
-        return prepare_store(spec, storage, storage.open())
+    id, listed, name, identity = spec.id, spec.bootstrap, spec.cluster_name, state.identity
+    if listed is not None and id not in listed:
+        raise ConfigError(f"the bootstrap list {sorted(listed)} does not name this node, {id!r}")
+    is_blank = state.took_no_part and not state.last_entry.index
+    if listed is not None and is_undecided(spec, state):
+        # The store id stays, as other servers may have founded a cluster with it.
+        keeps_id = identity is not None and identity.node_id == id and is_store_of(identity.store_id, name) is not False
+        store_id = identity.store_id if identity is not None and keeps_id else new_store_id(name)
+        return _label(storage, state, Identity(initial_cluster_id(listed, name), id, store_id), [])
+    if listed is not None and (is_blank or _is_corrected(spec, listed, state)):
+        if identity is not None:
+            log.warning("%s: the first start never completed, so its store takes the new bootstrap list", spec.label)
+        founder = Identity(initial_cluster_id(listed, name), id, new_store_id(name))
+        return _label(storage, state, founder, [first_entry(initial_configuration(listed))])
+    if joined_id and (identity is None or (is_blank and identity.cluster_id != joined_id)):
+        return _label(storage, state, Identity(joined_id, id, new_store_id(name or None)), [])
+    if identity is None or (is_blank and not joined_id):
+        raise BootstrapRefused(
+            "the store is empty and no voters are given: pass bootstrap={id: address, ...}, or members=... to"
+            " geraft.open, the same on each node, to found a cluster; or join=[address, ...] of members to join one"
+        )
     if identity.node_id != id:
         raise StorageForeign(
             f"the store belongs to node {identity.node_id!r}, not to {id!r}: give each node a store of its own"
         )
-    check_member_list(spec, state)
     return state
 
 
-def _founding(voters: Mapping[str, str]) -> EntryBatch:
-    """The first entry of a cluster. voters: addresses by id."""
-    return EntryBatch(
-        term=1,
-        first_index=1,
-        kind=EntryKind.CONFIGURATION,
-        commands=(b"",),
-        configuration=initial_configuration(voters),
-    )
+def _is_corrected(spec: NodeSpec, listed: Mapping[str, str], state: StoredState) -> bool:
+    """Whether the store holds nothing but the first entry of another list, which this list replaces.
+
+    With a secret a list of several members does not, as it may found a cluster only after all of them have answered.
+    """
+    identity = state.identity
+    if identity is None or not state.took_no_part or (spec.has_secret and len(listed) > 1):
+        return False
+    return identity.node_id != spec.id or not is_founded_by(identity.cluster_id, listed, spec.cluster_name)
+
+
+def _label(storage: RaftStorage, state: StoredState, identity: Identity, batches: Sequence[EntryBatch]) -> StoredState:
+    """Give the identity and the entries to a store that took no part in a cluster. Return what it holds then."""
+    if identity == state.identity:
+        return state
+    if state.identity is None:
+        storage.initialise(identity, batches)
+    else:
+        storage.recover(identity, Ballot(0), batches)
+    storage.close()
+    return storage.open()
 
 
 TRY_SECONDS = 2.0
@@ -109,8 +128,8 @@ TRIES = 4
 def check_member_list(spec: NodeSpec, state: StoredState) -> None:
     """Reject a list of members that can't be meant for the cluster of the store. Raises BootstrapRefused.
 
-    That is a list under another cluster name, or one without a majority in common with the known members. For an
-    accepted list, logs how it differs from the known members.
+    That is a list under another cluster name, or one that neither has all known voters nor a majority in common with
+    the known members. For an accepted list, logs how it differs from the known members.
     """
     listed, identity = spec.bootstrap, state.identity
     if listed is None or identity is None or is_founded_by(identity.cluster_id, listed, spec.cluster_name):
@@ -124,21 +143,23 @@ def check_member_list(spec: NodeSpec, state: StoredState) -> None:
             " whatever its name is; or with an empty store to start over"
         )
     common = listed.keys() & known.members.keys()
-    if 2 * len(common) <= max(len(listed), len(known.voters)):
+    if not known.voter_ids <= common and 2 * len(common) <= max(len(listed), len(known.voters)):
         raise BootstrapRefused(
             f"the store already holds the state of cluster {identity.cluster_id}, whose members are"
             f" {_in_words({id: each.address for id, each in known.members.items()})}; the list given,"
-            f" {_in_words(listed)}, would found another one ({initial_cluster_id(listed, spec.cluster_name)}): start"
+            f" {_in_words(listed)}, is that of another one ({initial_cluster_id(listed, spec.cluster_name)}): start"
             " without bootstrap, or without members in geraft.open, or with the list of its members, to go on; or with"
-            " an empty store to start over. A list changes no members: geraft add-server and remove-server do"
+            " an empty store to start over. A list removes no members: geraft remove-server does"
         )
     strangers, missing = sorted(listed.keys() - common), sorted({each.id for each in known.voters} - common)
-    if strangers or missing:
+    if strangers and not missing:
+        log.info("%s: the cluster admits %s, once started with the same list", spec.label, ", ".join(strangers))
+    elif missing:
         differences = [f"{id} is not a member as far as this node knows" for id in strangers]
         differences += [f"{id} is a member and not in the list" for id in missing]
         log.warning(
-            "%s: the given list of members is out of date, or this node's log is: %s. The list changes no"
-            " members: see geraft status, and correct the list or use geraft add-server and remove-server",
+            "%s: the given list of members is out of date, or this node's log is: %s. The list removes no"
+            " members: see geraft status, and correct the list or use geraft remove-server",
             spec.label,
             ", ".join(differences),
         )
@@ -186,6 +207,9 @@ class MovedMembers:
             self.left_address = ""
         self._places = {id: (known[id].address, at) for id, at in moved.items()}
         self._elsewhere = set(self._places) if is_newer else set()
+        new = [at for id, at in listed.items() if is_newer and known and id not in known]
+        self.new_addresses = new if 2 * len(new) >= len(listed) else []
+        """Addresses of listed servers that are no members, if they are half of the list: they may be a cluster."""
         self.is_whole_cluster = bool(self._places) and is_newer and len(moved) == len(listed.keys() - {spec.id})
         """Whether the list has another address for every other member: all have moved, or it names another cluster."""
 
@@ -234,6 +258,7 @@ ADD_SECONDS = 5.0
 SETTLE_SECONDS = 300.0
 """How long catching up may take until the request to become a voter is repeated."""
 SETTLE_PAUSE_SECONDS = 2.0
+CATCH_UP_POLL_SECONDS = 0.05
 UNSETTLED_SECONDS = 15.0
 """How long a pending membership goes unlogged: an election or another change may be under way."""
 
@@ -282,7 +307,7 @@ class ClusterJoin:
                 return ""  # it has joined in an earlier run
         while True:
             answers, reasons = seeds.cluster_infos(self._spec.join)
-            known = [answer for answer in answers if answer.configuration.voters]
+            known = [answer for answer in answers if answer.configuration.voters and not answer.undecided]
             if known:
                 break
             final = bool(reasons) and all(isinstance(reason, AccessDenied) for reason in reasons)
@@ -293,7 +318,7 @@ class ClusterJoin:
         clusters = sorted({answer.cluster_id for answer in known})
         if len(clusters) > 1:
             raise JoinRefused(f"the seeds belong to different clusters, {', '.join(clusters)}: name those of one only")
-        if identity is not None and identity.cluster_id != clusters[0]:
+        if identity is not None and identity.cluster_id != clusters[0] and (state.configurations or state.ballot.term):
             raise _foreign(identity, clusters[0])
         configuration = decode_configuration(max(known, key=lambda answer: answer.term).configuration)
         # The first thing to arrive may be the offer of a snapshot, which this node fetches from a member.
@@ -318,7 +343,7 @@ class ClusterJoin:
         """Raise JoinRefused if a member was told to join another cluster than its own. Waits only briefly for seeds."""
         answers, _ = seeds.cluster_infos(self._spec.join, MEMBER_PROBE_SECONDS)
         for answer in answers:
-            if answer.cluster_id != identity.cluster_id:
+            if answer.cluster_id != identity.cluster_id and not answer.undecided:
                 raise _foreign(identity, answer.cluster_id)
 
     def moved(self, address: str) -> None:
@@ -327,10 +352,11 @@ class ClusterJoin:
 
     def check_cluster_at(self, addresses: Sequence[str], identity: Identity) -> None:
         """Raise BootstrapRefused if a member of another cluster answers at one of the addresses."""
-        for cluster_id in sorted(self._seeds().clusters_at(addresses, MEMBER_PROBE_SECONDS) - {identity.cluster_id}):
+        for cluster_id in sorted({one.cluster_id for one in self._members_at(addresses)} - {identity.cluster_id}):
             raise BootstrapRefused(
                 f"the store holds the state of cluster {identity.cluster_id}, but a member of cluster {cluster_id}"
-                " answers at the addresses of the list: correct the list, or the directory"
+                " answers at the addresses of the list: correct the list, or the directory; or stop the members of that"
+                " cluster and empty their directories, if it was founded by mistake"
             )
 
     def check_is_no_copy(self, left_address: str, identity: Identity) -> None:
@@ -338,12 +364,18 @@ class ClusterJoin:
 
         Then the store is a copy: two nodes with one identity would vote and acknowledge entries twice.
         """
-        if identity.cluster_id in self._seeds().clusters_at([left_address], MEMBER_PROBE_SECONDS):
+        answers = self._members_at([left_address])
+        if any(one.cluster_id == identity.cluster_id and one.store_id in ("", identity.store_id) for one in answers):
             raise BootstrapRefused(
                 f"node {identity.node_id!r} of cluster {identity.cluster_id} still runs at {left_address}, so this"
                 " store is a copy of its store: stop that node before it moves; or make another cluster with geraft"
                 " backup and geraft restore"
             )
+
+    def _members_at(self, addresses: Sequence[str]) -> list[pb.ClusterInfoRep]:
+        """The answers of those servers at the addresses that belong to a cluster."""
+        answers = self._seeds().ask(addresses, MEMBER_PROBE_SECONDS).values()
+        return [answer for answer in answers if not isinstance(answer, GeraftError) and not answer.undecided]
 
     def request_membership(self, deadline: float) -> None:
         """Become a learner: block until the leader has added and reached this node. Raises JoinRefused."""
@@ -373,19 +405,21 @@ class ClusterJoin:
                 )
             sleep(0.05)
 
-    def complete_membership(self) -> None:
+    def complete_membership(self, mark: NewcomerMark) -> None:
         """Report a changed address to the cluster, and become a voter if this node joined as one.
 
-        Runs in its own greenlet and retries until that is done.
+        Runs in its own greenlet and retries until that is done. Then the store is no newcomer any more.
         """
         said, patience_ends = "", monotonic() + UNSETTLED_SECONDS
         while self._life.phase is Phase.RUNNING and self._life.hub is not None:
             raft = self._parts.raft
             member = raft.configuration.members.get(self._id)
             try:
-                if member is not None and self._spec.advertise not in ("", member.address):
+                if raft.is_newcomer and not (raft.was_member and raft.commit_index >= raft.log.configuration_index):
+                    sleep(CATCH_UP_POLL_SECONDS)
+                elif member is not None and self._spec.advertise not in ("", member.address):
                     self._tell_address(member)
-                elif self._spec.join and not self._spec.learner and _still_to_be_voter(raft):
+                elif (self._spec.join or raft.is_newcomer) and not self._spec.learner and _still_to_be_voter(raft):
                     address = member.address if member is not None else self._spec.advertise or self._address()
                     change = AddServer(id=self._id, address=address, store_id=self._parts.identity.store_id)
                     admin_request = MembershipRequest(change, monotonic() + SETTLE_SECONDS)
@@ -394,6 +428,8 @@ class ClusterJoin:
                         SETTLE_SECONDS + 1.0, lambda: OutcomeUnknown("no answer of the leader in time")
                     )
                 else:
+                    if raft.is_newcomer:
+                        self._parts.log_writer.queue.put(mark.clear)
                     return
             except MembershipRefused as error:
                 log.error("%s: %s", self._spec.label, error)

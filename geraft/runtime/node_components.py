@@ -95,6 +95,10 @@ class NodeComponents(SnapshotEvents):
         self.storage = storage
         self.label = label
         self.listening = False
+        self.is_undecided = False
+        """Whether the node has an empty log, and has neither founded nor joined a cluster (core/founding.py)."""
+        self.why_not_entered = ""
+        """What a node with an empty store and a list of members waits for."""
         self.quiescence: Quiescence | None = None
         self.last_failed_fetch: SnapshotFetch | None = None
         """The last attempt to fetch a leader's snapshot that failed."""

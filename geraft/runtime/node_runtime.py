@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -16,8 +17,9 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import ConfigError
 from geraft.runtime.feeds import NodeFeeds
 from geraft.runtime.inline_reads import InlineReader
-from geraft.runtime.joining import ClusterJoin, MovedMembers, prepare_store
+from geraft.runtime.joining import ClusterJoin, MovedMembers, check_member_list, is_undecided, prepare_store
 from geraft.runtime.lifecycle import Lifecycle, StartDeadline
+from geraft.runtime.listed_entry import ListedEntry
 from geraft.runtime.node_components import NodeComponents
 from geraft.runtime.report import StatusReporter, explain_lost
 from geraft.runtime.services import NodeServices
@@ -27,6 +29,7 @@ from geraft.runtime.signal_dispatcher import SignalDispatcher
 from geraft.runtime.status import ClusterInfo, NodeStatus
 from geraft.runtime.ticker import Ticker
 from geraft.storage.base import RaftStorage, StoredState
+from geraft.storage.newcomer_mark import NewcomerMark
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.native import native_ident
@@ -98,16 +101,19 @@ class NodeRuntime:
             put=life.put,
             check=life.check,
         )
-        self.report = StatusReporter(parts, spec.label)
+        self.report = StatusReporter(parts, spec.label, spec.bootstrap)
         self.tuner = SettingsTuner(config, parts.tune, spec.label)
         self._admission = ClusterJoin(
             spec,
             parts,
             life,
-            seeds=lambda: SeedClient(self.hub, self.tuner.config, spec.dial, spec.group, spec.tls),
+            seeds=self._seeds,
             put=life.put,
             address=lambda: life.address,
         )
+
+    def _seeds(self) -> SeedClient:
+        return SeedClient(self.hub, self.tuner.config, self.spec.dial, self.spec.group, self.spec.tls)
 
     def failed(self, cause: BaseException) -> None:
         """Stop the node after the failure of a component: every waiting call gets an error. Any thread."""
@@ -156,6 +162,15 @@ class NodeRuntime:
             start.left(),
             start.too_long("preparing the log store"),
         )
+        assert state.identity is not None
+        parts.is_undecided = is_undecided(self.spec, state)
+        mark = self._mark = NewcomerMark(parts.storage, state.identity.store_id)
+        if admission.must_request_admission:
+            writer.run(mark.set, start.left(), start.too_long("preparing the log store"))
+        is_marked = writer.run(mark.is_set, start.left(), start.too_long("preparing the log store"))
+        self._is_newcomer = is_marked or admission.must_request_admission
+        if state.configurations and not self._is_newcomer:  # the members in a newcomer's log may be long gone
+            check_member_list(self.spec, state)
         self._look_for_moved(state)
         parts.dispatcher.start(self._threads)  # before the applier, which may report damaged snapshots
         parts.applier.start(self._threads)
@@ -175,7 +190,8 @@ class NodeRuntime:
         self.transport.health.set_running(parts.listening)
         if admission.must_request_admission:
             admission.request_membership(start.deadline)
-        hub.spawn(admission.complete_membership)
+        if self.spec.bootstrap is None:
+            hub.spawn(admission.complete_membership, mark)
 
     def _look_for_moved(self, state: StoredState) -> None:
         """Use the addresses of the list of members that are newer than those of the log. Raises BootstrapRefused."""
@@ -183,6 +199,8 @@ class NodeRuntime:
         moved = self._moved = MovedMembers(spec, state)
         if moved.is_whole_cluster and state.identity is not None:
             admission.check_cluster_at(moved.addresses, state.identity)
+        if moved.new_addresses and state.identity is not None:
+            admission.check_cluster_at(moved.new_addresses, state.identity)
         if moved.left_address and state.identity is not None:
             admission.check_is_no_copy(moved.left_address, state.identity)
         admission.other_addresses = moved.addresses
@@ -211,8 +229,10 @@ class NodeRuntime:
         raft = parts.begin(state, snapshot, self.hub.inbox(), random.SystemRandom())
         for sentence in explain_lost(raft):
             log.error("%s: %s", spec.label, sentence)
-        member = raft.configuration.members.get(spec.id)
-        listen = spec.listen or spec.advertise or (member.address if member is not None else "")
+        raft.is_newcomer = self._is_newcomer
+        member = raft.configuration.members.get(spec.id) if raft.was_member else None
+        own_address = member.address if member is not None else (spec.bootstrap or {}).get(spec.id, "")
+        listen = spec.listen or spec.advertise or own_address
         if not listen:
             raise ConfigError("listen must be host:port")
         self.services = NodeServices(
@@ -231,7 +251,7 @@ class NodeRuntime:
             spec.insecure,
         )
         life.network = transport
-        transport.find = self._moved.find
+        transport.find = self._find
         parts.connect(
             transport,
             why_no_leader=report.why_no_leader,
@@ -261,6 +281,20 @@ class NodeRuntime:
                 wake_in=partial(shared.ticker.wake_in, ticker),
             )
 
+    def _find(self, peers: Mapping[str, str]) -> dict[str, str]:
+        """The address to use for each peer. peers: according to the log, which may end before this node's admission."""
+        return self._moved.find(peers if self.parts.raft.was_member else {**peers, **self._admission.addresses})
+
+    def _set_addresses(self, addresses: dict[str, str]) -> None:
+        self._admission.addresses = addresses
+        self.transport.set_peers(self.parts.raft.addresses)
+
+    def _enter(self, entry: ListedEntry) -> None:
+        """Found or join a cluster by the list of members, then become a voter. Runs in its own greenlet."""
+        entry.run()
+        self.transport.set_peers(self.parts.raft.addresses)
+        self.hub.spawn(self._admission.complete_membership, self._mark)
+
     def _seek_moved(self) -> None:
         """Look for members that have moved. Runs in its own greenlet."""
         raft, transport = self.parts.raft, self.transport
@@ -269,10 +303,13 @@ class NodeRuntime:
     def _run(self) -> None:
         """Start the greenlets. On the hub."""
         parts, life, transport = self.parts, self.life, self.transport
-        transport.set_peers(parts.raft.addresses or self._admission.addresses)
+        transport.set_peers(parts.raft.addresses)
         workers = [parts.loop.run, parts.compactor.run]
         if self._shared is None:
             workers += [self.ticker.run, transport.watch]
+        if self.spec.bootstrap is not None:
+            entry = ListedEntry(self.spec, parts, self._mark, self._seeds(), self._set_addresses)
+            workers.append(partial(self._enter, entry))
         if self._moved.addresses:
             workers.append(self._seek_moved)
         for run in workers:

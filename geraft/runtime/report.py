@@ -12,7 +12,7 @@ from geraft.common.logs import Logger
 from geraft.common.versions import FEATURE_LEVEL, LOG_VERSION, WIRE_VERSION, __version__
 from geraft.core.effects import Role
 from geraft.core.entries import INDEX_MAX
-from geraft.core.membership import Configuration, advice_after_data_loss
+from geraft.core.membership import Configuration, advice_after_data_loss, initial_configuration
 from geraft.core.progress import ReplicationState
 from geraft.core.raft import Raft
 from geraft.names import printable
@@ -31,8 +31,9 @@ class StatusReporter:
     Also keeps what only reports need: the time of each peer's last message, and refused connections.
     """
 
-    def __init__(self, parts: NodeComponents, label: str) -> None:
+    def __init__(self, parts: NodeComponents, label: str, listed: Mapping[str, str] | None = None) -> None:
         self._parts = parts
+        self._listed = listed or {}
         self._label = label
         self._heard_at: dict[str, float] = {}
         self.refusals: dict[str, str] = {}
@@ -69,12 +70,19 @@ class StatusReporter:
         return {**self.refusals, **excluded} if excluded else self.refusals
 
     def why_no_leader(self) -> str:
+        if reason := self._parts.why_not_entered:
+            return f"no leader: {reason}"
         return explain_no_leader(self._parts.raft, self._peers())
+
+    @property
+    def configuration(self) -> Configuration:
+        """The members in the log; for an undecided node those in its list."""
+        return initial_configuration(self._listed) if self._parts.is_undecided else self._parts.raft.configuration
 
     def cluster_info(self, reached_at: str) -> ClusterInfo:
         """The leader and the members. reached_at: this node's address, in case it listens on any free port."""
         raft = self._parts.raft
-        configuration = raft.configuration
+        configuration = self.configuration
         leader = configuration.members.get(raft.leader_id)
         if leader is not None and leader.id == raft.id and leader.address.endswith(":0"):
             leader = leader._replace(address=reached_at)
@@ -131,6 +139,8 @@ class StatusReporter:
             snapshot_error,
             parts.storage.warning,
         )
+        if parts.why_not_entered and not raft.leader_id:
+            explanation = self.why_no_leader()
         if parts.quiescence is not None and parts.quiescence.quiescent:
             explanation += "; is quiescent until there is something to do"
         leader = raft.leadership

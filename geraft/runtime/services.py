@@ -12,7 +12,7 @@ from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.core.entries import EntryId
 from geraft.core.events import PeerConnected, PeerDisconnected, PeerExited
-from geraft.core.membership import Configuration, PeerRefusal, refusal_of
+from geraft.core.membership import Configuration, PeerRefusal
 from geraft.core.messages import AppendEntriesReply, Heartbeat, HeartbeatReply, PeerMessage, RequestVoteReply
 from geraft.core.snapshots import Snapshot
 from geraft.errors import GeraftError, NoLeader
@@ -75,6 +75,10 @@ class NodeServices(Services):
         return self._parts.identity.cluster_id
 
     @property
+    def is_undecided(self) -> bool:
+        return self._parts.is_undecided
+
+    @property
     def node_id(self) -> str:
         return self._spec.id
 
@@ -94,8 +98,9 @@ class NodeServices(Services):
         return self._tuner.tuning(changes)
 
     def cluster_info(self) -> pb.ClusterInfoRep:
+        is_undecided = self.is_undecided  # read first: a node that has decided reports its final cluster id
         info = self._report.cluster_info(self._life.reached_at)
-        configuration, leader_address = self._parts.raft.configuration, info.leader_address
+        configuration, leader_address = self._report.configuration, info.leader_address
         advertised = self._spec.advertise
         if advertised and configuration.members.keys() == {self.node_id}:
             # The log may still have the former address, at which the original of a copied directory answers.
@@ -110,6 +115,8 @@ class NodeServices(Services):
             leader_id=info.leader_id,
             leader_address=leader_address,
             configuration=encode_configuration(configuration),
+            undecided=is_undecided,
+            listed=[pb.Member(id=id, address=address) for id, address in (self._spec.bootstrap or {}).items()],
         )
 
     def status(self) -> pb.StatusRep:
@@ -121,8 +128,7 @@ class NodeServices(Services):
     # Peers
 
     def admit(self, sender: str, sender_store: str) -> PeerRefusal | None:
-        raft = self._parts.raft
-        return refusal_of(raft.configuration, raft.store_ids, sender, sender_store)
+        return self._parts.raft.refusal_of(sender, sender_store)
 
     def is_member(self, id: str) -> bool:
         return id in self._parts.raft.configuration.members

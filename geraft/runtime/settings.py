@@ -34,6 +34,10 @@ class NodeSpec:
     insecure: bool = False
 
     @property
+    def has_secret(self) -> bool:
+        return self.tls is not None and self.tls.is_from_secret
+
+    @property
     def label(self) -> str:
         """Name of the node in the log."""
         return f"{self.id} of {self.group}" if self.group else self.id

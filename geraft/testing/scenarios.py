@@ -474,6 +474,22 @@ class Story:
         self.history = ClusterHistory()
         self._start(id)
 
+    def do_empty(self, id: str) -> None:
+        """empty ID: the server loses its store, and starts as a newcomer on an empty one."""
+        lost = self.servers[id]
+        lost.crash()
+        server = self.servers[id] = VirtualServer(id, f"{lost.store_id}-new", [])
+        server.clock_seconds, server.is_newcomer = lost.clock_seconds, True
+        self._start(id)
+
+    def do_replace(self, id: str, server: str) -> None:
+        """replace ID SERVER: the emptied SERVER asks server ID to remove its predecessor, or else to add it."""
+        store_id = self.servers[server].store_id
+        if server in self._raft(id).configuration.members:
+            self._change(id, RemoveServer(id=server, replaced_by=store_id))
+        else:
+            self._change(id, AddServer(id=server, address=f"{server}.test:1", store_id=store_id, learner=True))
+
     def do_copy(self, id: str) -> None:
         """copy ID: save an image of the server's disk."""
         self.images[id] = self.servers[id].storage.image()

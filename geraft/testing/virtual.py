@@ -45,6 +45,7 @@ class VirtualServer:
         self.catalogue: dict[EntryId, Snapshot] = {}
         self.ballot = Ballot(0)
         self.starts = 0
+        self.is_newcomer = False
         self.storage = MemoryStorage()
         self.storage.open()
         self.storage.initialise(Identity("test", id, store_id), batches)
@@ -68,6 +69,7 @@ class VirtualServer:
         self.raft = raft_from(
             self.id, self.store_id, state, state.snapshots, settings, rng, self.clock_seconds, Raft, log_time
         )
+        self.raft.is_newcomer = self.is_newcomer
         return self.raft
 
     def put_back(self, image: Image) -> None:

@@ -76,7 +76,8 @@ class AdminRpcs:
         record = wire.parse(kind.FromString, encoded)
         timeout_seconds = limited_by_deadline(context, record.timeout_ms / 1000 or ADMIN_REQUEST_TIMEOUT_SECONDS)
         admin_request = decode(record, monotonic() + timeout_seconds)
-        if isinstance(record, pb.AddServerReq) and record.cluster_id not in ("", self._services.cluster_id):
+        names_cluster = isinstance(record, pb.AddServerReq | pb.RemoveServerReq)
+        if names_cluster and record.cluster_id not in ("", self._services.cluster_id):
             raise MembershipRefused(
                 f"{record.id} holds the state of cluster {printable(record.cluster_id)}, and this is"
                 f" {self._services.cluster_id}:"

@@ -40,8 +40,8 @@ def encode_admin_request(admin_request: AdminRequest, *, forwarded: bool, cluste
                 **limits,
             )
             return "AddServer", record
-        case RemoveServer():
-            return "RemoveServer", pb.RemoveServerReq(id=admin_request.change.id, **limits)
+        case RemoveServer(id=id, replaced_by=replaced_by):
+            return "RemoveServer", pb.RemoveServerReq(id=id, replaced_by=replaced_by, cluster_id=cluster_id, **limits)
         case PromoteServer():
             return "ChangeMembership", pb.ChangeMembershipReq(promote=admin_request.change.id, **limits)
         case DemoteServer():
@@ -75,7 +75,8 @@ def decode_add(record: pb.AddServerReq, deadline: float) -> MembershipRequest:
 
 
 def decode_remove(record: pb.RemoveServerReq, deadline: float) -> MembershipRequest:
-    return MembershipRequest(RemoveServer(id=wire.checked_id(record.id)), deadline, forwarded=record.forwarded)
+    change = RemoveServer(id=wire.checked_id(record.id), replaced_by=_checked_name(record.replaced_by))
+    return MembershipRequest(change, deadline, forwarded=record.forwarded)
 
 
 def decode_change(record: pb.ChangeMembershipReq, deadline: float) -> MembershipRequest:

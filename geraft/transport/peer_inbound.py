@@ -25,7 +25,7 @@ from geraft.core.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
-from geraft.errors import NodeFull, NodeStopped, ReadTimeout, Rejected
+from geraft.errors import NodeFull, NodeStopped, NoLeader, ReadTimeout, Rejected
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock
 from geraft.threads.waiters import Waiter, finish
@@ -85,7 +85,9 @@ def admission_refusal(header: pb.Header, services: Services) -> str:
 
 
 def check_admitted(header: pb.Header, services: Services) -> None:
-    """Raise failures.RpcRefused unless messages with this header are accepted."""
+    """Raise failures.RpcRefused unless messages with this header are accepted; NoLeader while the node is undecided."""
+    if services.is_undecided:  # checked first, as the cluster id is final afterwards
+        raise NoLeader(f"node {services.node_id} is a member of no cluster yet")
     sentence = admission_refusal(header, services)
     if sentence:
         raise failures.RpcRefused(grpc.StatusCode.FAILED_PRECONDITION, Rejected(sentence))

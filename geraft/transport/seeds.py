@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any, TypeVar
 
 from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, timeout_in_ms
@@ -14,7 +15,7 @@ from geraft.threads.hub import HubThread
 from geraft.threads.waiters import Waiter, fail, finish
 from geraft.transport import failures, wire
 from geraft.transport.admin_requests import encode_admin_request
-from geraft.transport.call_client_frames import ask_who_leads
+from geraft.transport.call_client_frames import FramesUnsupported, ask_who_leads
 from geraft.transport.dialer import Dialer
 from geraft.transport.groups import group_metadata
 from geraft.transport.grpc_mode import mode_for
@@ -25,6 +26,12 @@ A = TypeVar("A")
 
 PROBE_SECONDS = 2.0
 """Time limit for the answer of a seed."""
+CONNECT_SECONDS_MAX = 10.0
+"""More than a connection with its handshake may take."""
+
+
+def _late(address: str) -> Unreachable:
+    return Unreachable(f"{address}: no answer in time")
 
 
 class SeedClient:
@@ -56,19 +63,27 @@ class SeedClient:
                 reasons.append(error)
         return answers, reasons
 
-    def clusters_at(self, addresses: Iterable[str], timeout_seconds: float) -> set[str]:
-        """Ids of the clusters whose members answer at the addresses. Uses frames, as gRPC takes long to load."""
-        waiters = []
-        for address in addresses:
-            waiter = Waiter()
-            waiters.append(waiter)
+    def ask(
+        self, addresses: Iterable[str], timeout_seconds: float = PROBE_SECONDS
+    ) -> dict[str, pb.ClusterInfoRep | GeraftError]:
+        """The cluster information or the error of each server. Tries frames first, as gRPC takes long to load."""
+        waiters = {address: Waiter() for address in addresses}
+        for address, waiter in waiters.items():
 
             def answered(answer: pb.ClusterInfoRep | None, error: GeraftError | None, waiter: Waiter = waiter) -> None:
-                finish([waiter], [answer.cluster_id if answer is not None else ""])
+                finish([waiter], [error if answer is None else answer])
 
             ask_who_leads(self._hub, self._dialer, address, self._group, timeout_seconds, answered)
-        found = {waiter.result(timeout_seconds + 1.0, lambda: Unreachable("no answer in time")) for waiter in waiters}
-        return found - {""}
+        found: dict[str, pb.ClusterInfoRep | GeraftError] = {}
+        for address, waiter in waiters.items():
+            try:
+                found[address] = waiter.result(timeout_seconds + CONNECT_SECONDS_MAX, partial(_late, address))
+            except GeraftError as error:
+                found[address] = error
+            if isinstance(found[address], FramesUnsupported):
+                answers, errors = self.cluster_infos([address], timeout_seconds)
+                found[address] = answers[0] if answers else errors[0]
+        return found
 
     def fulfil(self, address: str, admin_request: AdminRequest, cluster_id: str, timeout_seconds: float) -> None:
         """Send an admin request to the server, which forwards it to the leader. Raises the server's error, or
@@ -83,9 +98,7 @@ class SeedClient:
         return waiter
 
     def _end(self, address: str, waiter: Waiter, kind: type[A], timeout_seconds: float) -> A:
-        encoded = waiter.result(
-            timeout_seconds + 3 * ANSWER_GRACE_SECONDS, lambda: Unreachable(f"{address}: no answer in time")
-        )
+        encoded = waiter.result(timeout_seconds + 3 * ANSWER_GRACE_SECONDS, partial(_late, address))
         try:
             answer: A = wire.parse_answer(kind.FromString, encoded)  # type: ignore[attr-defined]
         except BadMessage:

@@ -27,6 +27,10 @@ class Services(Protocol):
     def cluster_id(self) -> str: ...
 
     @property
+    def is_undecided(self) -> bool:
+        """Whether the node has neither founded nor joined a cluster. Until it has, cluster_id may change."""
+
+    @property
     def node_id(self) -> str: ...
 
     @property

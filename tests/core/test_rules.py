@@ -10,6 +10,7 @@
 15 deadlines follow log time
 17 the state of a majority is right
 20 edited code applies no old entries, and differences are reported
+21 an empty server founds no second cluster, and does not vote in place of a lost one
 """
 
 from __future__ import annotations
@@ -107,6 +108,7 @@ from geraft.core.events import (
     Tick,
     TransferRequested,
 )
+from geraft.core.founding import Applicant, Enter, Request, Standing, Wait, next_move
 from geraft.core.leadership import Leadership
 from geraft.core.log import Log
 from geraft.core.membership import (
@@ -203,7 +205,7 @@ def replies_at_once_or_later(effects: list[object]) -> tuple[list[object], list[
 
 def test_rule_01_every_event_has_one_place_in_every_role() -> None:
     kinds = [*PeerMessage.__args__, *(kind for kind in Event.__args__ if kind not in PeerMessage.__args__)]
-    assert len(kinds) == 32
+    assert len(kinds) == 33
     for role in Role:
         for kind in kinds:
             assert ((role, kind) in HANDLERS) != ((role, kind) in IGNORED), (role, kind)
@@ -2374,3 +2376,116 @@ def test_rule_20_leaving_leader_takes_no_command_and_waits_for_its_followers() -
     assert not leaving.is_settled(raft)
     answer_round(raft, "3", last_applied=raft.commit_index)
     assert leaving.is_settled(raft)
+
+
+# 21 -------------------------------------------------------------------------------------------------------------------
+
+LISTED = {id: f"{id}.test:1" for id in "123"}
+
+
+def applicant(id: str = "1", *, store_id: str = "new", has_secret: bool = True) -> Applicant:
+    return Applicant(id=id, store_id=store_id, listed=LISTED, has_secret=has_secret)
+
+
+def standing(id: str, members: Configuration | None = None, **changes: Any) -> Standing:
+    """The answer of an undecided server; with members, that of a server whose cluster "old" has had an election."""
+    answer = Standing(
+        cluster_id=applicant().list_id if members is None else "old",
+        store_id=f"s{id}",
+        is_undecided=members is None,
+        term=0 if members is None else 2,
+        leader_id="" if members is None else id,
+        configuration=members or configuration(""),
+        listed=LISTED,
+    )
+    return dataclasses.replace(answer, **changes)
+
+
+def test_rule_21_founding_needs_every_listed_server_with_a_secret_and_else_a_majority() -> None:
+    two = {"2": standing("2")}
+    assert isinstance(next_move(applicant(), two), Wait)
+    assert isinstance(next_move(applicant(), {**two, "3": standing("3", cluster_id="another list")}), Wait)
+    assert isinstance(next_move(applicant(), {**two, "3": standing("3")}), Enter)
+    assert isinstance(next_move(applicant(has_secret=False), {}), Wait)
+    assert isinstance(next_move(applicant(has_secret=False), two), Enter)
+
+
+def test_rule_21_founding_with_a_secret_names_every_store() -> None:
+    others = {"2": standing("2"), "3": standing("3")}
+    first, second = (next_move(applicant(store_id=store_id), others) for store_id in ("s1", "new"))
+    assert isinstance(first, Enter) and isinstance(second, Enter)
+    assert first.configuration == configuration("123")
+    assert first.cluster_id != second.cluster_id
+    founder = standing("1", first.configuration, cluster_id=first.cluster_id, term=1)
+    assert next_move(applicant("2", store_id="s2"), {"1": founder}) == first
+
+
+def test_rule_21_empty_majority_joins_the_cluster_of_a_listed_server() -> None:
+    for has_secret in (False, True):
+        move = next_move(applicant(has_secret=has_secret), {"2": standing("2"), "3": standing("3", configuration("3"))})
+        assert move == Request("old", AddServer(id="1", address="1.test:1", store_id="new", learner=True), "3")
+
+
+def test_rule_21_server_joins_no_cluster_that_does_not_list_it() -> None:
+    for listed in ({"3": "3.test:1"}, {**LISTED, "1": "elsewhere:1"}):
+        assert isinstance(next_move(applicant(), {"3": standing("3", configuration("3"), listed=listed)}), Wait)
+
+
+def test_rule_21_empty_server_never_enters_as_the_voter_that_it_replaces() -> None:
+    unidentified = Configuration(voters=(Member("1", "1.test:1"), *configuration("23").voters))
+    for members in (configuration("123"), unidentified):
+        move = next_move(applicant(), {"2": standing("2", members)})
+        assert move == Request("old", RemoveServer(id="1", replaced_by="new"), "2")
+    assert isinstance(next_move(applicant(has_secret=False), {"2": standing("2", configuration("123"))}), Wait)
+    outdated = {"2": standing("2", unidentified, term=3), "3": standing("3", configuration("123"))}
+    assert isinstance(next_move(applicant(has_secret=False), outdated), Wait)
+
+
+def replacement(raft: Raft, replaced_by: str) -> list[Effect]:
+    change = RemoveServer(id="3", replaced_by=replaced_by)
+    return step(raft, ChangeMembership(token=1, change=change, timeout_seconds=30.0))
+
+
+def test_rule_21_member_that_answers_is_not_replaced() -> None:
+    raft = make_leader()
+    assert [ended.outcome for ended in only(replacement(raft, "new"), ChangeEnded)] == [ChangeOutcome.REFUSED]
+    for _ in range(4):
+        answer_round(raft, "2")
+        pass_time(raft, 0.5)
+    replacement(raft, "new")
+    assert raft.configuration == configuration("12")
+
+
+def test_rule_21_repeated_replacement_does_not_remove_the_new_member() -> None:
+    raft = make_leader()
+    assert [ended.outcome for ended in only(replacement(raft, "s3"), ChangeEnded)] == [ChangeOutcome.DONE]
+    assert raft.configuration == configuration("123")
+
+
+def newcomer(*voters: Member) -> Raft:
+    """A new server that has received only the first entry."""
+    raft = make_raft(log=log_of(first=Configuration(voters=voters)))
+    raft.is_newcomer = True
+    return raft
+
+
+def test_rule_21_newcomer_does_not_campaign_as_the_founder_that_it_replaces() -> None:
+    for store_id, role in (("", Role.FOLLOWER), ("lost", Role.FOLLOWER), ("s1", Role.CANDIDATE)):
+        raft = newcomer(Member("1", "1.test:1", store_id))
+        raft.campaign_at_seconds = raft.now
+        pass_time(raft, 0.1)
+        assert raft.role is role
+
+
+def test_rule_21_newcomer_does_not_vote_before_its_admission() -> None:
+    for store_id, granted in (("", False), ("s1", True)):
+        raft = newcomer(Member("1", "1.test:1", store_id), *configuration("23").voters)
+        effects = step(raft, from_peer(RequestVote, term=3, last_entry=EntryId(1, 1), pre_vote=True))
+        assert [reply.granted for reply in sent(effects, RequestVoteReply)] == [granted]
+
+
+def test_rule_21_newcomer_follows_a_leader_that_has_replaced_a_member_of_its_first_entries() -> None:
+    for own, leader_id in (((), "2"), (configuration("1").voters, "")):
+        raft = newcomer(*own, Member("2", "2.test:1", "lost"))
+        step(raft, from_peer(Heartbeat, term=3, commit_index=0, round=1))
+        assert raft.leader_id == leader_id

@@ -50,7 +50,6 @@ from geraft.core.membership import (
     PromoteServer,
     RemoveServer,
     ReplaceMembers,
-    refusal_of,
 )
 from geraft.core.messages import (
     AcknowledgedState,
@@ -168,7 +167,7 @@ class Patient:
     def tell(self, event: Event) -> None:
         if isinstance(event, PeerMessage):
             sender, store = event.sender, event.sender_store
-            if refusal_of(self.raft.configuration, self.raft.store_ids, sender, store) is not None:
+            if self.raft.refusal_of(sender, store) is not None:
                 return
         effects = self.raft.step(event)
         check_server(self.raft)

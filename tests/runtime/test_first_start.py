@@ -64,7 +64,7 @@ def test_store_of_an_incomplete_first_start_accepts_a_corrected_list(
         assert corrected.apply(b"x")
         assert [member.id for member in corrected.cluster_info().members] == ["n1"]
     with pytest.raises(BootstrapRefused, match="already holds the state"):
-        node(make(path), bootstrap={"n1": mine, "n2": wrong}).start()
+        node(make(path), bootstrap={"n1": mine}, cluster_name="misspelt").start()
 
 
 def test_store_that_has_taken_part_accepts_no_other_list(tmp_path: Path) -> None:

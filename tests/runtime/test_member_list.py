@@ -107,10 +107,16 @@ def test_recovered_cluster_accepts_the_list_of_its_members() -> None:
     recovered = dataclasses.replace(state(FOUNDERS, index=1), identity=Identity("drawn", "n1", new_store_id("")))
     check_member_list(spec(FOUNDERS), recovered)
     alone = Configuration(voters=(Member("n1", "a:1"),))
-    with pytest.raises(BootstrapRefused, match="start without bootstrap"):
-        check_member_list(
-            spec(FOUNDERS), dataclasses.replace(recovered, configurations=(*recovered.configurations, (30, alone)))
-        )
+    check_member_list(
+        spec(FOUNDERS), dataclasses.replace(recovered, configurations=(*recovered.configurations, (30, alone)))
+    )
+
+
+@pytest.mark.parametrize("voters", ["n1", "n1 n2", "n1 n2 n3"])
+def test_longer_list_is_accepted_without_a_warning(voters: str, caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.WARNING, "geraft"):
+        check_member_list(spec(members("n1 n2 n3 n4 n5 n6 n7")), state(members(voters)))
+    assert not caplog.records
 
 
 def test_members_are_tried_at_addresses_of_a_newer_list_until_the_log_has_them() -> None:

@@ -140,7 +140,7 @@ def test_exception_of_process_read_reaches_the_caller() -> None:
 
 
 def test_without_a_quorum_every_error_has_the_reason_and_the_possible_effect(lonely: RaftNode) -> None:
-    why = r"1 of 3 voters answers \(n2 at 127.0.0.1:9: no answer; n3 at 127.0.0.1:10: no answer\)"
+    why = r"1 of 3 voters answers, and it takes 2 to found a cluster \(n2 at 127.0.0.1:9: .+; n3 at 127.0.0.1:10: .+\)"
     with pytest.raises(NoLeader, match=why):
         lonely.apply(b"x", wait_for_leader=False)
     with pytest.raises(NoLeader, match=why):

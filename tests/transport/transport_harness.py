@@ -124,6 +124,8 @@ class Peer:
 
     # Services
 
+    is_undecided = False
+
     def admit(self, sender: str, sender_store: str) -> PeerRefusal | None:
         return self.refusals.get(sender)
 

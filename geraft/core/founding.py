@@ -1,0 +1,169 @@
+"""How a server with an empty log and a list of members gets into a cluster (docs/hazards.md, rule 21).
+
+The server starts undecided: it has a store id, but takes no messages of members. It asks the listed servers again and
+again, and `next_move` turns each round of answers into a move. An answer may be outdated when it arrives. That is safe:
+a founding with a secret names every store, a store enters one cluster only, and the leader checks each change.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from geraft.core.entries import EntryBatch, EntryKind
+from geraft.core.membership import AddServer, Configuration, RemoveServer, initial_cluster_id, initial_configuration
+
+if TYPE_CHECKING:
+    from geraft.core.events import Found
+    from geraft.core.state import RaftState
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Applicant:
+    """A server with an empty log. listed: addresses by id from its settings, its own included."""
+
+    id: str
+    store_id: str
+    listed: Mapping[str, str]
+    cluster_name: str = ""
+    has_secret: bool = False
+
+    @property
+    def list_id(self) -> str:
+        """The id of the list, which is the cluster id of an undecided server."""
+        return initial_cluster_id(self.listed, self.cluster_name)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standing:
+    """The answer of a listed server. listed: the list in its settings. leader_id: "" if it knows none."""
+
+    cluster_id: str
+    store_id: str
+    is_undecided: bool
+    term: int
+    leader_id: str
+    configuration: Configuration
+    listed: Mapping[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class Enter:
+    """Take part in the cluster.
+
+    configuration: the newest known one. is_first: it is that of the first entry, which the server writes itself.
+    """
+
+    cluster_id: str
+    configuration: Configuration
+    is_first: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """Ask the cluster for the change, through the listed server `via`."""
+
+    cluster_id: str
+    change: AddServer | RemoveServer
+    via: str
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    reason: str
+
+
+Move = Enter | Request | Wait
+
+
+def next_move(own: Applicant, answers: Mapping[str, Standing]) -> Move:
+    """Return what the server does next. answers: by id, of those other listed servers that have answered."""
+    decided = {id: answer for id, answer in answers.items() if not answer.is_undecided}
+    if not decided:
+        return _found(own, answers)
+    # The first entry has term 1, so a cluster with a later term has had an election and may hold data.
+    clusters = sorted({answer.cluster_id for answer in decided.values() if answer.term > 1})
+    if len(clusters) > 1:
+        return Wait(f"the listed members belong to different clusters, {' and '.join(clusters)}: correct the list")
+    cluster_id = clusters[0] if clusters else min(answer.cluster_id for answer in decided.values())
+    return _join(own, cluster_id, {id: answer for id, answer in decided.items() if answer.cluster_id == cluster_id})
+
+
+def _found(own: Applicant, answers: Mapping[str, Standing]) -> Move:
+    """Found a cluster if enough servers with the same list are undecided: all with a secret, else a majority."""
+    stores = {id: answer.store_id for id, answer in answers.items() if answer.cluster_id == own.list_id}
+    stores[own.id] = own.store_id
+    needed = len(own.listed) if own.has_secret else len(own.listed) // 2 + 1
+    if len(stores) < needed:
+        others = "".join(f"; {id} has another list or cluster name" for id in sorted(answers.keys() - stores.keys()))
+        return Wait(
+            f"{len(stores)} of {len(own.listed)} voters {'answers' if len(stores) == 1 else 'answer'}, and it takes"
+            f" {needed} to found a cluster{others}"
+        )
+    first = initial_configuration(own.listed)
+    if own.has_secret:
+        first = first.with_store_ids(stores)
+    return Enter(_founded_id(own, first), first, is_first=True)
+
+
+def _founded_id(own: Applicant, first: Configuration) -> str:
+    """Return the id of the cluster that starts with this configuration: it depends on the stores if they are named."""
+    voters_id = initial_cluster_id({member.id: member.address for member in first.voters}, own.cluster_name)
+    stores = "".join(member.store_id for member in first.voters)
+    return f"{voters_id}.{hashlib.sha256(stores.encode()).hexdigest()[:16]}" if stores else voters_id
+
+
+def _join(own: Applicant, cluster_id: str, answers: Mapping[str, Standing]) -> Move:
+    """Enter the cluster if it names this store. Otherwise have a lost member of this id removed, and be added."""
+    informed = {id: answer for id, answer in answers.items() if answer.configuration.voters}
+    if not informed:
+        return Wait(f"{min(answers)} belongs to cluster {cluster_id}, but does not know its members yet")
+    via = max(
+        sorted(informed), key=lambda id: (informed[id].term, informed[id].leader_id == id, bool(informed[id].leader_id))
+    )
+    newest = informed[via].configuration
+    member = newest.members.get(own.id)
+    if member is not None and member.store_id == own.store_id:
+        is_first = newest == Configuration(voters=newest.voters) and _founded_id(own, newest) == cluster_id
+        return Enter(cluster_id, newest, is_first)
+    named = [answer.configuration.members.get(own.id) for answer in informed.values()]
+    is_vacant = member is not None and not any(each is not None and each.store_id for each in named)
+    if is_vacant and not own.has_secret and cluster_id == own.list_id:
+        return Enter(cluster_id, initial_configuration(own.listed), is_first=True)  # a founder that starts late
+    address = own.listed[own.id]
+    if not any(answer.listed.get(own.id) == address for answer in answers.values()):
+        return Wait(
+            f"{via} belongs to cluster {cluster_id}, and no list of its members has {own.id}={address}: restart them"
+            " with the list of this node, or start this node with join"
+        )
+    if (member is None or own.has_secret) and not informed[via].leader_id:
+        return Wait(
+            f"cluster {cluster_id} needs a leader to admit this node: start its other members; if most of them are lost"
+            " for good, see geraft recover"
+        )
+    if member is None:
+        return Request(cluster_id, AddServer(id=own.id, address=address, store_id=own.store_id, learner=True), via)
+    if own.has_secret:
+        return Request(cluster_id, RemoveServer(id=own.id, replaced_by=own.store_id), via)
+    if is_vacant:
+        return Enter(cluster_id, newest, is_first=False)
+    return Wait(
+        f"cluster {cluster_id} knows {own.id} with another store: start this node with the directory that it had; if"
+        f" that is lost, run geraft remove-server {own.id}, and this node joins by itself"
+    )
+
+
+def first_entry(configuration: Configuration) -> EntryBatch:
+    """Return the entry with which every log of a cluster begins."""
+    return EntryBatch(term=1, first_index=1, kind=EntryKind.CONFIGURATION, commands=(b"",), configuration=configuration)
+
+
+def found(raft: RaftState, event: Found) -> None:
+    """Append the first entry to the empty log, and campaign soon."""
+    if raft.term or raft.log.last_entry.index:
+        return
+    raft.term = raft.durable_term = 1  # a term without votes, so it needs no ballot
+    raft.append(first_entry(event.configuration))
+    raft.campaign_at_seconds = raft.now + raft.rng.uniform(0, raft.settings.heartbeat_interval_seconds)

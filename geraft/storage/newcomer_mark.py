@@ -1,0 +1,47 @@
+"""NewcomerMark: records that a store has asked a running cluster to add it, and is no full member yet."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+
+from geraft.errors import StorageFailed
+from geraft.files import close_now, new_file, sync, write_all
+from geraft.storage.base import RaftStorage
+
+
+class NewcomerMark:
+    """A file beside the log that contains the store id. A store without a path has no mark. The methods block.
+
+    The log can't hold this fact. Its first entries may name an earlier member of the same id, without a store id, and a
+    learner that waits for its promotion looks like one that was demoted.
+    """
+
+    def __init__(self, storage: RaftStorage, store_id: str) -> None:
+        self._path = storage.path and f"{os.path.abspath(storage.path)}.joining"
+        self._content = store_id.encode()
+
+    def is_set(self) -> bool:
+        try:
+            with open(self._path, "rb") as file:
+                return file.read() == self._content
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        except OSError as error:
+            raise StorageFailed(f"{self._path} can't be read: {error.strerror}") from error
+
+    def set(self) -> None:
+        """Write the mark durably. Raises StorageFailed."""
+        if self._path:
+            try:
+                with new_file(self._path, f"{self._path}.new") as descriptor:
+                    write_all(descriptor, [self._content], 0)
+            except OSError as error:
+                raise StorageFailed(f"{self._path} can't be written: {error.strerror}") from error
+            close_now(descriptor)
+
+    def clear(self) -> None:
+        """Delete the mark. If that fails, the next start repeats it."""
+        with suppress(OSError):
+            os.unlink(self._path)
+            sync(os.path.dirname(self._path))

@@ -1,0 +1,183 @@
+"""Nodes with an empty store and a list of members found a cluster, join it, or replace a lost member."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from runtime_parts import QUICK, wait_until
+
+from geraft import RaftNode, SqliteStorage, kv, to_raft_app
+from geraft.errors import BootstrapRefused, NoLeader
+from geraft.security.secret import new_secret
+from geraft.testing.cluster import free_addresses
+
+pytestmark = pytest.mark.slow
+
+SECRET = new_secret()
+
+
+class Machines:
+    """Three machines with one list of members."""
+
+    def __init__(self, directory: Path, secret: str) -> None:
+        self.directory, self.secret = directory, secret
+        self.listed = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+        self.nodes: dict[str, RaftNode] = {}
+
+    def start(self, *ids: str, **options: Any) -> None:
+        for id in ids:
+            arguments = {"bootstrap": self.listed, "secret": self.secret, "config": QUICK, **options}
+            storage = SqliteStorage(self.directory / id / "log.db")
+            self.nodes[id] = RaftNode(to_raft_app(kv.KeyValueApp()), storage, id=id, **arguments).start()
+
+    def stop(self, *ids: str) -> None:
+        for id in ids:
+            self.nodes.pop(id).stop()
+
+    def empty(self, *ids: str) -> None:
+        self.stop(*ids)
+        for id in ids:
+            shutil.rmtree(self.directory / id)
+
+    def run_alone(self, address: str = "") -> None:
+        self.start("n1", bootstrap={"n1": address or self.listed["n1"]}, secret="")
+        self.write("n1")
+        self.stop("n1")
+
+    def write(self, id: str) -> None:
+        self.nodes[id].apply(kv.put("color", b"green"), 20)
+
+    def wait_for_reason(self, id: str, reason: str) -> None:
+        wait_until(lambda: reason in self.nodes[id].status().explanation)
+        with pytest.raises(NoLeader):
+            self.nodes[id].apply(kv.put("color", b"red"), wait_for_leader=False)
+
+    def wait_until_whole(self) -> None:
+        """Wait until all three are voters that hold the write, and none is a newcomer."""
+        wait_until(lambda: all(node.status().membership == "voter" for node in self.nodes.values()))
+        wait_until(lambda: not list(self.directory.glob("*/*.joining")))
+        assert [kv.decode_value(node.read(kv.get("color"), None, 20)) for node in self.nodes.values()] == [b"green"] * 3
+        assert len({node.status().cluster_id for node in self.nodes.values()}) == 1
+
+
+@pytest.fixture
+def make(tmp_path: Path) -> Iterator[Callable[[str], Machines]]:
+    made: list[Machines] = []
+
+    def machines(secret: str) -> Machines:
+        made.append(Machines(tmp_path, secret))
+        return made[-1]
+
+    yield machines
+    for each in made:
+        each.stop(*each.nodes)
+
+
+def test_rule_21_founding_with_a_secret_waits_for_the_last_machine(make: Callable[[str], Machines]) -> None:
+    machines = make(SECRET)
+    machines.start("n1", "n2")
+    machines.wait_for_reason("n2", "2 of 3 voters answer, and it takes 3 to found a cluster (n3 at 127.0.0.1:")
+    machines.stop("n1")
+    machines.start("n3", "n1")
+    machines.write("n3")
+    machines.wait_until_whole()
+
+
+def test_rule_21_empty_machines_wait_for_the_one_with_data_and_join_it(make: Callable[[str], Machines]) -> None:
+    machines = make(SECRET)
+    machines.run_alone(free_addresses(1)[0])
+    machines.start("n2", "n3")
+    machines.wait_for_reason("n3", "2 of 3 voters answer")
+    machines.start("n1")
+    machines.wait_until_whole()
+    assert {member.id: member.address for member in machines.nodes["n3"].cluster_info().members} == machines.listed
+
+
+def test_machines_join_once_a_member_has_the_longer_list(make: Callable[[str], Machines]) -> None:
+    machines = make("")
+    machines.start("n1", bootstrap={"n1": machines.listed["n1"]})
+    machines.write("n1")
+    machines.start("n2", "n3")
+    machines.wait_for_reason("n2", "no list of its members has n2=")
+    machines.stop("n3", "n2", "n1")
+    machines.start("n2", "n1", "n3")
+    machines.wait_until_whole()
+
+
+def test_machine_with_data_does_not_run_beside_a_cluster_founded_without_it(make: Callable[[str], Machines]) -> None:
+    machines = make("")
+    machines.run_alone()
+    machines.start("n2", "n3")
+    machines.write("n2")
+    with pytest.raises(BootstrapRefused, match="empty their directories"):
+        machines.start("n1")
+
+
+def test_rule_21_empty_machines_replace_every_member_in_turn(make: Callable[[str], Machines]) -> None:
+    """The log then begins with a configuration in which the lost n1 is the only voter."""
+    machines = make(SECRET)
+    machines.run_alone()
+    machines.start("n1", "n2", "n3")
+    machines.wait_until_whole()
+    for id, other in (("n1", "n2"), ("n2", "n1"), ("n3", "n2")):
+        machines.nodes[other].transfer_leadership(other, 20)
+        machines.empty(id)
+        machines.start(id)
+        machines.wait_until_whole()
+
+
+def test_rule_21_two_emptied_machines_wait_beside_the_third(make: Callable[[str], Machines]) -> None:
+    machines = make(SECRET)
+    machines.start("n1", "n2", "n3")
+    machines.write("n1")
+    machines.wait_until_whole()
+    machines.empty("n2", "n3")
+    machines.start("n2", "n3")
+    machines.wait_for_reason("n2", "needs a leader to admit this node")
+    assert len(machines.nodes["n1"].cluster_info().members) == 3
+
+
+def test_emptied_machine_without_a_secret_joins_after_its_removal(make: Callable[[str], Machines]) -> None:
+    machines = make("")
+    machines.start("n1", "n2", "n3")
+    machines.write("n1")
+    wait_until(lambda: all(m.store_id for node in machines.nodes.values() for m in node.cluster_info().members))
+    machines.empty("n3")
+    machines.start("n3")
+    machines.wait_for_reason("n3", "run geraft remove-server n3")
+    machines.nodes["n1"].remove_server("n3", timeout_seconds=20)
+    machines.wait_until_whole()
+
+
+def test_newcomer_becomes_a_voter_after_a_restart_and_a_demoted_member_does_not(
+    make: Callable[[str], Machines], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machines = make("")
+    machines.run_alone()
+    with monkeypatch.context() as patch:
+        patch.setattr("geraft.runtime.joining._still_to_be_voter", lambda raft: False)
+        patch.setattr("geraft.storage.newcomer_mark.NewcomerMark.clear", lambda mark: None)
+        machines.start("n1", "n2", "n3")
+        wait_until(lambda: all(machines.nodes[id].status().membership == "learner" for id in ("n2", "n3")))
+        machines.stop("n2", "n3")
+    machines.start("n2", "n3")
+    machines.wait_until_whole()
+    machines.nodes["n1"].demote("n3", timeout_seconds=20)
+    wait_until(lambda: machines.nodes["n3"].status().membership == "learner")
+    machines.stop("n3")
+    machines.start("n3")
+    machines.write("n3")
+    assert not machines.nodes["n3"]._runtime.parts.raft.is_newcomer
+    assert machines.nodes["n3"].status().membership == "learner"
+
+
+def test_machine_with_another_cluster_name_does_not_join(make: Callable[[str], Machines]) -> None:
+    machines = make("")
+    machines.run_alone()
+    machines.start("n1")
+    machines.start("n2", "n3", cluster_name="other")
+    machines.wait_for_reason("n2", "no list of its members has n2=")
