@@ -1,16 +1,19 @@
-"""Loggers that work on every thread of geraft.
+"""Loggers that work on every thread of geraft, and never block one.
 
-In a monkey-patched process `logging` uses gevent's locks, which lose wake-ups between native threads and greenlets.
-There a greenlet of the user hub writes the records of geraft's native threads.
+They take no lock of `logging`. Records reach the handlers through threads/log_queue.py.
 """
 
 from __future__ import annotations
 
 import logging
 import sys
+import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from types import CodeType
 from typing import Any, NamedTuple
 
 from geraft.names import printable
@@ -35,9 +38,77 @@ recent: deque[LogLine] = deque(maxlen=300)
 
 _lines: dict[tuple[str, int], tuple[float, int]] = {}  # (file, line) -> start of the current period, and records in it
 
-defer_write: Callable[[Callable[[], None]], bool] | None = None
-"""Takes a function that writes a record. Returns True if it will run elsewhere, because the calling thread must not
-log. Set by geraft.threads."""
+RECORD_BYTES = 500
+ERROR_BYTES = 20_000
+"""Estimated memory of a record without its text, and of an exception with its frames."""
+_KEPT_TYPES = (str, bytes, int, float, type(None), BaseException)
+"""Values whose text does not change while their record waits."""
+
+
+@dataclass(slots=True)
+class PendingRecord:
+    """A call of a logger, which any thread can pass to the handlers later. at: Unix time. thread: ident and name."""
+
+    logger: logging.Logger
+    level: int
+    code: CodeType
+    line: int
+    at: float
+    sentence: str
+    values: tuple[Any, ...]
+    exc_info: Any
+    thread: tuple[int, str] | None = None
+
+    def detach(self, thread_name: str) -> int:
+        """Keep the calling thread and the present text of the values. Returns the record's estimated size in bytes.
+
+        thread_name: "" for a thread of the user.
+        """
+        self.thread = threading.get_ident(), thread_name or threading.current_thread().name
+        size_bytes = RECORD_BYTES + ERROR_BYTES * sum(
+            isinstance(value, BaseException) for value in (*self.values, *(self.exc_info or ()))
+        )
+        with suppress(Exception):  # logging reports values that do not fit the sentence
+            is_mapping = len(self.values) == 1 and isinstance(self.values[0], dict)
+            message = self.sentence % (self.values[0] if is_mapping else self.values) if self.values else self.sentence
+            size_bytes += len(message)
+            if not all(isinstance(value, _KEPT_TYPES) for value in self.values):
+                self.sentence, self.values = message, ()
+        return size_bytes
+
+    def handlers(self) -> Iterator[logging.Handler]:
+        """The handlers that get the record."""
+        logger: logging.Logger | None = self.logger
+        found: list[logging.Handler] = []
+        while logger is not None:
+            found += logger.handlers
+            logger = logger.parent if logger.propagate else None
+        return (each for each in found or [logging.lastResort] if each is not None and self.level >= each.level)
+
+    def write(self) -> None:
+        """Pass the record to the handlers, which may block."""
+        logger, code = self.logger, self.code
+        logger.disabled = False
+        record = logger.makeRecord(
+            logger.name,
+            self.level,
+            code.co_filename,
+            self.line,
+            self.sentence,
+            self.values,
+            self.exc_info,
+            code.co_name,
+        )
+        record.relativeCreated -= (record.created - self.at) * 1000
+        record.created = self.at
+        record.msecs = int(self.at % 1 * 1000)
+        if self.thread is not None:
+            record.thread, record.threadName = self.thread
+        logger.handle(record)
+
+
+submit: Callable[[PendingRecord], None] = PendingRecord.write
+"""Writes a record now or later. Set by geraft.threads."""
 
 
 class Logger:
@@ -88,23 +159,9 @@ class Logger:
             if count == LINES_MAX:
                 sentence += f" (more lines like this are left out for up to {LINES_SECONDS:.0f} s)"
             recent.append(LogLine(at, level, logger.name, sentence % values if values else sentence))
-        exc_info = (type(error), error, error.__traceback__) if error is not None else None
-
-        def write() -> None:
-            logger.disabled = False
-            if logger.isEnabledFor(level):
-                shown = tuple(map(_shown, values))
-                record = logger.makeRecord(
-                    logger.name, level, code.co_filename, line, sentence, shown, exc_info, code.co_name
-                )
-                late_seconds = record.created - at
-                record.created = at
-                record.msecs = int(at % 1 * 1000)
-                record.relativeCreated -= late_seconds * 1000
-                logger.handle(record)
-
-        if defer_write is None or not defer_write(write):
-            write()
+        if level > logger.manager.disable and level >= logger.getEffectiveLevel():  # isEnabledFor may take a lock
+            exc_info = (type(error), error, error.__traceback__) if error is not None else None
+            submit(PendingRecord(logger, level, code, line, at, sentence, tuple(map(_shown, values)), exc_info))
 
 
 def _shown(value: object) -> object:

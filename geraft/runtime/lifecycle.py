@@ -36,6 +36,7 @@ from geraft.errors import GeraftError, NodeForked, NodeStopped, OutcomeUnknown, 
 from geraft.names import join_address, split_address
 from geraft.runtime.last_snapshot import make_last_snapshot
 from geraft.runtime.node_components import NodeComponents
+from geraft.threads.log_queue import flush_logs
 from geraft.threads.native import fork_generation, monotonic, native_rlock
 from geraft.threads.signal_handlers import raised_by_signal_handler
 from geraft.threads.waiters import Waiter, fail, finish
@@ -46,6 +47,8 @@ LEAVE_SECONDS = 2.0
 """Time limit for steps 2 to 4 of a failing node."""
 TEAR_DOWN_SECONDS = 5.0
 """Time limit for releasing everything after a failed start."""
+LOG_SECONDS = 1.0
+"""Longest wait of a stop for the handlers of its last log records."""
 SETTLE_POLL_SECONDS = 0.002
 HANG_MESSAGES = {
     "applier": "process_write hangs; its thread is abandoned",
@@ -431,6 +434,7 @@ class Lifecycle:
         if hub is not None:
             self.hub = None
             self.release(left(1.0))
+        flush_logs(min(left(1.0), LOG_SECONDS))
 
     def _leave_hub(self, timeout_seconds: float) -> None:
         """On the hub."""

@@ -7,6 +7,7 @@ fixtures.
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Protocol
@@ -49,6 +50,26 @@ def pytest_configure(config: pytest.Config) -> None:
         "raft_cluster(size=3, options=(), linked=False, patched=0): what the fixture raft_cluster starts; linked: with"
         " links that can be cut and slowed",
     )
+
+
+LOG_SECONDS = 10.0
+
+
+class _CurrentLogCapture(pytest.LogCaptureFixture):  # type: ignore[misc]  # final only for type checkers
+    @property
+    def handler(self) -> Any:
+        """The handler, through which all methods of caplog reach the records, once it has those of geraft's threads."""
+        log_queue = sys.modules.get("geraft.threads.log_queue")
+        if log_queue is not None:
+            log_queue.flush_logs(LOG_SECONDS)
+        return super().handler
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
+    """pytest's caplog. Reading it first waits for the records that geraft's threads have queued."""
+    caplog.__class__ = _CurrentLogCapture
+    return caplog
 
 
 @pytest.fixture

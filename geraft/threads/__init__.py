@@ -10,7 +10,8 @@ inbox.py            the input queue of a loop in a hub
 queues.py           a queue and a lock for threads and greenlets
 single_flight.py    one execution for concurrent callers
 hub.py              starts, shares and stops the hubs of nodes and clients
-user_hub.py         the user hub: calls and log records that must run there
+user_hub.py         the user hub, and calls that must run there
+log_queue.py        log records on their way to handlers that may block
 backends.py         native threads or greenlets of the user hub, for user code
 worker.py           a thread with a queue: the base of most parts of a node
 pool.py             a thread pool that many nodes share
@@ -23,7 +24,8 @@ uwsgi.py            checks and workarounds for uWSGI
 
 from geraft import files
 from geraft.common import logs
-from geraft.threads.user_hub import log_in_user_hub, run_off_hub
+from geraft.threads.log_queue import submit_record
+from geraft.threads.user_hub import run_off_hub
 
 files.call_natively = run_off_hub
-logs.defer_write = log_in_user_hub
+logs.submit = submit_record

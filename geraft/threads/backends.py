@@ -18,7 +18,7 @@ from geraft.common.logs import Logger
 from geraft.errors import ConfigError
 from geraft.threads.native import existing_hub, fork_generation, start_native_thread
 from geraft.threads.queues import CooperativeQueue
-from geraft.threads.user_hub import user_hub_callbacks
+from geraft.threads.user_hub import name_own_greenlet, user_hub_callbacks
 from geraft.threads.waiters import HubCallbacks
 
 log = Logger(__name__)
@@ -94,6 +94,7 @@ class UserHubGreenlets:
         def guarded() -> None:
             if generation != fork_generation():
                 return  # a forked child inherits copies of the functions posted to this hub
+            name_own_greenlet(name)
             try:
                 run()
             except gevent.GreenletExit:

@@ -13,6 +13,7 @@ from gevent.event import Event as GeventEvent
 
 from geraft import files
 from geraft.common.forks import prepare_grpc, reload_grpc_after_fork
+from geraft.common.logs import Logger
 from geraft.errors import GeraftError, GrpcHubTaken, NodeForked, NodeStopped
 from geraft.threads.inbox import Inbox
 from geraft.threads.native import (
@@ -23,9 +24,16 @@ from geraft.threads.native import (
     native_lock,
     start_native_thread,
 )
-from geraft.threads.user_hub import flush_user_hub_logs, user_hub_callbacks
+from geraft.threads.user_hub import user_hub_callbacks
 from geraft.threads.uwsgi import check_fork_hooks
 from geraft.threads.waiters import HubCallbacks, Waiter, fail, finish, run_and_answer
+
+log = Logger(__name__)
+
+
+def _log_uncaught(context: object, kind: type[BaseException], error: object, traceback: object) -> None:
+    """Log an error of a greenlet or callback. gevent would write it to stderr, which may block the hub."""
+    log.error("%s in %.300s", kind.__name__, context, exc_info=error if isinstance(error, BaseException) else None)
 
 
 class HubThread:
@@ -84,6 +92,7 @@ class HubThread:
         try:
             files.occupy_standard_descriptors()  # else the hub, gRPC or a socket would open file descriptor 0, 1 or 2
             self.hub = gevent.get_hub()
+            self.hub.print_exception = _log_uncaught
             self._ident = native_ident()
             # ref=True: a hub without a referenced watcher ends at once.
             self._callbacks = HubCallbacks(self.hub, ref=True)
@@ -288,8 +297,6 @@ def _park_hubs() -> None:
     parked = [lock for lock in map(_park, list(_running)) if lock is not None]
     for lock in parked:
         lock.acquire(True, 2.0)
-    if shared is not None and parked:
-        flush_user_hub_logs()
 
 
 def _park(hub: HubThread) -> Any:

@@ -38,8 +38,8 @@ monotonic = platform.monotonic
 
 _start_new_thread = monkey.get_original("_thread", "start_new_thread")
 
-_own_threads: dict[int, int] = {}
-"""Running threads of geraft: threading ident -> operating system id."""
+_own_threads: dict[int, tuple[int, str]] = {}
+"""Running threads of geraft: threading ident -> operating system id and name."""
 
 _ending: set[int] = set()
 """Operating system ids of geraft's threads that have left the interpreter but may still exist."""
@@ -110,9 +110,14 @@ def on_own_thread() -> bool:
     return native_ident() in _own_threads
 
 
+def own_thread_name() -> str:
+    """Return the name of the calling thread if start_native_thread has started it, else ""."""
+    return _own_threads.get(native_ident(), (0, ""))[1]
+
+
 def own_threads() -> dict[int, int]:
     """Return geraft's running native threads: operating system id -> threading ident."""
-    return {id: ident for ident, id in list(_own_threads.items())}
+    return {id: ident for ident, (id, _) in list(_own_threads.items())}
 
 
 NO_THREADS_AT_EXIT = sys.version_info[:2] == (3, 12)
@@ -194,7 +199,7 @@ def start_native_thread(run: Callable[[], None], *, name: str) -> None:
 
     def guarded() -> None:
         ident, id = native_ident(), native_thread_id()
-        _own_threads[ident] = id
+        _own_threads[ident] = id, name
         _ending.discard(id)  # the system reuses ids
         try:
             run()

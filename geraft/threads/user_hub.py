@@ -15,17 +15,11 @@ from gevent import monkey
 # The only mark of a greenlet in gevent's thread pool.
 from gevent.threadpool import _WorkerGreenlet as _PoolWorker  # type: ignore[attr-defined]
 
-from geraft.threads.native import existing_hub, monotonic, native_thread_id, on_own_thread, start_native_thread
+from geraft.threads.native import existing_hub, native_thread_id, on_own_thread, start_native_thread
 from geraft.threads.waiters import HubCallbacks, Waiter, callbacks_of, run_and_answer
 
 _user_hub: HubCallbacks | None = None
 """Callbacks of the user hub of this monkey-patched process: that of the main thread if geraft has seen it."""
-
-PENDING_LOGS_MAX = 10_000
-"""Log records waiting for the user hub above which further ones are dropped."""
-
-EXIT_LOG_SECONDS = 1.0
-"""Longest time at the exit of the interpreter for writing log records of geraft's threads."""
 
 
 def _reset_after_fork() -> None:
@@ -87,25 +81,16 @@ def _run_through(start: Callable[[Callable[[], None]], None], run: Callable[...,
     return waiter.value
 
 
-def log_in_user_hub(write: Callable[[], None]) -> bool:
-    """Write a log record in the user hub if the caller is a thread of geraft's; return whether this took charge of it.
-
-    Installed as `logs.defer_write`.
-    """
-    callbacks = _user_hub
-    if callbacks is None or not on_own_thread():
-        return False
-    if callbacks.waiting_count < PENDING_LOGS_MAX:
-        callbacks.post(gevent.spawn, write)
-    return True
+def known_user_hub() -> HubCallbacks | None:
+    """Return the callbacks of the user hub; None in an unpatched process, or if no user hub was seen yet."""
+    return _user_hub
 
 
-def flush_user_hub_logs() -> None:
-    """At the exit of the interpreter: wait until the user hub has written all log records of geraft's threads."""
-    if _user_hub is None:
-        return
-    written: list[bool] = []
-    _user_hub.post(gevent.spawn, written.append, True)  # greenlets start in the order in which they were spawned
-    deadline = monotonic() + EXIT_LOG_SECONDS
-    while not written and monotonic() < deadline:
-        gevent.sleep(0.001)
+def name_own_greenlet(name: str) -> None:
+    """Mark the calling greenlet of the user hub as one of geraft's."""
+    vars(gevent.getcurrent())["_geraft_name"] = name
+
+
+def own_greenlet_name() -> str:
+    """Return the name that name_own_greenlet gave to the calling greenlet; "" for any other."""
+    return getattr(gevent.getcurrent(), "_geraft_name", "") if _user_hub is not None else ""

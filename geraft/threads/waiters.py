@@ -70,11 +70,6 @@ class HubCallbacks:
                 pass  # the hub has ended, and its greenlets with it
 
     @property
-    def waiting_count(self) -> int:
-        """Number of posted functions that have not run. Any thread."""
-        return len(self._items)
-
-    @property
     def silent_seconds(self) -> float:
         """Time since the hub was woken for functions that have not run; 0 if there are none. Any thread."""
         return monotonic() - self._woken_at if self._items else 0.0

@@ -1,0 +1,185 @@
+"""The queue between geraft's loggers and the handlers of `logging`, which may block.
+
+Threads and greenlets of geraft only queue their records. A writer runs while there are any: a native thread, or in a
+monkey-patched process a greenlet of the user hub, because `logging` uses gevent's locks there. Other threads call the
+handlers themselves, unless that would overtake a queued record or block in a full pipe.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+from collections import deque
+from contextlib import suppress
+from contextvars import Context, copy_context
+from dataclasses import dataclass
+
+import gevent
+from gevent import monkey
+
+from geraft.common.logs import Logger, PendingRecord
+from geraft.errors import NodeStopped
+from geraft.threads.native import existing_hub, monotonic, native_lock, own_thread_name, start_native_thread
+from geraft.threads.user_hub import known_user_hub, own_greenlet_name
+
+log = Logger(__name__)
+
+WAITING_BYTES_MAX = 4 * 1024 * 1024
+"""Limit for queued records. Above it records are dropped, until half of the queue is written."""
+STUCK_SECONDS = 3.0
+"""Longest wait for the queue at the exit. No flush waits for a writer that has spent this long on one record."""
+POLL_SECONDS = 0.005
+
+_select = monkey.get_original("select", "select")
+_sleep = monkey.get_original("time", "sleep")
+
+
+@dataclass(slots=True)
+class _Queued:
+    """context: of the call, for filters that read context variables. offset: bytes of all records queued before."""
+
+    record: PendingRecord
+    context: Context
+    offset: int
+    is_written: bool = False
+
+
+class LogQueue:
+    """Records that wait for the handlers. Any thread.
+
+    It takes no lock that could block, as signal handlers and finalizers may log. So threads may miscount a little.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: deque[_Queued] = deque()  # a record stays until it is written
+        self._queued_bytes = 0
+        self._dropped = 0
+        self._writing = native_lock()  # held while a writer runs
+        self._progress_at = 0.0
+        self._closed = False
+
+    def submit(self, record: PendingRecord) -> None:
+        """Write the record, or queue it. Never blocks a thread or greenlet of geraft."""
+        own_name = own_thread_name() or own_greenlet_name()
+        if not own_name and not self._waiting and not _has_full_stream(record):
+            record.write()
+        elif self._dropped or self._waiting_bytes() > WAITING_BYTES_MAX:
+            self._dropped += 1
+        else:
+            size_bytes = record.detach(own_name)
+            self._waiting.append(_Queued(record, copy_context(), self._queued_bytes))
+            self._queued_bytes += size_bytes
+        self._start_writer()
+
+    def _waiting_bytes(self) -> int:
+        try:
+            return self._queued_bytes - self._waiting[0].offset
+        except IndexError:
+            return 0
+
+    def _start_writer(self) -> None:
+        if self._closed or not (self._waiting or self._dropped) or not self._writing.acquire(False):
+            return
+        self._progress_at = monotonic()
+        if (callbacks := known_user_hub()) is not None:
+            callbacks.post(gevent.spawn_raw, self._write_all)
+            return
+        try:
+            start_native_thread(self._write_all, name="geraft logging")
+        except NodeStopped:
+            self._writing.release()  # the next record or flush tries again
+
+    def _write_all(self) -> None:
+        try:
+            while not self._closed:
+                if self._dropped and self._waiting_bytes() <= WAITING_BYTES_MAX // 2:
+                    dropped, self._dropped = self._dropped, 0
+                    log.warning("%d log records were dropped, as a log handler or its reader is too slow", dropped)
+                if not self._waiting:
+                    break
+                if _has_full_stream(self._waiting[0].record):
+                    # A blocked write would stop the user hub, and hold locks that the interpreter needs at its exit.
+                    _pause(10 * POLL_SECONDS)
+                else:
+                    self._write_first()
+        finally:
+            self._writing.release()
+            self._start_writer()  # for a record that was queued just before the release
+
+    def _write_first(self) -> None:
+        first = self._waiting[0]
+        try:
+            with suppress(Exception):  # of a filter or handler of the user; the node can't do anything about it
+                first.context.run(first.record.write)
+        finally:
+            first.is_written, self._progress_at = True, monotonic()
+            self._waiting.popleft()
+
+    def flush(self, timeout_seconds: float) -> None:
+        """Wait until the records that are queued now are written, at most for this long."""
+        try:
+            last = self._waiting[-1]
+        except IndexError:
+            return
+        self._start_writer()
+        if existing_hub() is gevent.getcurrent():
+            return  # a callback of a hub can't wait
+        deadline = monotonic() + timeout_seconds
+        while not last.is_written and monotonic() < min(deadline, self._progress_at + STUCK_SECONDS):
+            _pause(POLL_SECONDS)
+
+    def close(self) -> None:
+        """Write no further records."""
+        self._closed = True
+
+    def free_handlers(self) -> None:
+        """Replace the locks that a hanging writer may hold. logging.shutdown would wait for them for ever."""
+        with suppress(IndexError):
+            for handler in self._waiting[0].record.handlers():
+                handler.createLock()
+
+
+def _has_full_stream(record: PendingRecord) -> bool:
+    """Whether a handler would write the record to a pipe, socket or terminal that takes no data now."""
+    for handler in record.handlers():
+        if isinstance(handler, logging.StreamHandler):
+            with suppress(Exception):  # the stream may be any object, with or without a descriptor
+                if not _select([], [handler.stream.fileno()], [], 0)[1]:
+                    return True
+    return False
+
+
+def _pause(seconds: float) -> None:
+    (_sleep if known_user_hub() is None else gevent.sleep)(seconds)
+
+
+_queue = LogQueue()
+
+
+def submit_record(record: PendingRecord) -> None:
+    """Installed as `logs.submit`."""
+    _queue.submit(record)
+
+
+def flush_logs(timeout_seconds: float) -> None:
+    """Wait until the handlers have got all records logged so far, at most for this long."""
+    _queue.flush(timeout_seconds)
+
+
+def _reset_after_fork() -> None:
+    """In a forked child: leave the queued records to the parent. gevent continues a copy of the parent's writer."""
+    global _queue
+    _queue.close()
+    _queue = LogQueue()
+
+
+def _flush_at_exit() -> None:
+    """Runs after the exit handlers of nodes and hubs, and before that of `logging`."""
+    _queue.flush(STUCK_SECONDS)
+    _queue.close()
+    _queue.free_handlers()
+
+
+os.register_at_fork(after_in_child=_reset_after_fork)
+atexit.register(_flush_at_exit)
