@@ -88,7 +88,8 @@ def next_move(own: Applicant, answers: Mapping[str, Standing]) -> Move:
     if len(clusters) > 1:
         return Wait(f"the listed members belong to different clusters, {' and '.join(clusters)}: correct the list")
     cluster_id = clusters[0] if clusters else min(answer.cluster_id for answer in decided.values())
-    return _join(own, cluster_id, {id: answer for id, answer in decided.items() if answer.cluster_id == cluster_id})
+    members = {id: answer for id, answer in decided.items() if answer.cluster_id == cluster_id}
+    return _join(own, cluster_id, members, is_unused=not clusters and len(answers) == len(own.listed) - 1)
 
 
 def _found(own: Applicant, answers: Mapping[str, Standing]) -> Move:
@@ -115,8 +116,11 @@ def _founded_id(own: Applicant, first: Configuration) -> str:
     return f"{voters_id}.{hashlib.sha256(stores.encode()).hexdigest()[:16]}" if stores else voters_id
 
 
-def _join(own: Applicant, cluster_id: str, answers: Mapping[str, Standing]) -> Move:
-    """Enter the cluster if it names this store. Otherwise have a lost member of this id removed, and be added."""
+def _join(own: Applicant, cluster_id: str, answers: Mapping[str, Standing], *, is_unused: bool) -> Move:
+    """Enter the cluster if it names this store. Otherwise have a lost member of this id removed, and be added.
+
+    is_unused: no listed server has seen an election, as after a restore, so no earlier store of this id has voted.
+    """
     informed = {id: answer for id, answer in answers.items() if answer.configuration.voters}
     if not informed:
         return Wait(f"{min(answers)} belongs to cluster {cluster_id}, but does not know its members yet")
@@ -138,6 +142,8 @@ def _join(own: Applicant, cluster_id: str, answers: Mapping[str, Standing]) -> M
             f"{via} belongs to cluster {cluster_id}, and no list of its members has {own.id}={address}: restart them"
             " with the list of this node, or start this node with join"
         )
+    if is_vacant and (not own.has_secret or (is_unused and newest.voter_ids <= own.listed.keys())):
+        return Enter(cluster_id, newest, is_first=False)
     if (member is None or own.has_secret) and not informed[via].leader_id:
         return Wait(
             f"cluster {cluster_id} needs a leader to admit this node: start its other members; if most of them are lost"
@@ -147,8 +153,6 @@ def _join(own: Applicant, cluster_id: str, answers: Mapping[str, Standing]) -> M
         return Request(cluster_id, AddServer(id=own.id, address=address, store_id=own.store_id, learner=True), via)
     if own.has_secret:
         return Request(cluster_id, RemoveServer(id=own.id, replaced_by=own.store_id), via)
-    if is_vacant:
-        return Enter(cluster_id, newest, is_first=False)
     return Wait(
         f"cluster {cluster_id} knows {own.id} with another store: start this node with the directory that it had; if"
         f" that is lost, run geraft remove-server {own.id}, and this node joins by itself"

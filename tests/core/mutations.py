@@ -1474,6 +1474,13 @@ MUTATIONS = (
         ("test_rule_21_empty_server_never_enters_as_the_voter_that_it_replaces",),
     ),
     Mutation(
+        "a server that does not answer has seen no election",
+        "founding.py",
+        " and len(answers) == len(own.listed) - 1)",
+        ")",
+        ("test_rule_21_empty_server_is_a_first_voter_of_a_restored_cluster_only_before_any_election",),
+    ),
+    Mutation(
         "a member that answers is replaced",
         "membership_changes.py",
         " and replaces in replication.recently_heard(raft, leader):",

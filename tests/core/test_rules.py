@@ -2441,6 +2441,14 @@ def test_rule_21_empty_server_never_enters_as_the_voter_that_it_replaces() -> No
     assert isinstance(next_move(applicant(has_secret=False), outdated), Wait)
 
 
+def test_rule_21_empty_server_is_a_first_voter_of_a_restored_cluster_only_before_any_election() -> None:
+    unidentified = Configuration(voters=tuple(Member(id, address) for id, address in LISTED.items()))
+    restored = standing("2", unidentified, term=1, leader_id="")
+    assert next_move(applicant(), {"2": restored, "3": standing("3")}) == Enter("old", unidentified, is_first=False)
+    assert isinstance(next_move(applicant(), {"2": restored}), Wait)
+    assert isinstance(next_move(applicant(), {"2": restored, "3": dataclasses.replace(restored, term=2)}), Wait)
+
+
 def replacement(raft: Raft, replaced_by: str) -> list[Effect]:
     change = RemoveServer(id="3", replaced_by=replaced_by)
     return step(raft, ChangeMembership(token=1, change=change, timeout_seconds=30.0))
