@@ -5,7 +5,7 @@ RUN pip wheel --no-deps --wheel-dir /wheels /source /source/plugins/geraft-web
 
 FROM python:3.13-slim
 COPY --from=build /wheels /wheels
-RUN pip install --no-cache-dir "$(echo /wheels/geraft-*.whl)[tls,fsspec]" /wheels/geraft_web-*.whl \
+RUN pip install --no-cache-dir "$(echo /wheels/geraft-*.whl)[fsspec]" /wheels/geraft_web-*.whl \
     && useradd --system --uid 10001 geraft \
     && install --directory --owner geraft --mode 700 /data /backups
 USER 10001

@@ -58,7 +58,8 @@ def make_raft_service(
 
     server: must not be started yet, and be created with raft_server_options(). You start and stop it.
     address: "host:port" under which other nodes reach the server.
-    tls: requires that the server listens with raft_server_credentials(tls).
+    tls: requires that the server listens with raft_server_credentials(tls). With a secret, pass
+    SecretTls(secret, member=id) to both.
 
     The other arguments are those of RaftNode. With join, start the server before the node, as the leader must reach it.
     Stop the node before the server, so that it can transfer leadership. While the node is not running, the server

@@ -1,6 +1,6 @@
 # kubectl apply --filename deploy/kubernetes/geraft.yaml
 # Three nodes, each with a volume and a name of its own. Only pods with the label geraft-client reach them.
-# deploy/kubernetes-tls gives them certificates.
+# The Secret geraft must exist, with what `geraft secret` prints under the key `secret`. deploy/kubernetes-tls uses certificates instead.
 apiVersion: v1
 kind: Service
 metadata:
@@ -53,8 +53,8 @@ spec:
             - --advertise=$(POD_NAME).geraft:7001
             - --bootstrap=geraft-0=geraft-0.geraft:7001,geraft-1=geraft-1.geraft:7001,geraft-2=geraft-2.geraft:7001
             - --data-dir=/data/node
-            - --insecure
           env:
+            - {name: GERAFT_SECRET, valueFrom: {secretKeyRef: {name: geraft, key: secret}}}
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
@@ -68,14 +68,14 @@ spec:
               exec:
                 command: [sh, -c, "geraft transfer --from $POD_NAME --seeds 127.0.0.1:7001"]
           startupProbe:
-            httpGet: {path: /health, port: geraft}
+            httpGet: {path: /health, port: geraft, scheme: HTTPS}
             failureThreshold: 120
             periodSeconds: 5
           livenessProbe:  # asks for the node alone: without a leader a restart helps nobody
-            httpGet: {path: /health, port: geraft}
+            httpGet: {path: /health, port: geraft, scheme: HTTPS}
             timeoutSeconds: 5
           readinessProbe:
-            httpGet: {path: /ready, port: geraft}
+            httpGet: {path: /ready, port: geraft, scheme: HTTPS}
             periodSeconds: 5
           resources:
             requests: {cpu: 250m, memory: 256Mi}
@@ -148,6 +148,8 @@ spec:
               image: geraft
               imagePullPolicy: IfNotPresent
               args: [backup, "file:///backups", --keep=48, "--seeds=geraft:7001"]
+              env:
+                - {name: GERAFT_SECRET, valueFrom: {secretKeyRef: {name: geraft, key: secret}}}
               securityContext:
                 allowPrivilegeEscalation: false
                 capabilities: {drop: [ALL]}

@@ -19,7 +19,7 @@ TOKENS = "tokens"
 def certs() -> None:
     """Create certificates for the members of a cluster and for its clients, and show when they expire.
 
-    Certificates give each client a role. Where all clients may be admins, geraft secret is simpler.
+    Certificates give each member and each client a key of its own. For members, geraft secret is simpler.
 
     \b
     Example: certificates for a cluster of three nodes and an admin
@@ -103,7 +103,10 @@ def member(ids: tuple[str, ...], directory: str, days: int) -> None:
 @role_option
 @ca_option
 @days_option(365)
-def client(names: tuple[str, ...], role: str, directory: str, days: int) -> None:
+@click.option(
+    "--from-secret", is_flag=True, help="For a cluster with a secret: sign by the authority of GERAFT_SECRET."
+)
+def client(names: tuple[str, ...], role: str, directory: str, days: int, from_secret: bool) -> None:
     """Create a certificate for each client.
 
     Use it for --tls-dir of the other verbs, or tls= of Client.
@@ -113,7 +116,7 @@ def client(names: tuple[str, ...], role: str, directory: str, days: int) -> None
       geraft certs client ann --role admin
       GERAFT_TLS_DIR=certs/ann geraft status
     """
-    _issue(names, role, directory, days)
+    _issue(names, role, directory, days, from_secret=from_secret)
 
 
 @certs.command()
@@ -144,11 +147,17 @@ def token(name: str, role: str, directory: str, days: int, withdraw: bool) -> No
         click.echo(f"{place} holds the token of {name}; copy {directory}/tokens to nodes elsewhere")
 
 
-def _issue(names: tuple[str, ...], role: str, directory: str, days: int) -> None:
+def _issue(names: tuple[str, ...], role: str, directory: str, days: int, *, from_secret: bool = False) -> None:
     from geraft.security.authority import CertificateAuthority, identity_for, save_credentials
     from geraft.security.identity import SecurityRole
+    from geraft.security.secret import SecretTls, credentials_from
 
-    authority = CertificateAuthority.read(directory)
+    if not from_secret:
+        authority = CertificateAuthority.read(directory)
+    elif isinstance(tls := credentials_from(None, None), SecretTls):
+        authority = tls.authority
+    else:
+        raise click.UsageError("--from-secret needs GERAFT_SECRET")
     identities = [identity_for(SecurityRole[role.upper()], name, authority.cluster) for name in names]
     for identity in identities:
         place = save_credentials(directory, identity, authority, days)

@@ -49,15 +49,15 @@ class SecretTls(Tls):
         from geraft.security.authority import CertificateAuthority  # cryptography takes long to import
 
         self.plain = checked_plain(plain)
-        self._authority = CertificateAuthority.derived(CLUSTER, *_split(secret, "the secret"))
+        self.authority = CertificateAuthority.derived(CLUSTER, *_split(secret, "the secret"))
         self._issue(member)
 
     def _issue(self, member: str) -> None:
         self._member = member
         role, name = (SecurityRole.MEMBER, check_id(member)) if member else (SecurityRole.ADMIN, _client_name())
-        trusted = self._authority.pem
+        trusted = self.authority.pem
         self._credentials = TlsCredentials(
-            *self._authority.issue(TlsIdentity(CLUSTER, role, name), None), trusted, trusted
+            *self.authority.issue(TlsIdentity(CLUSTER, role, name), None), trusted, trusted
         )
 
     def __repr__(self) -> str:

@@ -197,9 +197,9 @@ class NodeProcess:
         return code
 
 
-def _environment_with(secret: str) -> dict[str, str]:
-    """Variables that give a node this secret, or none, whatever the present process has."""
-    return {VARIABLE: secret, FILE_VARIABLE: ""}
+def _environment_with(secret: str | None) -> dict[str, str]:
+    """Variables that give a node this secret in place of that of the present process."""
+    return {} if secret is None else {VARIABLE: secret, FILE_VARIABLE: ""}
 
 
 class Cluster:
@@ -210,7 +210,7 @@ class Cluster:
     for all nodes; options_of: returns those of a single node. patched: number of nodes, counted from the last, that run
     in a process monkey-patched by gevent. prefix_of: returns a command for the node that replaces itself with the
     command after it. certificates: issues the credentials of nodes and clients, and turns on TLS for all connections.
-    secret: instead of certificates, the secret of nodes and clients.
+    secret: instead of certificates, the secret of nodes and clients; by default GERAFT_SECRET.
     """
 
     def __init__(
@@ -225,7 +225,7 @@ class Cluster:
         patched: int = 0,
         prefix_of: Callable[[str], Iterable[str]] = lambda node: (),
         certificates: Certificates | None = None,
-        secret: str = "",
+        secret: str | None = None,
     ) -> None:
         self._secret = secret
         self._certificates = certificates
@@ -483,7 +483,7 @@ class LinkedCluster(Cluster):
         options_of: Callable[[str], Iterable[str]] = lambda node: (),
         patched: int = 0,
         certificates: Certificates | None = None,
-        secret: str = "",
+        secret: str | None = None,
     ) -> None:
         self._secret = secret
         nodes = [f"n{number}" for number in range(1, size + 1)]
@@ -528,7 +528,7 @@ class NamespacedCluster(Cluster):
         options_of: Callable[[str], Iterable[str]] = lambda node: (),
         patched: int = 0,
         certificates: Certificates | None = None,
-        secret: str = "",
+        secret: str | None = None,
     ) -> None:
         self._secret = secret
         nodes = [f"n{number}" for number in range(1, size + 1)]

@@ -21,6 +21,7 @@ from geraft import MemoryStorage, RaftNode, to_raft_app
 from geraft.cli import main
 from geraft.client import Client
 from geraft.kv import KeyValueApp
+from geraft.security.secret import new_secret
 from geraft.testing.certificates import Certificates
 from geraft.testing.cluster import PATIENT, NodeProcess, free_addresses, wait_until, write_surely
 
@@ -28,16 +29,19 @@ DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 
 
 class Pack(NamedTuple):
-    """The arguments after `geraft`. nodes: of each node, by its id. others: of other services."""
+    """The arguments after `geraft`. nodes: of each node, by its id. others: of other services.
+    has_secret: whether all of them get GERAFT_SECRET."""
 
     nodes: dict[str, list[str]]
     others: list[list[str]]
+    has_secret: bool
 
 
 def of_compose() -> Pack:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
     words = {name: shlex.split(service["command"]) for name, service in services.items()}
-    return Pack({name: given for name, given in words.items() if given[0] == "serve"}, [words["backup"]])
+    has_secret = all("GERAFT_SECRET" in service["environment"] for service in services.values())
+    return Pack({name: given for name, given in words.items() if given[0] == "serve"}, [words["backup"]], has_secret)
 
 
 def manifests(text: str = "") -> dict[str, Any]:
@@ -52,7 +56,12 @@ def of_kubernetes(text: str = "") -> Pack:
     nodes = {pod: [word.replace("$(POD_NAME)", pod) for word in container["args"]] for pod in pods}
     (job,) = found["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
     hook = container["lifecycle"]["preStop"]["exec"]["command"][2]
-    return Pack(nodes, [job["args"], *(shlex.split(hook.replace("$POD_NAME", pod))[1:] for pod in pods)])
+    (has_secret,) = {any(one["name"] == "GERAFT_SECRET" for one in each.get("env", ())) for each in (container, job)}
+    # The kubelet has another address than the pod, so a node with TLS rejects its requests in plain HTTP.
+    assert {container[f"{kind}Probe"]["httpGet"]["scheme"] for kind in ("startup", "liveness", "readiness")} == {
+        "HTTPS"
+    }
+    return Pack(nodes, [job["args"], *(shlex.split(hook.replace("$POD_NAME", pod))[1:] for pod in pods)], has_secret)
 
 
 def of_kubernetes_with_certificates() -> Pack:
@@ -65,18 +74,17 @@ def of_kubernetes_with_certificates() -> Pack:
 def of_systemd() -> Pack:
     settings = dict(re.findall(r"^(\w+)=(.*)$", (DEPLOY / "systemd" / "node.env").read_text(), re.MULTILINE))
 
-    def words(unit: str, id: str) -> list[str]:
+    def words(unit: str) -> list[str]:
         (line,) = re.findall(r"^ExecStart=\S+/geraft (.*)$", (DEPLOY / "systemd" / unit).read_text(), re.MULTILINE)
-        own = settings | {"NODE_ID": id, "BACKUP_NODE": settings["BACKUP_NODE"].replace("n1", id)}
-        return shlex.split(re.sub(r"\$\{(\w+)\}", lambda name: own[name[1]], line))
+        return shlex.split(re.sub(r"\$\{(\w+)\}", lambda name: settings[name[1]], line))
 
-    ids = ["n1", "n2", "n3"]
-    return Pack({id: words("geraft.service", id) for id in ids}, [words("geraft-backup.service", id) for id in ids])
+    nodes = {id: words("geraft.service") for id in ("n1", "n2", "n3")}
+    return Pack(nodes, 3 * [words("geraft-backup.service")], "GERAFT_SECRET" in settings)
 
 
 def of_procfile() -> Pack:
     lines = re.findall(r"^(\w+): geraft (.*)$", (DEPLOY / "Procfile").read_text(), re.MULTILINE)
-    return Pack({id: shlex.split(line) for id, line in lines}, [])
+    return Pack({id: shlex.split(line) for id, line in lines}, [], has_secret=False)
 
 
 @contextmanager
@@ -95,10 +103,11 @@ def running(nodes: dict[str, NodeProcess]) -> Iterator[None]:
     "pack_of", [of_compose, of_kubernetes, of_kubernetes_with_certificates, of_systemd, of_procfile]
 )
 def test_deployment_commands_run_a_cluster_that_survives_restarts(
-    pack_of: Callable[[], Pack], tmp_path: Path, certificates: Certificates
+    pack_of: Callable[[], Pack], tmp_path: Path, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With addresses and directories of this machine in place of those in the files."""
     pack = pack_of()
+    monkeypatch.setenv("GERAFT_SECRET", new_secret() if pack.has_secret else "")
     (listed,) = {re.search(r"--bootstrap[= ](\S+)", " ".join(words))[1] for words in pack.nodes.values()}  # type: ignore[index]
     members = dict(member.split("=") for member in listed.split(","))
     assert [*members] == [*pack.nodes] and len(members) == 3
@@ -112,11 +121,12 @@ def test_deployment_commands_run_a_cluster_that_survives_restarts(
         text = re.sub(r"\w+:7001", ",".join(addresses.values()), text)  # a common name of all nodes
         text = re.sub(r"(?<=--data-dir[=\n])\S+", f"{tmp_path}/{id}", text)
         text = re.sub(r"file:///\S+", f"file://{tmp_path}/backups", text)
-        text = re.sub(r"/etc/geraft/tls|/tls/[\w-]+", certificates.member(id), text)
+        text = re.sub(r"/tls/[\w-]+", certificates.member(id), text)
         return re.sub(r"(?<=--tls-dir=)/tls$", admin, text).split("\n")
 
     admin = certificates.client("admin")
     tls = admin if any("--tls-dir" in word for words in pack.nodes.values() for word in words) else None
+    assert tls or pack.has_secret or "0.0.0.0" not in str(pack.nodes), "the nodes would refuse to listen"
     nodes = {
         id: NodeProcess(id, [*here(words, id)[1:], *PATIENT], tmp_path / f"{id}.log")
         for id, words in pack.nodes.items()

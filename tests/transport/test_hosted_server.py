@@ -18,11 +18,12 @@ from geraft.client import Client
 from geraft.errors import AccessDenied, NodeStopped, Unreachable
 from geraft.kv import KeyValueApp, decode_value, get, put
 from geraft.security.identity import SecurityRole, TlsIdentity
+from geraft.security.secret import SecretTls, new_secret
 from geraft.security.tls import Tls
 from geraft.service import grpc_executor, raft_server_credentials
 from geraft.simple import MemoryRepository, to_raft_app
 from geraft.testing.certificates import Certificates
-from geraft.testing.cluster import free_addresses, wait_until
+from geraft.testing.cluster import free_addresses, wait_until, write_surely
 from geraft.transport.authorization import HostedServerAuthorizer
 from geraft.transport.dialer import Dialer
 from geraft.transport.grpc_mode import NativeMode
@@ -36,7 +37,7 @@ class Host:
     """A server with the application's service example.Echo, and a node; neither is started."""
 
     def __init__(
-        self, id: str, voters: dict[str, str], executor: Any = None, options: Any = None, tls: str | None = None
+        self, id: str, voters: dict[str, str], executor: Any = None, options: Any = None, tls: Tls | str | None = None
     ) -> None:
         self.address = voters[id]
         self.server = grpc.server(
@@ -143,6 +144,23 @@ def test_a_hosted_server_authenticates_members_and_clients_by_certificate(certif
     finally:
         for host in hosts:
             host.stop()
+
+
+@pytest.mark.slow
+def test_hosted_servers_reach_each_other_in_both_rounds_of_a_rotation() -> None:
+    old, new = new_secret(), new_secret()
+    for secrets in ({"n1": old, "n2": f"{new},{old}"}, {"n1": new, "n2": f"{new},{old}"}):
+        voters = dict(zip(secrets, free_addresses(2), strict=True))
+        hosts = [Host(id, voters, tls=SecretTls(secret, member=id)) for id, secret in secrets.items()]
+        try:
+            for host in hosts:
+                host.server.start()
+                host.node.start()
+            with Client(voters.values(), 30.0, secret=secrets["n1"]) as client:
+                write_surely(client, "color", b"blue")
+        finally:
+            for host in hosts:
+                host.stop()
 
 
 def test_a_hosted_server_reads_only_uris_from_certificates(
