@@ -55,7 +55,7 @@ def test_open_writes_nothing_if_the_id_is_unclear(tmp_path: Path, members: dict[
 def test_serve_names_its_option_if_the_id_is_unclear(tmp_path: Path) -> None:
     members = ",".join(f"{id}={address}" for id, address in HERE.items())
     done = CliRunner().invoke(main, ["serve", "--data-dir", str(tmp_path), "--bootstrap", members])
-    assert done.exit_code != 0 and "set --id to one of them" in done.output
+    assert done.exit_code == 2 and "set --id to one of them" in done.output
 
 
 def test_id_in_the_directory_takes_precedence(tmp_path: Path) -> None:

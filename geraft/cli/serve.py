@@ -36,7 +36,7 @@ from geraft.cli.command import (
     one_line,
     tls_option,
 )
-from geraft.errors import BootstrapRefused
+from geraft.errors import BootstrapRefused, ConfigError
 from geraft.storage import LOG_NAMES
 
 if TYPE_CHECKING:
@@ -284,7 +284,10 @@ def serve(
         from geraft.node.own_id import own_id
 
         first_dir = data_dir.joinpath(*groups[:1]) if data_dir else None
-        node_id = own_id(first_dir, bootstrap, own_address or "", setting="--id")
+        try:
+            node_id = own_id(first_dir, bootstrap, own_address or "", setting="--id")
+        except ConfigError as error:
+            raise click.UsageError(str(error)) from None
     if bootstrap is not None and own_address:
         bootstrap.setdefault(node_id, own_address)
     if bootstrap is not None and node_id not in bootstrap:

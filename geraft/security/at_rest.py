@@ -11,18 +11,15 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import sha256
 
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
 from geraft.errors import ConfigError, StorageCorrupt, StorageFailed
 from geraft.names import abridged
 from geraft.security.text_files import text_of
 from geraft.simple import CHUNK_BYTES, SnapshotRepository
-
-try:
-    from cryptography.exceptions import InvalidTag
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-    from cryptography.hazmat.primitives.hashes import SHA256
-    from cryptography.hazmat.primitives.kdf.hkdf import HKDF
-except ImportError as missing:
-    raise ConfigError(f"encryption needs cryptography, run `pip install cryptography`: {missing}") from None
 
 MAGIC = b"geraft encrypted 1\n"
 KEY_BYTES = 32

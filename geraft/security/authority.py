@@ -13,6 +13,12 @@ from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
 from geraft.errors import ConfigError
 from geraft.files import make_directory, new_file, write_all
 from geraft.names import check_id, check_text
@@ -27,15 +33,6 @@ from geraft.security.identity import (
 from geraft.security.text_files import pem_in, text_of
 from geraft.security.tls import AUTHORITIES, CERTIFICATE, CLIENT_AUTHORITIES, DAY, KEY, TOKEN, TOKENS
 from geraft.security.tokens import ClientToken, digest_of, new_token, read_tokens, write_tokens
-
-try:
-    from cryptography import x509
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.x509.oid import ExtendedKeyUsageOID
-except ImportError as missing:
-    raise ConfigError(f"certificates need cryptography, run `pip install cryptography`: {missing}") from None
 
 AUTHORITY_KEY = "ca.key"
 NOBODYS = frozenset({AUTHORITY_KEY, AUTHORITIES, CLIENT_AUTHORITIES, TOKENS})

@@ -485,7 +485,6 @@ class LinkedCluster(Cluster):
         certificates: Certificates | None = None,
         secret: str | None = None,
     ) -> None:
-        self._secret = secret
         nodes = [f"n{number}" for number in range(1, size + 1)]
         listen = dict(zip(nodes, free_addresses(size), strict=True))
         self.links = Links()
@@ -506,6 +505,7 @@ class LinkedCluster(Cluster):
             options_of=all_options_of,
             patched=patched,
             certificates=certificates,
+            secret=secret,
         )
 
     def stop(self) -> None:
@@ -530,7 +530,6 @@ class NamespacedCluster(Cluster):
         certificates: Certificates | None = None,
         secret: str | None = None,
     ) -> None:
-        self._secret = secret
         nodes = [f"n{number}" for number in range(1, size + 1)]
         self.links = Namespaces(nodes, OUTSIDE)
         super().__init__(
@@ -541,6 +540,7 @@ class NamespacedCluster(Cluster):
             options_of=options_of,
             patched=patched,
             certificates=certificates,
+            secret=secret,
             prefix_of=self.links.prefix,
         )
 

@@ -21,7 +21,7 @@ from geraft.cli.cluster import free_addresses
             ["serve", "--id", "n1", "--storage", "memory", "--listen", "127.0.0.1:0"],
             "create a cluster with --bootstrap",
         ),
-        (["serve"], "--id"),
+        (["serve", "--storage", "memory"], "--id"),
         (["serve", "--id", "n1"], "--data-dir"),
         (["serve", "--id", "n1", "--storage", "tape"], "tape"),
         (["serve", "--id", "n1", "--storage", "memory", "--bootstrap", "n2=127.0.0.1:7001"], "n1=HOST:PORT"),

@@ -172,7 +172,9 @@ def test_a_node_without_tls_is_reachable_from_other_machines_only_with_insecure(
         arguments = {"id": "n1", "bootstrap": {"n1": address}, "listen": everywhere, **options}
         return RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), **arguments)  # type: ignore[arg-type]
 
-    with pytest.raises(ConfigError, match=r"other machines reach .*: pass tls= .* or insecure=True"):
+    with pytest.raises(
+        ConfigError, match=r"other machines reach .*: set GERAFT_SECRET .* pass tls= .* or insecure=True"
+    ):
         node().start()
     with node(tls=certificates.member("n1")):
         assert "without TLS" not in caplog.text

@@ -10,6 +10,7 @@ from urllib.parse import unquote, urlsplit
 import geraft
 from geraft import PerProcess
 from geraft.errors import ConfigError
+from geraft.sites import Site
 from geraft.structures import Structures
 from geraft_jobs.stores import for_schedulers, store_of
 
@@ -40,11 +41,12 @@ class Place(NamedTuple):
         if self.seeds:
             client = geraft.Client(self.seeds, CALL_SECONDS, exactly_once=True, tls=self.tls or None)
             return for_schedulers(Structures.over(client))
+        site = Site(self.directory, Structures, self.id, dict(self.members) or None, setting_format="the option id")
         opened = geraft.open(
             self.directory,
             Structures,
-            id=self.id,
-            members=dict(self.members) or None,
+            id=site.node_id(),
+            members=site.members,
             tls=self.tls or None,
             role="" if self.members else "attach",
             timeout_seconds=OPEN_SECONDS,
@@ -82,7 +84,7 @@ def place_of(urls: Sequence[str], options: Mapping[str, Any]) -> Place:
         )
     directory = os.path.normpath(directories.pop())
     members = members_of(options.get("members") or os.environ.get("GERAFT_MEMBERS") or {})
-    return Place(directory, id=options.get("id") or os.path.basename(directory), members=members, tls=tls)
+    return Place(directory, id=options.get("id") or "", members=members, tls=tls)
 
 
 def members_of(given: Mapping[str, str] | str) -> tuple[tuple[str, str], ...]:

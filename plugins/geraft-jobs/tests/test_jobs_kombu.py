@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,7 +21,9 @@ from geraft_jobs import mail, places
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 from kombu.asynchronous.hub import Hub
 
+import geraft
 from geraft.errors import ConfigError, NoLeader
+from geraft.security.secret import new_secret
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
@@ -173,10 +176,20 @@ def test_a_cluster_that_can_not_be_reached_is_a_connection_error(
         connection.connect()
 
 
+@pytest.mark.slow
+def test_url_of_a_directory_needs_no_id_and_uses_the_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("GERAFT_MEMBERS", raising=False)
+    monkeypatch.setenv("GERAFT_SECRET", new_secret())
+    with geraft.open(tmp_path, Structures, members={"n1": "127.0.0.1:0"}) as site:
+        site.dict("colors")["sky"] = "blue"
+        with places.place_of([f"geraft://{tmp_path}"], {}).open() as attached:
+            assert attached.dict("colors")["sky"] == "blue"
+
+
 def test_urls_name_a_directory_or_members(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("GERAFT_MEMBERS", raising=False)
     place = places.place_of(["geraft:///srv/shop/n1/"], {})
-    assert (place.directory, place.id, place.members) == ("/srv/shop/n1", "n1", ())
+    assert (place.directory, place.id, place.members) == ("/srv/shop/n1", "", ())
     monkeypatch.setenv("GERAFT_MEMBERS", "n1=10.0.0.1:7001, n2=10.0.0.2:7001")
     assert places.place_of(["geraft:///srv/n1"], {}).members == (("n1", "10.0.0.1:7001"), ("n2", "10.0.0.2:7001"))
     assert places.place_of(["geraft://a:1", "geraft://b:2"], {}).seeds == ("a:1", "b:2")
