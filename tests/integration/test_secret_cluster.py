@@ -30,6 +30,7 @@ OLD, NEW = new_secret(), new_secret()
 
 def restart_each_under_writes(cluster: Cluster, round_name: str, client_secret: str) -> None:
     """Restart one node after the other. All acknowledged writes stay, and frames and gRPC reach every node."""
+    cluster.wait_until_even()  # a founding needs all members
     with Client(cluster.members.values(), 60.0, exactly_once=True, secret=client_secret) as client:
         writer = Writer(client, round_name)
         try:
