@@ -271,7 +271,7 @@ def give_to_owner(owner: os.stat_result, name: str, directory: int | None) -> No
 
 
 def why_denied(path: str, access: int) -> str:
-    """Return the reason and the remedy if this process lacks access (os.R_OK, ...) to a file of another user; else ""."""
+    """Return reason and remedy if this process lacks the access (os.R_OK, ...) to another user's file; else ""."""
     user = os.geteuid()
     try:
         owner = os.stat(path).st_uid

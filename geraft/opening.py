@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, Literal, TypeVar, overload
 
 from geraft.app import AppHandle, RaftApp, handle_class
@@ -13,6 +14,7 @@ from geraft.names import check_id, checked_addresses, checked_members, is_loopba
 from geraft.node.opened_node import AppUsed, OpenedNode
 from geraft.node.own_id import own_id
 from geraft.node.raft_node import RaftNode
+from geraft.objects.abilities import abilities_of
 from geraft.objects.factory import app_from_factory, object_on_node
 from geraft.objects.replicated import ReplicatedObject
 from geraft.plugins import STORES, names
@@ -173,6 +175,7 @@ def open(
         tls=tls,
         timeout_seconds=timeout_seconds,
         app=f"object {apps.kind._geraft_name}" if apps.kind is not None else "",
+        abilities=partial(abilities_of, apps.kind),
     ).start()
     if handle is not None:
         return handle.of_node(node)

@@ -7,6 +7,7 @@ opened_node      OpenedNode, returned by geraft.open: one process runs the node,
 directory_client the client of a process that has opened a directory
 own_id           the id of a node, from its directory or from the addresses of the machine
 takeover         how another process continues the node when its owner dies
+candidates       the processes that could run the node, and which of them is the fittest
 signal_listener  passes the signals of the node to attached processes
 plugin_pages     routes for the web pages of plugins
 """

@@ -1,6 +1,7 @@
 """OpenedNode: the node of a directory, which one process of a machine runs and the other processes call.
 
-The process that runs the node is its owner, and the others are attached. takeover.py elects the next owner.
+The process that runs the node is its owner, and the others are attached. takeover.py elects the next owner, and
+candidates.py decides when the owner gives the node up to a fitter process.
 """
 
 from __future__ import annotations
@@ -8,6 +9,8 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import Self, TypeVar
 
@@ -29,11 +32,12 @@ from geraft.errors import (
     StorageLocked,
 )
 from geraft.feeds.items import FeedPage, FeedRequest
+from geraft.node.candidates import Candidacy, why_none_runs
 from geraft.node.directory_client import directory_client, seeds_of
 from geraft.node.node_methods import NodeMethods
 from geraft.node.raft_node import NodeSession, RaftNode
 from geraft.node.signal_listener import SignalListener
-from geraft.node.takeover import cancel_takeover, wait_to_take_over
+from geraft.node.takeover import Outcome, cancel_takeover, wait_to_take_over
 from geraft.pb import geraft_pb2 as pb
 from geraft.plugins import load_plugins_once
 from geraft.runtime.measurements import Measurements
@@ -42,7 +46,7 @@ from geraft.security.tls import Tls
 from geraft.storage.disk import DiskStorage
 from geraft.storage.store_lock import FileLock, claim_with_lock, drop_claim, holder_of
 from geraft.threads.backends import ThreadBackend, user_code_backend
-from geraft.threads.native import fork_generation, monotonic
+from geraft.threads.native import fork_generation, monotonic, native_lock, start_native_thread
 from geraft.threads.per_process import ProcessLocal
 from geraft.threads.waiters import check_timeout
 from geraft.transport.grpc_mode import sleep
@@ -58,6 +62,12 @@ STATUS_TIMEOUT_SECONDS = 5.0
 """Timeout of status requests, which wait while another process takes the node over."""
 LOCAL_READ_SECONDS = 1.0
 """How long a stale read waits for the process of the node before it asks another member."""
+WATCH_SECONDS = 0.25
+"""Interval at which the process that runs the node checks whether another one has asked for it."""
+GRACE_SECONDS = 0.1
+"""Time in which the calls of this process can end before it stops a node that it gives up."""
+HAND_OVER_SECONDS = 5.0
+"""How long geraft.open waits for a process of another user to give the node up."""
 
 
 class AppUsed(ConfigError):
@@ -71,7 +81,8 @@ class OpenedNode(NodeMethods):
     One process runs the node. The others are attached: their calls go to that process, or to other members while no
     process runs the node. When the process ends or is killed, another one takes the node over. All processes have the
     same calls and errors. Calls during a takeover wait within their timeout, and a write in progress raises
-    OutcomeUnknown if it may have happened.
+    OutcomeUnknown if it may have happened. A process of another user than the directory's owner, or with an older
+    class, gives the node up to a fitter one and stays attached.
 
     Every method may be called from any thread and any greenlet, and blocks only its caller. A forked child opens the
     directory again at its first call. If the parent ran the node at the fork, the child is attached and never takes the
@@ -91,10 +102,11 @@ class OpenedNode(NodeMethods):
         tls: Tls | None,
         timeout_seconds: float,
         app: str = "",
+        abilities: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         """make_moved_node: returns a node for another address if the first is in use; None if the node can't move.
-        addresses: of members known in advance. app: required value of NodeStatus.app, "" for any. The other arguments
-        are those of geraft.open."""
+        addresses: of members known in advance. app: required value of NodeStatus.app, "" for any. abilities: returns
+        what the class of this process can run. The other arguments are those of geraft.open."""
         if role not in ROLES:
             raise ConfigError(f'role must be "own", "attach", or "" for either, not {role!r}')
         check_timeout(timeout_seconds)
@@ -109,6 +121,7 @@ class OpenedNode(NodeMethods):
         self._message_bytes_max = message_bytes_max
         self._tls = tls
         self._app = app
+        self._abilities = abilities
         self.timeout_seconds = timeout_seconds
         self._generation = fork_generation()
         self._local_access: ProcessLocal[_NodeAccess] = ProcessLocal()
@@ -181,11 +194,17 @@ class OpenedNode(NodeMethods):
         access = self._local_access.made()
         return access.attached_at if access is not None else None
 
-    # Writes and reads
+    # Writes and reads. A call that gets NodeStopped because this process has given the node up starts again.
 
     def apply(self, command: bytes, timeout_seconds: float = 5.0) -> bytes:
         """Write. Blocks until the command is applied, and returns the app's reply, as RaftNode.apply."""
-        return self._cluster().apply(command, timeout_seconds)
+        cluster = self._cluster()
+        try:
+            return cluster.apply(command, timeout_seconds)
+        except NodeStopped:
+            if self._cluster() is cluster:
+                raise
+        return self.apply(command, timeout_seconds)
 
     def apply_many(self, commands: Iterable[bytes], timeout_seconds: float = 5.0) -> list[bytes | GeraftError]:
         """Write many commands at once. Returns the reply or the exception of each, as RaftNode.apply_many."""
@@ -193,7 +212,13 @@ class OpenedNode(NodeMethods):
 
     def commit(self, command: bytes, timeout_seconds: float = 5.0) -> int:
         """Write. Blocks until the command is committed, and returns its index, as RaftNode.commit."""
-        return self._cluster().commit(command, timeout_seconds)
+        cluster = self._cluster()
+        try:
+            return cluster.commit(command, timeout_seconds)
+        except NodeStopped:
+            if self._cluster() is cluster:
+                raise
+        return self.commit(command, timeout_seconds)
 
     def session(self) -> OpenedSession:
         """Return a session, whose writes are applied exactly once, also if another process takes the node over."""
@@ -219,7 +244,12 @@ class OpenedNode(NodeMethods):
             consistency = Consistency.STALE
         cluster = self._cluster()
         if isinstance(cluster, RaftNode):
-            return cluster.read(request, consistency, timeout_seconds, min_index=min_index)
+            try:
+                return cluster.read(request, consistency, timeout_seconds, min_index=min_index)
+            except NodeStopped:
+                if self._cluster() is cluster:
+                    raise
+            return self.read(request, consistency, timeout_seconds, min_index=min_index)
         address = self.address
         level = checked_consistency(consistency, min_index)
         if address and level in LOCAL_CONSISTENCIES:
@@ -249,13 +279,24 @@ class OpenedNode(NodeMethods):
 
     def read_index(self, timeout_seconds: float = 5.0) -> int:
         """Return an index that covers every write answered before this call, as RaftNode.read_index."""
-        return self._cluster().read_index(timeout_seconds)
+        cluster = self._cluster()
+        try:
+            return cluster.read_index(timeout_seconds)
+        except NodeStopped:
+            if self._cluster() is cluster:
+                raise
+        return self.read_index(timeout_seconds)
 
     def ask_feed(self, ask: FeedRequest) -> FeedPage:
         """Answer one request of a Feed. For internal use."""
         cluster = self._cluster()
         if isinstance(cluster, RaftNode):
-            return cluster.ask_feed(ask)
+            try:
+                return cluster.ask_feed(ask)
+            except NodeStopped:
+                if self._cluster() is cluster:
+                    raise
+            return self.ask_feed(ask)
         return cluster.ask_feed(ask, address=self._reached_at())
 
     def _has_ended(self) -> bool:
@@ -314,7 +355,12 @@ class OpenedNode(NodeMethods):
         timeout while no process answers."""
         cluster = self._cluster()
         if isinstance(cluster, RaftNode):
-            return node(cluster)
+            try:
+                return node(cluster)
+            except NodeStopped:
+                if self._cluster() is cluster:
+                    raise
+            return self._call(node, client, timeout_seconds)
         return retry_until(
             monotonic() + timeout_seconds,
             lambda: client(cluster),
@@ -324,7 +370,8 @@ class OpenedNode(NodeMethods):
     def _reached_at(self) -> str:
         address = self.address
         if not address:
-            raise NodeStopped(f"no process runs node {self.id} at present")
+            reason = why_none_runs(self._storage)
+            raise NodeStopped(f"no process runs node {self.id} at present{reason and f': {reason}'}")
         return address
 
     def leader_elsewhere(self) -> Client | None:
@@ -335,6 +382,17 @@ class OpenedNode(NodeMethods):
         return None if cluster.lease_seconds() else self._leader_client.get(self.make_client)
 
     # Owning and attaching
+
+    def require_ability(self, ability: str, timeout_seconds: float) -> bool:
+        """Have the node handed over if the class of its process lacks the ability, and that of a fitter one has it.
+
+        Blocks until then. Returns whether some process of the directory lacks it. For internal use.
+        """
+        access = self._local_access.made() or self._access()
+        if isinstance(access.cluster, RaftNode):
+            return False
+        access.candidacy.ask_for(lambda one: ability in one.abilities, timeout_seconds)
+        return any(ability not in one.abilities for one in access.candidacy.all())
 
     def _cluster(self) -> RaftNode | Client:
         return (self._local_access.made() or self._access()).cluster
@@ -464,11 +522,20 @@ class _NodeAccess:
         self._node: RaftNode | None = None
         self._client: Client | None = None
         self._stopped = False
+        self._is_candidate = False
+        self._watching = native_lock()
+        """Locked until the stop, which wakes the thread that waits for it."""
+        self._watching.acquire()
         self.attached_at: float | None = None
+        self.candidacy = Candidacy(opened._storage, opened._abilities)
 
     def own(self, timeout_seconds: float) -> Self:
         """Run the node in this process, which must have claimed the lock. Releases the lock after any error."""
+        may_give_up = self._opened._role != "own"
         try:
+            if may_give_up:
+                self.threads = self.threads if self._is_candidate else user_code_backend()
+                self.candidacy.update(is_running=True)  # before the node answers anyone
             self._node, self._unstarted_node = self._unstarted_node or self._opened.make_node(), None
             if self._stopped:
                 raise NodeStopped(f"node {self._opened.id} was stopped while it started")
@@ -479,10 +546,54 @@ class _NodeAccess:
                 if self._node is None or self._stopped:
                     raise
                 self.cluster = self._node.start(timeout_seconds)
+        except BaseException as error:
+            if self._is_candidate and not isinstance(error, AppUsed):
+                self.candidacy.update(is_running=False, failure=f"{type(error).__name__}: {error}")
+            else:
+                self.candidacy.withdraw()
+            raise
         finally:
             drop_claim(self._opened.lock_path)
         self.attached_at = None
+        own = self.candidacy.own
+        if own.failure or own.is_stuck:
+            self.candidacy.update(failure="", is_stuck=False)
+        if may_give_up and (own.abilities or not own.owns_store):
+            with suppress(NodeStopped):  # the interpreter is ending
+                start_native_thread(partial(self._watch, self._node), name="geraft watch for fitter processes")
         return self
+
+    def _watch(self, node: RaftNode) -> None:
+        """Give the node up once a fitter process has asked for it, or can apply the entry at which the app is stuck."""
+        candidacy = self.candidacy
+        is_asked = not candidacy.own.owns_store  # a process of the owner may have attached during the start
+        while not self._watching.acquire(True, WATCH_SECONDS) and node.running:
+            is_stuck = bool(candidacy.own.abilities and node._runtime.parts.applier.apply_error)
+            if is_stuck != candidacy.own.is_stuck:
+                candidacy.update(is_stuck=is_stuck)
+            if (candidacy.take_request() or is_asked or is_stuck) and (fitter := candidacy.choose_successor()):
+                reason = "has a newer class" if fitter.owns_store == candidacy.own.owns_store else "is of the store's owner"
+                log.warning("%s gives %s up to %s, which %s", candidacy.own.process, node.id, fitter.process, reason)
+                with suppress(NodeStopped):  # the interpreter is ending
+                    self.threads.start(partial(self._give_up, node), name="geraft hand-over")
+                return
+            is_asked = False
+
+    def _give_up(self, node: RaftNode) -> None:
+        """Attach, and stop the node."""
+        client = self._client or self._opened.make_client()
+        self.attach(client, self.threads)
+        sleep(GRACE_SECONDS)
+        node.stop()
+        if self._stopped:
+            client.close()
+        else:
+            self._become_candidate()
+
+    def _become_candidate(self) -> None:
+        self._is_candidate = True
+        self.candidacy.update(is_running=False)
+        wait_to_take_over(self._opened.lock_path, self)
 
     def attach(self, client: Client, threads: ThreadBackend | None) -> Self:
         """Use the node through the client, and wait to take it over. threads: for signals and for the takeover."""
@@ -492,7 +603,10 @@ class _NodeAccess:
             self.threads = threads
             self._listener = SignalListener(self._opened, self._ask_signals, self._is_attached, threads)
             if self._unstarted_node is not None:
-                wait_to_take_over(self._opened.lock_path, self)
+                self._become_candidate()
+                if self.candidacy.own.owns_store:
+                    seconds = min(HAND_OVER_SECONDS, self._opened.timeout_seconds)
+                    self.candidacy.ask_for(lambda one: one.owns_store, seconds)
         return self
 
     def _is_attached(self) -> bool:
@@ -502,11 +616,14 @@ class _NodeAccess:
         assert self._client is not None
         return self._client.ask_signals(after, wait_seconds, self._opened._reached_at())
 
-    def take_over(self, lock: FileLock) -> bool:
+    def take_over(self, lock: FileLock) -> Outcome:
         opened = self._opened
         if self._stopped:
             lock.release()
-            return True
+            return Outcome.DONE
+        if self.candidacy.should_defer():
+            lock.release()
+            return Outcome.DEFERRED
         claim_with_lock(opened.lock_path, lock)
         log.info("%s: the process that ran the node has ended, and process %d takes over", opened.id, os.getpid())
         try:
@@ -514,14 +631,17 @@ class _NodeAccess:
         except Exception as error:
             if not self._stopped:
                 log.error("process %d can't take over %s: %s", os.getpid(), opened.id, error)
-            return self._stopped or isinstance(error, AppUsed)
-        return True
+            return Outcome.DONE if self._stopped or isinstance(error, AppUsed) else Outcome.FAILED
+        return Outcome.DONE
 
     def stop(self, timeout_seconds: float | None) -> None:
         self._stopped = True
         cancel_takeover(self._opened.lock_path, self)
+        with suppress(RuntimeError):  # stopped before
+            self._watching.release()
         if self._node is not None:
             self._node.stop(timeout_seconds)
+        self.candidacy.withdraw()
         if self._client is not None:  # also after a takeover, as earlier calls may still wait there
             self._client.close()
 
@@ -538,6 +658,8 @@ class OpenedSession:
     def __init__(self, opened: OpenedNode) -> None:
         self._opened = opened
         self._own: ProcessLocal[NodeSession | Client] = ProcessLocal()
+        self._after_hand_over: ProcessLocal[Client] = ProcessLocal()
+        self._is_closed = False
 
     def __enter__(self) -> Self:
         return self
@@ -549,21 +671,28 @@ class OpenedSession:
 
     def close(self) -> None:
         """Delete the session from the replicated state. Blocks for at most a second. Later writes are rejected."""
-        session = self._own.made()
-        if session is not None:
-            session.close()
+        for session in (self._own.made(), self._after_hand_over.made()):
+            if session is not None:
+                self._is_closed = True
+                session.close()
 
     def apply(self, command: bytes, timeout_seconds: float = 5.0) -> bytes:
         """Write. Blocks until the command is applied, and returns the app's reply, as NodeSession.apply."""
-        return self._own.get(self._make).apply(command, timeout_seconds)
+        return self._session().apply(command, timeout_seconds)
 
     def apply_many(self, commands: Iterable[bytes], timeout_seconds: float = 5.0) -> list[bytes | GeraftError]:
         """Write many commands at once, each exactly once. Returns the reply or the exception of each, in order."""
-        return self._own.get(self._make).apply_many(commands, timeout_seconds)
+        return self._session().apply_many(commands, timeout_seconds)
 
     def commit(self, command: bytes, timeout_seconds: float = 5.0) -> int:
         """Write. Blocks until the command is applied, and returns its index."""
-        return self._own.get(self._make).commit(command, timeout_seconds)
+        return self._session().commit(command, timeout_seconds)
+
+    def _session(self) -> NodeSession | Client:
+        session = self._own.get(self._make)
+        if type(session) is NodeSession and session._node is not self._opened._cluster() and not self._is_closed:
+            return self._after_hand_over.get(partial(self._opened.make_client, exactly_once=True))
+        return session
 
     def _make(self) -> NodeSession | Client:
         node = self._opened.start().raft_node

@@ -2,13 +2,14 @@
 
 The owner of a directory holds a file lock on its store, which the system releases when the process ends. In every
 attached process one native thread per store waits for that lock, without polling. The process that gets the lock starts
-the node.
+the node, unless it leaves the lock to a fitter one (candidates.py).
 """
 
 from __future__ import annotations
 
 import atexit
 import os
+from enum import Enum, auto
 from functools import partial
 from typing import Protocol
 from weakref import ref
@@ -27,6 +28,16 @@ BEGIN_SECONDS = 1.0
 RETRY_SECONDS = 0.1
 RETRY_SECONDS_MAX = 30.0
 """First and longest pause after a failed start. The pause doubles."""
+DEFER_PAUSE_SECONDS = 0.05
+"""Pause in which a fitter process can get the lock."""
+
+
+class Outcome(Enum):
+    """Result of an offer of the lock. The successor is called again later unless it is DONE."""
+
+    DONE = auto()
+    FAILED = auto()
+    DEFERRED = auto()
 
 
 class Successor(Protocol):
@@ -34,8 +45,8 @@ class Successor(Protocol):
 
     threads: ThreadBackend
 
-    def take_over(self, lock: FileLock) -> bool:
-        """Start the node with this lock, or release the lock. Returns False to be called again later."""
+    def take_over(self, lock: FileLock) -> Outcome:
+        """Start the node with this lock, or release the lock."""
 
 
 class _TakeoverQueue:
@@ -105,31 +116,38 @@ def _wait(lock_path: str) -> None:
                 _successors.pop(lock_path, None)
                 lock.release()
                 return
-        if _offer(lock, successor):
+        outcome = _offer(lock, successor)
+        if outcome is Outcome.DONE:
             cancel_takeover(lock_path, successor)
             failures = 0
+        elif outcome is Outcome.DEFERRED:
+            with fork_lock():  # the fitter one may be the next in this process
+                if line is not None and line.first() is successor:
+                    line.remove(successor)
+                    line.add(successor)
+            sleep(DEFER_PAUSE_SECONDS)
         else:
             sleep(exponential_pause(RETRY_SECONDS, failures, RETRY_SECONDS_MAX))
             failures += 1
 
 
-def _offer(lock: FileLock, successor: Successor) -> bool:
+def _offer(lock: FileLock, successor: Successor) -> Outcome:
     """Call take_over on a thread of the successor's kind, and return its result. Blocks until it has ended."""
     offered = [lock]
     begun, ended = native_lock(), native_lock()
     begun.acquire()
     ended.acquire()
-    done = False
+    outcome = Outcome.FAILED
 
     def run() -> None:
-        nonlocal done
+        nonlocal outcome
         try:
             taken = offered.pop()
         except IndexError:
             return  # too late: the lock was given up
         begun.release()
         try:
-            done = successor.take_over(taken)
+            outcome = successor.take_over(taken)
         finally:
             ended.release()
 
@@ -140,9 +158,9 @@ def _offer(lock: FileLock, successor: Successor) -> bool:
         except IndexError:
             pass  # the thread is starting at this moment
         else:
-            return False
+            return Outcome.FAILED
     ended.acquire()
-    return done
+    return outcome
 
 
 os.register_at_fork(after_in_child=_successors.clear)

@@ -16,6 +16,7 @@ calls           encoding of method calls and their results
 history         method_calls: decodes the commands that feeds return
 link            ClusterLink: sends calls to the cluster, through a node or a client
 versions        choice of the command version to send during a rolling upgrade
+abilities       what the class of a process can run, by which the processes of a directory are ranked
 command_future  CommandFuture: the pending result of an asynchronous command
 batch_sender    BatchSender: sends asynchronous commands in batches
 app             ObjectApp: runs the object as the state machine of a node

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, cast
 from weakref import WeakSet
 
 from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, FeatureLevelTooLow, GeraftError, ReadFailed, Refused
+from geraft.objects.abilities import ability_for
 from geraft.objects.batch_sender import BatchSender
 from geraft.objects.calls import (
     CLUSTER_LEVEL,
@@ -63,6 +64,8 @@ class _SharedLink:
         self.sealed: dict[Method[..., Any], bytes] = {}
         known = capabilities_of(cluster)
         self.known, self.shorter = known.commands, known.shorter
+        self.required_until: dict[Method[..., Any], float] = {}
+        """By command: until when no fitter process is looked for."""
         self.kept: dict[str, Any] = {}
         self.versions: dict[type, VersionSelector] = {}
         self.senders: WeakSet[BatchSender] = WeakSet()
@@ -232,6 +235,21 @@ class ClusterLink:
         An entry that the nodes' class lacks would block all of them, as no node may skip it. So a caller with a newer
         class must not write one by mistake. Of many first calls at the same time, one asks the members.
         """
+        if monotonic() < self._way.required_until.get(method, 0.0):
+            return self._choose_form(method, args, kwargs)
+        self.require(method, len(method.parameters))
+        chosen = self._choose_form(method, args, kwargs)
+        self._way.required_until[method] = monotonic() + AGAIN_SECONDS
+        return chosen
+
+    def require(self, method: Method[..., Any], count: int) -> bool:
+        """As OpenedNode.require_ability, for a call with this many arguments; False for other ways to a cluster."""
+        require = getattr(self._way.cluster, "require_ability", None)
+        return require is not None and bool(require(ability_for(method, count), self.call_seconds))
+
+    def _choose_form(
+        self, method: Method[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> Method[..., Any]:
         if self._kind._geraft_level_of(method) > 1:
             return self._choose_by_level(method, method.count_given(args, kwargs))
         if self._has_chosen:  # after the first call, only commands that some members lack get here
@@ -452,5 +470,11 @@ class RemoteQuery(QueryCall[P, R]):
         else:  # the answering node may lack the parameters that are left out
             count = method.count_given(args, kwargs)
             request = pack_call(self._link.seal(method.before(count)), method, method.bind(args, kwargs)[:count])
-        result: R = read_answer(self._read(request))
+        try:
+            answer = self._read(request)
+        except ReadFailed:
+            if not self._link.require(method, method.count_given(args, kwargs)):
+                raise
+            answer = self._read(request)
+        result: R = read_answer(answer)
         return result

@@ -20,6 +20,7 @@ from uuid import UUID
 
 import msgpack
 
+from geraft.common.this_process import describe_this_process
 from geraft.objects.registry import Registered, by_kind, by_name, decoded_members, decoded_schemas
 
 LEVELS_MAX = 32
@@ -42,6 +43,9 @@ class Malformed(Exception):
 
 class ClassMismatch(Exception):
     """The bytes are valid, but this process lacks the class, version or field that they refer to."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(f"{describe_this_process()}: {message}")  # callers on other machines get this text
 
 
 # Names with a checksum -----------------------------------------------------------------------------------------------

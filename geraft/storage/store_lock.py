@@ -179,6 +179,12 @@ _locks_without_store: weakref.WeakSet[FileLock] = weakref.WeakSet()
 """Locks that a forked child must release, or it would hold them as long as it lives. Stores release their own."""
 
 
+def release_in_children(lock: FileLock) -> FileLock:
+    """Have each forked child release its copy of the lock. Returns the lock."""
+    _locks_without_store.add(lock)
+    return lock
+
+
 def _release_after_fork() -> None:
     for lock in list(_locks_without_store):
         lock.release()
@@ -196,8 +202,7 @@ def claim(name: str, path: str) -> None:
 
 def claim_with_lock(name: str, lock: FileLock) -> None:
     """Claim a store with a lock that this process already holds."""
-    _locks_without_store.add(lock)
-    _claims[name] = lock
+    _claims[name] = release_in_children(lock)
 
 
 def drop_claim(name: str) -> None:
@@ -211,8 +216,7 @@ def wait_for_lock(name: str) -> FileLock:
     """Lock the file once its holder releases it or dies. Blocks the whole thread until then. Raises OSError."""
     while True:
         descriptor = open_file(name, os.O_RDWR)
-        lock = FileLock(descriptor)
-        _locks_without_store.add(lock)
+        lock = release_in_children(FileLock(descriptor))
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         if os.path.samestat(os.fstat(descriptor), os.stat(name)):
             _write_holder(descriptor)

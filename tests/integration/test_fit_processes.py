@@ -1,0 +1,186 @@
+"""The node of a directory runs in a process of its owner whose class can apply the log."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from geraft.testing.cluster import free_addresses, wait_until
+
+pytestmark = pytest.mark.slow
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can start processes of other users")
+
+PROGRAM = Path(__file__).parent / "programs" / "deployed.py"
+SITE, COLLEAGUE = 54321, 54322
+
+
+class Process:
+    """A running programs/deployed.py. opened: its first line."""
+
+    def __init__(self, *arguments: object, patched: str = "") -> None:
+        command = [sys.executable, PROGRAM, *map(str, arguments)]
+        env = {**os.environ, "PATCHED": patched}
+        self.child = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env
+        )
+        self.opened = self._answer()
+
+    def _answer(self) -> str:
+        assert self.child.stdout is not None
+        return self.child.stdout.readline().strip()
+
+    def __call__(self, expression: str) -> str:
+        print(expression, file=self.child.stdin, flush=True)
+        return self._answer()
+
+    def runs_node(self) -> bool:
+        return self("bank.node.running") == "True"
+
+    def stop(self) -> None:
+        self.child.communicate(timeout=30)
+
+    def kill(self) -> None:
+        self.child.kill()
+        self.child.wait()
+
+
+Start = Callable[..., Process]
+
+
+@pytest.fixture
+def directory() -> Iterator[Path]:
+    """A directory that other users can reach, in contrast to tmp_path."""
+    made = Path(tempfile.mkdtemp(prefix="geraft-fit-", dir="/tmp"))
+    yield made
+    shutil.rmtree(made)
+
+
+@pytest.fixture
+def start(directory: Path) -> Iterator[Start]:
+    (address,) = free_addresses(1)
+    started: list[Process] = []
+
+    def start(*arguments: object, patched: str = "") -> Process:
+        started.append(Process(directory, address, *arguments, patched=patched))
+        return started[-1]
+
+    yield start
+    for process in started:
+        with process.child:
+            process.kill()
+
+
+def owners_in(directory: Path) -> set[int]:
+    return {path.lstat().st_uid for path in directory.rglob("*")}
+
+
+# Classes -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("patched", ["", "yes"])
+def test_rolling_deploy_and_rollback_apply_each_write_once(start: Start, patched: str) -> None:
+    first, second = start("Old", patched=patched), start("Old")
+    new = start("New", patched=patched)
+    for process in (first, second, new):
+        process("(depositor := Depositor())")
+    assert new("bank.balance() >= 0") == "True"
+    assert first.runs_node(), "a newer class alone is no reason to interrupt the node"
+    assert new("bank.withdraw(7)").lstrip("-").isdigit()
+    assert new.runs_node()
+    deposits = int(new("depositor.end()"))
+    new.stop()
+    wait_until("an old process runs the node again", lambda: first.runs_node() or second.runs_node())
+    deposits += int(first("depositor.end()")) + int(second("depositor.end()"))
+    assert first("bank.balance()") == str(deposits - 7)
+
+
+def test_new_query_gets_the_node_and_a_forgotten_process_leaves_it_to_newer_ones(start: Start) -> None:
+    shell = start("Old")
+    workers = [start("New") for _ in range(3)]
+    assert workers[0]("bank.is_empty()") == "True"
+    while len(workers) > 1:
+        (holder,) = [worker for worker in workers if worker.runs_node()]
+        workers.remove(holder)
+        holder.kill()
+        assert shell("bank.with_options(timeout_seconds=30).balance()") == "0"
+        assert not shell.runs_node()
+
+
+def test_process_that_is_stuck_at_an_entry_is_named_and_gives_the_node_up(start: Start) -> None:
+    new, shell = start("New"), start("Old")
+    assert new("bank.deposit(Cheque(5))") == "5"
+    new.kill()
+    wait_until("the shell is stuck", lambda: shell.runs_node() and shell("bank.node.status().apply_error") != "")
+    other = start("Old")
+    for process in (shell, other):
+        for call in ("balance()", "deposit(0)"):
+            error = process(f"bank.with_options(timeout_seconds=0.3).{call}")
+            assert f"process {shell.child.pid} on " in error and "(deployed.py): the dataclass 'Cheque'" in error
+    assert shell.runs_node(), "a process with the same class would be stuck as well"
+    new = start("New")
+    assert shell("bank.with_options(timeout_seconds=30).balance()") == "5"
+    assert new.runs_node()
+
+
+def test_classes_that_lack_each_others_commands_do_not_hand_the_node_back_and_forth(start: Start) -> None:
+    older, newer = start("Other"), start("New")
+    for cents in (-1, -2):
+        assert newer("bank.withdraw(1)") == str(cents)
+        refusal = older("bank.close_account()")
+        assert refusal.startswith("Refused") and f"process {newer.child.pid} on " in refusal
+
+
+def test_suspended_process_with_a_newer_class_only_delays_a_takeover(start: Start) -> None:
+    holder, old, new = start("Old"), start("Old"), start("New")
+    new.child.send_signal(signal.SIGSTOP)
+    holder.kill()
+    assert old("bank.with_options(timeout_seconds=30, exactly_once=True).deposit(5)") == "5"
+
+
+# Users ---------------------------------------------------------------------------------------------------------------
+
+
+@as_root
+def test_root_gives_the_node_up_to_the_owner_and_leaves_no_file_of_its_own(start: Start, directory: Path) -> None:
+    os.chown(directory, SITE, SITE)
+    first, second = start("Old"), start("Old")
+    assert first("bank.deposit(5), bank.node.take_snapshot() > 0") == "(5, True)"
+    first.kill()
+    wait_until("root takes over from root", second.runs_node)
+    assert owners_in(directory) == {SITE}
+    site = start("Old", SITE)
+    assert site("bank.deposit(1)") == "6"
+    assert site.runs_node()
+    assert second("bank.balance()") == "6"
+
+
+@as_root
+def test_user_of_a_shared_directory_leaves_files_that_the_owner_can_use(start: Start, directory: Path) -> None:
+    """The directory is as Kubernetes prepares a volume with fsGroup, at each start of a pod."""
+    for user, balance in ((SITE, "1"), (COLLEAGUE, "2")):
+        subprocess.run(f"chgrp -R 2000 {directory} && chmod -R g+rwX {directory}", shell=True, check=True)
+        process = start("Old", user)
+        assert process("bank.deposit(1), bank.node.take_snapshot() > 0") == f"({balance}, True)"
+        process.kill()
+    assert start("Old", SITE)("bank.deposit(1)") == "3"
+
+
+@as_root
+def test_files_of_another_user_are_reported_with_the_remedy(start: Start, directory: Path) -> None:
+    os.chown(directory, SITE, SITE)
+    site = start("Old", SITE)
+    site("bank.deposit(5)")
+    site.stop()
+    for file in (*(directory / "snapshots").iterdir(), directory / "log.db"):
+        os.chown(file, 0, 0)
+        error = start("Old", SITE).opened
+        assert error.startswith(f"StorageFailed: {file} belongs to the user root") and f"chown -R {SITE}" in error
+        os.chown(file, SITE, SITE)
