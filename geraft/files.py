@@ -223,7 +223,7 @@ def write_all(descriptor: int, pieces: list[bytes], offset: int) -> None:
 # Files of other users ------------------------------------------------------------------------------------------------
 
 _owners: dict[str, os.stat_result] = {}
-"""By the real path of a directory: status of a file of the user for whom this process creates files there."""
+"""Maps a resolved directory to the status of a file of the user for whom this process creates files there."""
 
 
 def create_files_for(owner: os.stat_result | None, directory: str) -> None:

@@ -27,9 +27,10 @@ from geraft.cli.log import open_log_store, read_batches
 from geraft.cli.replay import apply_log
 from geraft.cli.serve import STORAGES, make_app_and_storage
 from geraft.client.backups import written_at
-from geraft.files import DIRECTORY_MODE, make_directory, sync
+from geraft.files import DIRECTORY_MODE, make_directory, pass_on, sync
 from geraft.pb import geraft_pb2 as pb
 from geraft.storage import LOG_NAMES
+from geraft.storage.ownership import keep_owner
 
 if TYPE_CHECKING:
     from geraft.app import RaftApp
@@ -152,7 +153,9 @@ def restore(
             shutil.rmtree(data_dir / SNAPSHOTS, ignore_errors=True)
             shutil.rmtree(temporary)
         try:
+            keep_owner(str(data_dir / LOG_NAMES[storage]))
             temporary.mkdir(DIRECTORY_MODE)
+            pass_on(temporary)
             log = _LaterLog(log_place, at) if log_place is not None else None
             index = _fill(temporary, file, head, node_id, voters, cluster_name, storage, factory, log)
             # The directory itself can't be renamed, as it may be the root of a volume. The log comes last: only with

@@ -572,7 +572,9 @@ class _NodeAccess:
             if is_stuck != candidacy.own.is_stuck:
                 candidacy.update(is_stuck=is_stuck)
             if (candidacy.take_request() or is_asked or is_stuck) and (fitter := candidacy.choose_successor()):
-                reason = "has a newer class" if fitter.owns_store == candidacy.own.owns_store else "is of the store's owner"
+                reason = (
+                    "has a newer class" if fitter.owns_store == candidacy.own.owns_store else "is of the store's owner"
+                )
                 log.warning("%s gives %s up to %s, which %s", candidacy.own.process, node.id, fitter.process, reason)
                 with suppress(NodeStopped):  # the interpreter is ending
                     self.threads.start(partial(self._give_up, node), name="geraft hand-over")

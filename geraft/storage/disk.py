@@ -70,6 +70,7 @@ class DiskStorage(RaftStorage):
         self._address = ""
         self._snapshots_directory = ""  # directory with the snapshots of the same node
         self._snapshots_lock: FileLock | None = None
+        self._other_owner: os.stat_result | None = None
 
     # Defined by each kind of store ------------------------------------------------------------------------------------
 
@@ -129,7 +130,7 @@ class DiskStorage(RaftStorage):
                 self._release(lock)
                 raise
             finally:
-                give_back(self.path, self.snapshots_path)
+                give_back(self._other_owner, self.path, self.snapshots_path)
         self._lock, self._pid, self._failure = lock, os.getpid(), None
         self._state, self._truncations = state, 0
         self._files, self._next_file_check, self._files_replaced = {}, 0.0, False
@@ -157,7 +158,7 @@ class DiskStorage(RaftStorage):
             claim(self.lock_path, self.path)
 
     def _respect_owner(self) -> None:
-        keep_owner(self.path, self._snapshots_directory)
+        self._other_owner = keep_owner(self.path, self._snapshots_directory)
         check_usable(self.path, self._snapshots_directory)
 
     @property
@@ -217,7 +218,7 @@ class DiskStorage(RaftStorage):
             self.let_go_after_fork()
         else:
             self._close_files()
-            give_back(self.path, self.snapshots_path)
+            give_back(self._other_owner, self.path, self.snapshots_path)
         self._state = self._lock = None
         self._release(lock)
         _open_stores.discard(self)

@@ -30,18 +30,18 @@ def other_owner(path: str) -> os.stat_result | None:
     return None if owner.st_uid in (0, user) else owner
 
 
-def keep_owner(path: str, snapshots_directory: str = "") -> None:
-    """Make the files that this process creates from now on beside the store at path usable for the store's owner."""
+def keep_owner(path: str, snapshots_directory: str = "") -> os.stat_result | None:
+    """Make the files that this process creates beside the store usable for its owner. Returns other_owner(path)."""
     owner = other_owner(path)
     create_files_for(owner, os.path.dirname(path))
     with contextlib.suppress(OSError):
         if owner is None or os.stat(snapshots_directory).st_uid == owner.st_uid:
             create_files_for(owner, snapshots_directory or os.path.dirname(path))
+    return owner
 
 
-def give_back(path: str, snapshots_path: str) -> None:
+def give_back(owner: os.stat_result | None, path: str, snapshots_path: str) -> None:
     """Make the files of this user in the store usable for its owner: those of libraries, and of earlier releases."""
-    owner = other_owner(path)
     if owner is not None:
         for file, directory in _files_of(path, snapshots_path):
             give_to_owner(owner, file if directory is None else os.path.basename(file), directory)
@@ -63,8 +63,9 @@ def _files_of(path: str, snapshots_directory: str) -> Iterator[tuple[str, int | 
 
     Follows no symbolic links, which the owner could point to files of root.
     """
-    for file in (path, f"{path}.lock", f"{path}-wal", f"{path}-shm", snapshots_directory):
-        yield file, None
+    for suffix in ("", ".lock", ".identity", ".joining", "-wal", "-shm"):
+        yield path + suffix, None
+    yield snapshots_directory, None
     for top in (path, snapshots_directory):
         if os.path.isdir(top):  # SQLite loses its locks when the process opens and closes its file
             with contextlib.suppress(OSError):

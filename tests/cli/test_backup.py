@@ -217,6 +217,27 @@ def test_restore_into_a_volume_root_repeats_an_interrupted_one(geraft: Command, 
     assert again.returncode == 1 and "does not overwrite the state of a node" in again.stderr
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")
+@pytest.mark.parametrize("storage", ["sqlite", "file", "rocksdb"])
+def test_commands_of_root_leave_only_files_of_the_owner(geraft: Command, tmp_path: Path, storage: str) -> None:
+    (tmp_path / "file").write_bytes(backup_of(snapshot_of()))
+    place = tmp_path / "n1"
+    place.mkdir()
+    os.chown(place, 54321, 54321)
+    founding = "--id", "n1", "--bootstrap", "n1=127.0.0.1:1", "--storage", storage
+    for command in (
+        ("restore", str(tmp_path / "file"), "--data-dir", str(place), *founding),
+        ("log", "dump", str(place)),
+        ("replay", str(place), "geraft.kv:KeyValueApp"),
+        ("recover", "--data-dir", str(place), "--yes-i-accept-that-acknowledged-writes-may-be-lost"),
+    ):
+        done = geraft(*command)
+        assert done.returncode == 0, done.stderr
+        assert [file for file in place.rglob("*") if file.stat().st_uid != 54321] == [], command
+        for lock in place.glob("*.lock"):
+            lock.unlink()  # as in a copy of the directory
+
+
 def test_backup_replaces_a_file_only_with_force(geraft: Command, tmp_path: Path) -> None:
     """A file with the name of the temporary one is not touched."""
     file, other = tmp_path / "backup", tmp_path / "other"

@@ -28,9 +28,7 @@ class Process:
     def __init__(self, *arguments: object, patched: str = "") -> None:
         command = [sys.executable, PROGRAM, *map(str, arguments)]
         env = {**os.environ, "PATCHED": patched}
-        self.child = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env
-        )
+        self.child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env)
         self.opened = self._answer()
 
     def _answer(self) -> str:
