@@ -113,7 +113,7 @@ def readiness(
 ) -> tuple[int, dict[str, Any]]:
     """Return whether the node can serve requests, for a load balancer: status 200 or 503, and the JSON body.
 
-    A node is ready if it knows a leader, its app applies writes, and no health check of a plugin objects. Blocks until
+    A node is ready if a write at it can succeed (docs/admin.md), and no health check of a plugin objects. Blocks until
     the node has answered, some seconds at most. The body has no file paths and addresses, as anyone may read it.
 
     node: or a function that opens it, whose errors count as not ready.
@@ -124,7 +124,9 @@ def readiness(
     except GeraftError as error:
         log("the node of this site is not ready: %s", error)
         return 503, {"ready": False, "explanation": without_places(str(error))}
-    ready, explanation = bool(status.leader_id) and not status.apply_error, status.explanation
+    # Nodes before 0.3.0 give no reason.
+    ready = bool(status.leader_id) and not status.apply_error and not status.not_ready_reason
+    explanation = status.explanation
     if ready:
         for complaint in complaints(status):
             ready, explanation = False, complaint

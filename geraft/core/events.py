@@ -178,10 +178,12 @@ class ProcessHealth:
 
     starved: the process stalls again and again, so another server should lead. needs_exclusive_lease: a component of
     this process works only while no other server can lead, and needs to learn in advance when that ends.
+    unreachable_leader: the leader, if this process can't connect to it to forward calls, but to a quorum without it.
     """
 
     starved: bool = False
     needs_exclusive_lease: bool = False
+    unreachable_leader: str = ""
 
 
 @frozen_dataclass

@@ -138,6 +138,7 @@ class HeartbeatReply(RaftMessage):
     lacks_acknowledged: the sender does not hold what `acknowledged` of the request names.
     elapsed_us: log time by the sender's own clock; 0 if unknown. wall_us: as in RequestVoteReply.
     starved: the sender's process stalls again and again, or its state is wrong, so it should not lead.
+    cannot_call: the sender can't connect to the leader to forward calls, but to a quorum without the leader.
     state_hashes: the sender's hashes at the last state checks. state_wanted_from: the sender's state is wrong, and it
     needs a snapshot of this entry or a later one; 0 for none.
     """
@@ -152,6 +153,7 @@ class HeartbeatReply(RaftMessage):
     starved: bool = False
     state_hashes: tuple[StateHash, ...] = ()
     state_wanted_from: int = 0
+    cannot_call: bool = False
 
 
 @frozen_dataclass

@@ -38,6 +38,7 @@ class FollowerProgress:
         "acked_round",
         "applied_index",
         "attempt",
+        "cannot_call",
         "heard_at_seconds",
         "inflight",
         "inflight_bytes",
@@ -67,6 +68,7 @@ class FollowerProgress:
         self.lease_until_seconds = -math.inf  # the end of the lease that it has granted, by our clock
         self.priority = 0  # by its last reply
         self.starved = False  # by its last reply
+        self.cannot_call = False  # by its last reply
         self.offered: Snapshot | None = None
 
     def is_ready(self, commit_index: int) -> bool:

@@ -65,6 +65,7 @@ def handle_heartbeat_reply(raft: RaftState, leader: Leadership, reply: Heartbeat
     progress.applied_index = max(progress.applied_index, reply.last_applied)
     progress.priority = reply.priority
     progress.starved = reply.starved
+    progress.cannot_call = reply.cannot_call
     raft.clock.record_elapsed(reply.sender, reply.elapsed_us)
     raft.clock.record_wall_clock(reply.sender, reply.wall_us, raft.now)
     if reply.round > progress.acked_round:

@@ -159,6 +159,7 @@ class RaftState:
         # State of this process, from ProcessHealth.
         self.starved_since_seconds: float | None = None
         self.needs_exclusive_lease = False
+        self.unreachable_leader = ""
         self.is_leaving = False  # the process stops, and first applies the commands in its log (leaving.py)
 
         # State of leaders.
@@ -166,6 +167,8 @@ class RaftState:
         # The earliest next transfer to a preferred voter. It outlives our leadership: a voter that fails whenever it
         # leads would otherwise be handed leadership again and again.
         self.transfer_again_at_seconds = 0.0
+        # The same for transfers because followers can't call us, and the pause that ends then.
+        self.unreachable_again_at_seconds = self.unreachable_pause_seconds = 0.0
 
         # State of the current step.
         self._effects: list[Effect] = []

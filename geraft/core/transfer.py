@@ -8,6 +8,7 @@ from geraft.core import election, exclusive_lease, replication, roles
 from geraft.core.effects import RefusalReason, TransferEnded
 from geraft.core.leadership import Leadership, LeadershipTransfer
 from geraft.core.messages import TimeoutNow
+from geraft.core.quorum import is_quorum
 
 if TYPE_CHECKING:
     from geraft.core.events import TransferRequested
@@ -67,12 +68,13 @@ def hand_over_diverged(raft: RaftState, leader: Leadership) -> None:
         _begin(raft, leader, 0, best[3])
 
 
-def _best_target(raft: RaftState, leader: Leadership, applied_index: int = 0) -> str:
+def _best_target(raft: RaftState, leader: Leadership, applied_index: int = 0, among: set[str] | None = None) -> str:
     """Return the voter with the most complete log, among those heard recently whose app has applied applied_index.
 
-    A voter whose process stalls, or whose app lags far behind, is chosen only if there is no other.
+    A voter whose process stalls, or whose app lags far behind, is chosen only if there is no other. among: the
+    followers to choose from, in place of those heard recently.
     """
-    heard = replication.recently_heard(raft, leader)
+    heard = among or replication.recently_heard(raft, leader)
     candidates = [
         (not progress.starved, progress.is_ready(raft.commit_index), progress.match_index, progress.priority, id)
         for id, progress in leader.progress.items()
@@ -110,7 +112,7 @@ def tick(raft: RaftState, leader: Leadership) -> None:
             hand_over_diverged(raft, leader)
         elif leader.lease_broken and raft.needs_exclusive_lease:
             _start_new_term(raft)
-        else:
+        elif not _hand_over_unreachable(raft, leader):
             _hand_over_to_preferred(raft, leader)
     elif raft.now >= transfer.deadline_seconds:
         leader.transfer = None
@@ -129,6 +131,28 @@ def _start_new_term(raft: RaftState) -> None:
     roles.become_follower(raft, raft.term, "")
     if election.may_campaign(raft):
         election.start_vote(raft, forced_by=raft.id)
+
+
+def _hand_over_unreachable(raft: RaftState, leader: Leadership) -> bool:
+    """Transfer if a quorum of followers can't forward calls to us. Return whether a transfer has begun.
+
+    Their vote requests can't reach us either, so they must be a quorum without us. The pause before the next such
+    transfer doubles while the cause persists, in case every leader has this fault.
+    """
+    cut_off = {id for id, progress in leader.progress.items() if progress.cannot_call}
+    if not cut_off or raft.now < raft.unreachable_again_at_seconds:
+        return False
+    if leader.change is not None or raft.commit_index < leader.noop_index:
+        return False
+    cut_off &= replication.recently_heard(raft, leader)
+    if not is_quorum(cut_off, raft.configuration.quorum_groups):
+        return False
+    persists = raft.now < raft.unreachable_again_at_seconds + raft.unreachable_pause_seconds
+    shortest_seconds = PREFERENCE_PAUSE_TIMEOUTS * raft.settings.election_timeout_seconds
+    raft.unreachable_pause_seconds = 2 * raft.unreachable_pause_seconds if persists else shortest_seconds
+    raft.unreachable_again_at_seconds = raft.now + raft.unreachable_pause_seconds
+    _begin(raft, leader, 0, _best_target(raft, leader, among=cut_off))
+    return True
 
 
 def _hand_over_to_preferred(raft: RaftState, leader: Leadership) -> None:

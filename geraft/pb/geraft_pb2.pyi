@@ -1217,6 +1217,7 @@ class HeartbeatRep(_message.Message):
     STARVED_FIELD_NUMBER: _builtins.int
     STATE_HASHES_FIELD_NUMBER: _builtins.int
     STATE_WANTED_FROM_FIELD_NUMBER: _builtins.int
+    CANNOT_CALL_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """Copied from the request."""
     last_applied: _builtins.int
@@ -1237,6 +1238,8 @@ class HeartbeatRep(_message.Message):
     """The sender's process stalls repeatedly, or its state is wrong, so it should not lead."""
     state_wanted_from: _builtins.int
     """The sender's state is wrong, and it needs a snapshot of this entry or a later one. Else 0."""
+    cannot_call: _builtins.bool
+    """The sender can't connect to the receiver to forward calls, but to a quorum without the receiver."""
     @_builtins.property
     def header(self) -> Global___Header: ...
     @_builtins.property
@@ -1257,10 +1260,11 @@ class HeartbeatRep(_message.Message):
         starved: _builtins.bool = ...,
         state_hashes: _abc.Iterable[Global___StateHash] | None = ...,
         state_wanted_from: _builtins.int = ...,
+        cannot_call: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "priority", b"priority", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "priority", b"priority", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2656,6 +2660,7 @@ class StatusRep(_message.Message):
     DATE_AHEAD_SECONDS_FIELD_NUMBER: _builtins.int
     STATE_DIFFERENCE_FIELD_NUMBER: _builtins.int
     IDENTITY_FIELD_NUMBER: _builtins.int
+    NOT_READY_REASON_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     cluster_id: _builtins.str
     role: _builtins.str
@@ -2721,6 +2726,8 @@ class StatusRep(_message.Message):
     """The cluster's random identity, which a restore or a recovery keeps. Empty below feature level 3, and until the node
     has applied the entry that sets it.
     """
+    not_ready_reason: _builtins.str
+    """Why a write at this node would not succeed now; empty if it would."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]:
         """What a leader knows of the other members."""
@@ -2776,10 +2783,11 @@ class StatusRep(_message.Message):
         date_ahead_seconds: _builtins.float = ...,
         state_difference: _builtins.str = ...,
         identity: _builtins.str = ...,
+        not_ready_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "date_ahead_seconds", b"date_ahead_seconds", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "date_ahead_seconds", b"date_ahead_seconds", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "not_ready_reason", b"not_ready_reason", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

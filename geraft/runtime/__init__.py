@@ -43,6 +43,7 @@ recent_entries     the last applied entries in memory, for feeds
 
 Reports
 services           the interface through which the transport reaches a node
+readiness          whether a write at this node can succeed
 report             status and its explanation; status: the values and their records
 node_signals       which signals and log lines a node sends, and when
 signal_dispatcher  calls the receivers of signals on its own threads

@@ -236,7 +236,7 @@ class NodeComponents(SnapshotEvents):
         transport: PeerTransport,
         *,
         why_no_leader: Callable[[], str],
-        leader_changed: Callable[[str], None] = lambda leader_id: None,
+        readiness_changed: Callable[[str], None] = lambda reason: None,
         why_refused: Callable[[str], str] = lambda peer: "",
     ) -> None:
         """Create the node loop, which sends through the transport. The other arguments are those of NodeLoop."""
@@ -257,7 +257,7 @@ class NodeComponents(SnapshotEvents):
             session_limits=settings.sessions,
             why_no_leader=why_no_leader,
             apply_stuck_seconds=settings.apply_stuck_seconds,
-            leader_changed=leader_changed,
+            readiness_changed=readiness_changed,
             why_refused=why_refused,
             clock=self.clock,
             wall_clock=self._wall_clock,

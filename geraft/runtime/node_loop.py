@@ -69,6 +69,7 @@ from geraft.runtime.measurements import TraceSpans
 from geraft.runtime.node_signals import ConditionMonitor, RaftSignals
 from geraft.runtime.raft_driver import PeerTransport, RaftDriver
 from geraft.runtime.read_workers import ReadWorkers
+from geraft.runtime.readiness import Readiness
 from geraft.runtime.settings import SettingsRequest
 from geraft.runtime.signal_dispatcher import SignalDispatcher
 from geraft.runtime.snapshot_fetch import SnapshotFetch
@@ -109,10 +110,10 @@ class QuiescenceControl(Protocol):
 class NodeLoop:
     """Takes all waiting items from the inbox, passes events to the core, and carries out the effects. Never blocks.
 
-    why_no_leader: returns an explanation for NoLeader errors. leader_changed: gets the id of the leader, "" for none;
-    must not block. why_refused: for a peer's id, why the connection to it is refused, as the end of a sentence. clock:
-    the one of the calls' deadlines. session_limits: for sessions opened while this node leads. label: name of the node
-    in the log, by default its id. cluster_level, level_allowed: as in FeatureLevels.
+    why_no_leader: returns an explanation for NoLeader errors. readiness_changed: as in Readiness. why_refused: for a
+    peer's id, why the connection to it is refused, as the end of a sentence. clock: the one of the calls' deadlines.
+    session_limits: for sessions opened while this node leads. label: name of the node in the log, by default its id.
+    cluster_level, level_allowed: as in FeatureLevels.
     """
 
     def __init__(
@@ -132,7 +133,7 @@ class NodeLoop:
         session_limits: sessions.SessionLimits = DEFAULT_LIMITS,
         why_no_leader: Callable[[], str],
         apply_stuck_seconds: float = 0.0,
-        leader_changed: Callable[[str], None] = lambda leader_id: None,
+        readiness_changed: Callable[[str], None] = lambda reason: None,
         why_refused: Callable[[str], str] = lambda peer: "",
         clock: Callable[[], float] = monotonic,
         wall_clock: Callable[[], float] = time.time,
@@ -155,14 +156,16 @@ class NodeLoop:
         self._snapshot_manager = snapshot_manager
         self._dispatcher = dispatcher
         self._why_no_leader = why_no_leader
-        self._report_leader = leader_changed
         self.raft_signals = RaftSignals(driver, dispatcher, label, clock)
         trace = partial(dispatcher.send, signals.write_traced)
         self.committing, self.applying = TraceSpans("commit", trace), TraceSpans("apply", trace)
         self.watchdog = Watchdog(
             driver, callers, applier, snapshot_manager, apply_stuck_seconds=apply_stuck_seconds, label=label
         )
-        self.condition_monitor = ConditionMonitor(driver, dispatcher, self.watchdog, applier, log_writer, stalls, label)
+        self.readiness = Readiness(driver, transport, self.watchdog, readiness_changed)
+        self.condition_monitor = ConditionMonitor(
+            driver, dispatcher, self.watchdog, self.readiness, applier, log_writer, stalls, label
+        )
         self.calls = calls = CallHandler(
             driver,
             callers,
@@ -342,6 +345,7 @@ class NodeLoop:
         self.levels.tick()
         self.watchdog.watch_app()
         self.watchdog.watch_snapshots()
+        self.readiness.check()
         self.condition_monitor.look(self.fetch)
         self._dispatcher.replace_blocked_thread()
         self._ticked = True
@@ -500,7 +504,7 @@ class NodeLoop:
         self._dispatcher.send(signals.committed, first_index=effect.first_index, last_index=effect.last_index)
 
     def _leader_changed(self, effect: LeaderChanged) -> None:
-        self._report_leader(effect.leader)
+        self.readiness.leader_changed()
         self.levels.became_leader = effect.leader == self.raft.id
         self.raft_signals.leader_changed(effect)
         if effect.leader or self.raft.is_removed:  # a removed node never learns of a leader

@@ -255,7 +255,7 @@ class NodeRuntime:
         parts.connect(
             transport,
             why_no_leader=report.why_no_leader,
-            leader_changed=lambda leader_id: transport.health.set_leader_known(bool(leader_id)),
+            readiness_changed=transport.health.set_not_ready_reason,
             why_refused=report.why_refused,
         )
         pulse = WatchedHub(native_ident(), parts.stalled, self._threads, config.acceptable_pause_seconds)

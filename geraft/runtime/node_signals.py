@@ -22,6 +22,7 @@ from geraft.core.progress import FollowerProgress, ReplicationState
 from geraft.runtime.applier import Applier
 from geraft.runtime.log_io import LogWriter
 from geraft.runtime.raft_driver import RaftDriver
+from geraft.runtime.readiness import Readiness
 from geraft.runtime.signal_dispatcher import SignalDispatcher
 from geraft.runtime.snapshot_fetch import SnapshotFetch
 from geraft.runtime.watchdog import APP_SLOW_SECONDS, StallHistory, Watchdog
@@ -163,6 +164,7 @@ class ConditionMonitor:
         driver: RaftDriver,
         dispatcher: SignalDispatcher,
         watchdog: Watchdog,
+        readiness: Readiness,
         applier: Applier,
         log_writer: LogWriter,
         stalls: StallHistory,
@@ -172,6 +174,7 @@ class ConditionMonitor:
         self._raft = driver.raft
         self._dispatcher = dispatcher
         self._watchdog = watchdog
+        self._readiness = readiness
         self._applier = applier
         self._log_writer = log_writer
         self._stalls = stalls
@@ -204,14 +207,17 @@ class ConditionMonitor:
         self._check_process()
 
     def _check_process(self) -> None:
-        """Report stalls of this process and the need for a lease to the core, if they have changed."""
+        """Report stalls, the need for a lease and an unreachable leader to the core, if they have changed."""
         works = self.lease_requested or self._dispatcher.has_receivers(signals.leader_confirmed, signals.leader_lost)
         starved = self._stalls.is_starved(self._driver.clock())
         known = self._health
-        if (known.starved, known.needs_exclusive_lease) != (starved, works):
-            if starved:
+        unreachable = self._readiness.leader_to_replace
+        if (known.starved, known.needs_exclusive_lease, known.unreachable_leader) != (starved, works, unreachable):
+            if unreachable and unreachable != known.unreachable_leader:
+                log.warning("%s: can't connect to the leader %s, and asks it to hand over", self._label, unreachable)
+            if starved and not known.starved:
                 log.warning("%s: this process stalls repeatedly: another server is to lead", self._label)
-            self._health = ProcessHealth(starved=starved, needs_exclusive_lease=works)
+            self._health = ProcessHealth(starved=starved, needs_exclusive_lease=works, unreachable_leader=unreachable)
             self._driver.step(self._health)
 
     def _check_followers(self, followers: dict[str, FollowerProgress]) -> None:

@@ -238,6 +238,8 @@ class Quiescence:
 
     def _is_idle(self) -> bool:
         """Whether nothing is in progress on this node and no call waits."""
+        if self._loop.readiness.needs_checks:
+            return False
         return not self._loop.callers.any_waiting and not self._loop.has_busy_receiver and is_idle(self._loop.raft)
 
     def end(self) -> None:

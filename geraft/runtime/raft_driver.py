@@ -132,6 +132,10 @@ class PeerTransport(Protocol):
 
     def fetch_snapshot(self, leader_id: str, sink: SnapshotSink) -> None: ...
 
+    def keep_connected(self, peer: str) -> bool:
+        """Open a connection to the peer if there is none. Returns whether calls can reach the peer now."""
+        return True
+
     def request_feature_level(self, member: str) -> None:
         """Ask a member of a release before 0.2.0 for its feature level. A MemberSupport arrives as the answer."""
         return None

@@ -146,6 +146,9 @@ class StatusReporter:
         leader = raft.leadership
         if difference := leader.tally.difference if leader is not None else "":
             explanation += f"; {difference}"
+        not_ready_reason = loop.readiness.not_ready_reason
+        if not_ready_reason and raft.leader_id and not (apply_error or fetch or raft.is_removed):
+            explanation += f"; is not ready: {not_ready_reason}"  # the sentence already has the other reasons
         return NodeStatus(
             id=raft.id,
             address=address,
@@ -183,6 +186,7 @@ class StatusReporter:
             log_version=LOG_VERSION,
             state_error=parts.applier.state_error,
             state_difference=difference,
+            not_ready_reason=not_ready_reason,
             identity=parts.applier.sessions.identity,
             feature_level=parts.applier.sessions.feature_level,
             feature_level_supported=FEATURE_LEVEL,

@@ -98,6 +98,7 @@ class NodeStatus:
     its wall clock, and the date and time that apps get, are ahead of the majority's wall clocks. state_difference: on a
     leader, which members have different states without being in quarantine for it; "" if none is known to.
     identity: as in ClusterInfo.
+    not_ready_reason: why a write at this node would not succeed now; "" if it would, and before 0.3.0.
     """
 
     id: str
@@ -142,6 +143,7 @@ class NodeStatus:
     date_ahead_seconds: float = 0.0
     state_difference: str = ""
     identity: str = ""
+    not_ready_reason: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

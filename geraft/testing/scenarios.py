@@ -502,7 +502,8 @@ class Story:
 
     def do_health(self, id: str, *known: str) -> None:
         """health ID [starved] [needs_exclusive_lease]: state of the server's process from now on."""
-        self._step(id, ProcessHealth(**dict.fromkeys(known, True)))
+        flags: dict[str, Any] = dict.fromkeys(known, True)
+        self._step(id, ProcessHealth(**flags))
 
     def do_circumstances(self, id: str, *known: str) -> None:
         """circumstances ID [starved] [leader_works]: the earlier form of `health`, for scenarios that use it."""

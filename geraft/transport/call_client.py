@@ -113,6 +113,16 @@ class CallStream(ABC):
         return self._error is not None
 
     @property
+    def error(self) -> GeraftError | None:
+        """Why the stream has ended; None if it has not."""
+        return self._error
+
+    @property
+    def is_up(self) -> bool:
+        """Whether the server has accepted the stream, and it has not ended."""
+        return self._error is None and self._request_bytes_max > 0
+
+    @property
     def is_narrow(self) -> bool:
         """Whether a large message is being transferred, as far as this end can see."""
         return False
@@ -388,7 +398,7 @@ class GrpcCallStream(CallStream):
     @property
     def is_narrow(self) -> bool:
         """gRPC does not show data in transfer. But a live server answers each call in time, at least with an error."""
-        return self._error is None and self._request_bytes_max > 0
+        return self.is_up
 
     def close(self) -> None:
         self._end(f"the connection to {self._peer} was closed")

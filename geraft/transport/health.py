@@ -21,6 +21,8 @@ OVERALL = ""
 HEALTH_SERVICE = "grpc.health.v1.Health"
 REFLECTION_SERVICE = "grpc.reflection.v1alpha.ServerReflection"
 
+NOT_RUNNING = "the node is starting or stopping"
+
 WATCHES_MAX = 64
 """Limit for Watch streams."""
 
@@ -40,6 +42,8 @@ class HealthService:
         self._statuses: dict[str, Any] = {OVERALL: NOT_SERVING}
         self._watches: dict[Outbox, str] = {}
         self._ended = False
+        self.reasons: dict[str, str] = {}
+        """By service: why it is not healthy, as far as known."""
 
     def update(self, changes: Mapping[str, bool | None]) -> None:
         """Set the health of services. None removes a service."""
@@ -131,7 +135,7 @@ class HealthService:
 class NodeHealth:
     """Health of one node within the HealthService of its server. Any thread.
 
-    Sets the health of the node's Raft service, for calls that need a leader. If the node has the server for itself, it
+    Sets the health of the node's Raft service, which is its readiness. If the node has the server for itself, it
     also sets that of the whole server.
     """
 
@@ -140,7 +144,7 @@ class NodeHealth:
         self._service = service
         self._alone = alone
         self._running = False
-        self._leader_known = False
+        self._not_ready_reason = "no leader is known"
         self._update()
 
     def set_running(self, running: bool) -> None:
@@ -148,8 +152,9 @@ class NodeHealth:
         self._running = running
         self._update()
 
-    def set_leader_known(self, known: bool) -> None:
-        self._leader_known = known
+    def set_not_ready_reason(self, reason: str) -> None:
+        """Set why writes can't succeed; "" if they can. Unauthenticated callers may read it."""
+        self._not_ready_reason = reason
         self._update()
 
     def end(self) -> None:
@@ -158,10 +163,12 @@ class NodeHealth:
             self._health.end()
         else:
             self._health.update({self._service: None})
+            self._health.reasons.pop(self._service, None)
 
     def _update(self) -> None:
         overall = {OVERALL: self._running} if self._alone else {}
-        self._health.update({**overall, self._service: self._running and self._leader_known})
+        reason = self._health.reasons[self._service] = self._not_ready_reason if self._running else NOT_RUNNING
+        self._health.update({**overall, self._service: not reason})
 
 
 class ReflectionService:

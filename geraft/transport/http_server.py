@@ -287,6 +287,14 @@ class HttpServer:
             return self._health.serves(f"geraft.Raft{path.removeprefix(READY)}")
         return None
 
+    def why_not(self, path: str) -> str:
+        """The body for a check that has failed: "no", and the reason if a node is not ready."""
+        service = f"geraft.Raft{path.removeprefix(READY)}"
+        reasons = [
+            why for name, why in list(self._health.reasons.items()) if why and (path == READY or name == service)
+        ]
+        return f"no: {reasons[0]}" if reasons else "no"
+
 
 class _HttpConnection:
     """WSGI application for one connection."""
@@ -302,7 +310,8 @@ class _HttpConnection:
         self.slot: ConcurrencySlot = site._limit.acquire(lambda: shut(sock))
 
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., object]) -> Iterable[bytes]:
-        is_healthy = self._site.health_of(environ["PATH_INFO"].rstrip("/"))
+        path = environ["PATH_INFO"].rstrip("/")
+        is_healthy = self._site.health_of(path)
         if is_healthy is None:
             if self._encrypted is None and not self._site._authorizer.accepts_plaintext:
                 return _text_response(start_response, "403 Forbidden", TLS_REQUIRED)
@@ -313,7 +322,9 @@ class _HttpConnection:
             return _text_response(
                 start_response, "404 Not Found", "there are /health and /ready; the package geraft-web adds a page"
             )
-        return _text_response(start_response, *(("200 OK", "yes") if is_healthy else ("503 Service Unavailable", "no")))
+        if is_healthy:
+            return _text_response(start_response, "200 OK", "yes")
+        return _text_response(start_response, "503 Service Unavailable", self._site.why_not(path))
 
     def _respond_with_page(
         self,

@@ -216,6 +216,11 @@ class ProcessLink:
         self.channel.close()
         self.patient_channel.close()
 
+    def keep_connected(self) -> bool:
+        """Open the second stream if it is closed. Returns whether it is up."""
+        self._small.open()
+        return self._small.up
+
     def is_silent(self) -> None:
         """End the first stream and the calls as well when the second stream has ended, as they may not notice the
         cause."""
@@ -324,6 +329,9 @@ class GroupConnection:
 
     def forward(self, calls: list[Call], returned: ReturnUnexecuted) -> None:
         self._process.forward(calls, self._group, returned)
+
+    def keep_connected(self, returned: ReturnUnexecuted) -> bool:
+        return self._process.keep_connected()
 
     def tune(self, config: Config) -> None:
         """No tunable setting belongs to a single group."""

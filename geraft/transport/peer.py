@@ -130,6 +130,10 @@ class PeerLink:
         """Forward callers' calls to the peer, the presumed leader. Any thread; never blocks."""
         self._connection.forward(calls, self._resubmit)
 
+    def keep_connected(self) -> bool:
+        """Open a connection if there is none. Returns whether calls can reach the peer. Any thread; never blocks."""
+        return self._connection.keep_connected(self._resubmit)
+
     def _resubmit(self, calls: list[Call], error: GeraftError) -> None:
         log.debug("%d calls forwarded to %s were returned: %s", len(calls), self.peer, error)
         self._services.resubmit(calls)

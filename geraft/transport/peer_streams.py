@@ -75,6 +75,9 @@ class PeerConnection(Protocol):
     def forward(self, calls: list[Call], returned: ReturnUnexecuted) -> None:
         """Forward callers' calls; each is answered or returned."""
 
+    def keep_connected(self, returned: ReturnUnexecuted) -> bool:
+        """Open a stream if there is none. Returns whether calls can reach the member now. returned: as in forward."""
+
     def tune(self, config: Config) -> None: ...
 
     def close(self) -> None: ...
@@ -420,6 +423,10 @@ class GrpcPeerConnection:
                 self._link.ask("RequestVote", encoded, pb.ITEM_KIND_REQUEST_VOTE_REP)
             case pb.ITEM_KIND_TIMEOUT_NOW_REQ:
                 self._link.ask("TimeoutNow", encoded, None)  # the resulting election is the answer
+
+    def keep_connected(self, returned: ReturnUnexecuted) -> bool:
+        self._heartbeats.open()
+        return self._heartbeats.up
 
     def stop_reopening(self) -> None:
         """Do not reopen broken streams until there is something to send: the member may have ended them in favour of

@@ -167,6 +167,18 @@ class FramedPeerConnection:
             stream = self._calls
         stream.submit(calls)
 
+    def keep_connected(self, returned: ReturnUnexecuted) -> bool:
+        """Once calls were forwarded their connection decides: a firewall may reject only new connections."""
+        if self._grpc.any_up or not self.takes_frames:
+            return self._grpc.keep_connected(returned)
+        calls = self._calls
+        if calls is None or isinstance(calls.error, FramesUnsupported):
+            self._others.open()
+            return self._others.up
+        if calls.broken:
+            self.forward([], returned)
+        return calls.is_up
+
     def _not_forwarded(self, returned: ReturnUnexecuted, calls: list[Call], error: GeraftError) -> None:
         if isinstance(error, FramesUnsupported):
             self._grpc.forward(calls, returned)

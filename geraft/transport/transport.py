@@ -250,6 +250,12 @@ class Transport:
         else:
             link.forward_admin_request(admin_request)
 
+    def keep_connected(self, peer: str) -> bool:
+        """Open a connection to the peer if there is none. Returns whether calls can reach the peer now, and True for a
+        leader whose address is not known yet. Any thread; never blocks."""
+        link = self._links.get(peer)
+        return link is None or link.keep_connected()
+
     def request_feature_level(self, member: str) -> None:
         """Ask a member which feature level it supports. Any thread; never blocks."""
         link = self._links.get(member)

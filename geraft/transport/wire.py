@@ -151,6 +151,7 @@ def encode_in_pieces(
                 elapsed_us=message.elapsed_us,
                 wall_us=message.wall_us,
                 starved=message.starved,
+                cannot_call=message.cannot_call,
                 state_hashes=map(records.encode_state_hash, message.state_hashes),
                 state_wanted_from=message.state_wanted_from,
             )
@@ -389,6 +390,7 @@ def heartbeat_reply(record: pb.HeartbeatRep) -> HeartbeatReply:
         elapsed_us=_checked_time(record.elapsed_us),
         wall_us=_checked_time(record.wall_us),
         starved=record.starved,
+        cannot_call=record.cannot_call,
         state_hashes=_checked_hashes(record) if record.state_hashes else (),
         state_wanted_from=checked_index(record.state_wanted_from),
         lost_data=header.forgot,

@@ -29,7 +29,7 @@ from geraft.core.events import (
     TransferRequested,
 )
 from geraft.core.membership import RemoveServer
-from geraft.core.messages import HeartbeatReply, RequestVote, RequestVoteReply, TimeoutNow
+from geraft.core.messages import Heartbeat, HeartbeatReply, RequestVote, RequestVoteReply, TimeoutNow
 from geraft.core.raft import Raft
 
 
@@ -191,6 +191,44 @@ def test_starved_leader_hands_over_to_a_voter_that_is_not_starved() -> None:
     is_starved(raft, "2")
     assert sent(pass_time(raft, 0.6), TimeoutNow) == [ours(TimeoutNow, term=3)]
     assert raft.leadership.transfer is not None and raft.leadership.transfer.target == "3"
+
+
+def cannot_call(raft: Raft, peers: str) -> None:
+    for peer in peers:
+        step(raft, from_peer(HeartbeatReply, peer, term=3, round=raft.leadership.round, cannot_call=True))
+
+
+def test_leader_hands_over_only_if_a_quorum_without_it_cannot_call_it() -> None:
+    raft = make_leader()
+    cannot_call(raft, "2")
+    assert sent(pass_time(raft, 0.1), TimeoutNow) == []
+    cannot_call(raft, "23")
+    assert sent(pass_time(raft, 0.1), TimeoutNow) == [ours(TimeoutNow, term=3)]
+
+
+def test_pause_between_transfers_of_an_unreachable_leader_doubles_until_the_cause_has_ended() -> None:
+    raft = make_leader()
+
+    def transfers_within(seconds: int, *, blocked: bool) -> list[int]:
+        began, times = raft.now, []
+        for _ in range(seconds * 10):
+            for peer in "23":
+                step(raft, from_peer(HeartbeatReply, peer, term=3, round=raft.leadership.round, cannot_call=blocked))
+            if sent(pass_time(raft, 0.1), TimeoutNow):
+                times.append(round(raft.now - began))
+        return times
+
+    assert transfers_within(75, blocked=True) == [0, 10, 30, 70]
+    assert transfers_within(160, blocked=False) == []
+    assert transfers_within(15, blocked=True) == [0, 10]
+
+
+@pytest.mark.parametrize(("unreachable", "reported"), [("2", True), ("3", False), ("", False)])
+def test_follower_reports_only_to_the_leader_that_it_cannot_call(unreachable: str, reported: bool) -> None:
+    raft = make_raft()
+    step(raft, ProcessHealth(unreachable_leader=unreachable))
+    (reply,) = sent(step(raft, from_peer(Heartbeat, "2", term=raft.term, commit_index=0, round=1)), HeartbeatReply)
+    assert reply.cannot_call is reported
 
 
 def test_leadership_stays_where_all_are_starved() -> None:

@@ -239,6 +239,9 @@ class Node:
 
     # Transport of the loop and of quiescence
 
+    def keep_connected(self, peer: str) -> bool:
+        return True
+
     command_bytes_max = 1 << 20
 
     def _out(self, to: str, message: PeerMessage) -> None:

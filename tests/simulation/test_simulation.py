@@ -19,11 +19,12 @@ from campaign import CANDIDATES, WANTED, chosen
 import geraft
 from geraft.calls.requests import CallKind, Consistency, RemoteCall
 from geraft.core import raft as core
-from geraft.core import reads
+from geraft.core import reads, transfer
 from geraft.objects.snapshots import items_of
 from geraft.runtime.callers import PendingReads
 from geraft.testing.objects import record
 from geraft.testing.simulation import Faults, Simulation, SimulationFailed
+from geraft.testing.simulation.mail import SimulatedMail
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -53,6 +54,25 @@ def test_clusters_pass_and_recover(nodes: int, seeds: range) -> None:
     """A few seeds for a quick result; the campaign below has more."""
     for seed in seeds:
         Simulation(seed, nodes=nodes, seconds=10).run()
+
+
+@pytest.mark.slow
+def test_transfers_of_leaders_that_followers_cannot_call_are_safe(monkeypatch: pytest.MonkeyPatch) -> None:
+    """While faults occur, each server is unreachable as soon as it leads."""
+
+    def keep_connected(mail: SimulatedMail, peer: str) -> bool:
+        raft = mail._server.raft
+        return not mail._world.injector.raging or raft is None or peer != raft.leader_id
+
+    monkeypatch.setattr(SimulatedMail, "keep_connected", keep_connected)
+    monkeypatch.setattr("geraft.runtime.readiness.UNREACHABLE_SECONDS", 0.25)
+    transfers, hand_over = [], transfer._hand_over_unreachable
+    monkeypatch.setattr(
+        transfer, "_hand_over_unreachable", lambda *of: transfers.append(hand_over(*of)) or transfers[-1]
+    )
+    for seed in range(1, 4):
+        Simulation(seed, nodes=3 + seed % 2 * 2, seconds=10).run()
+    assert any(transfers)
 
 
 def test_resting_is_another_name_of_quiescent() -> None:

@@ -284,7 +284,8 @@ def test_health_and_readiness_over_http(node: Peer) -> None:
     assert (ask("/health")[0], ask("/ready")[0]) == (503, 503)
     health.set_running(True)
     assert (ask("/health")[0], ask("/ready")[0]) == (200, 503)
-    health.set_leader_known(True)
+    assert ask("/ready") == (503, b"no: no leader is known\n")
+    health.set_not_ready_reason("")
     assert (ask("/health"), ask("/ready"), ask("/ready", "HEAD")) == ((200, b"yes\n"), (200, b"yes\n"), (200, b""))
 
 
