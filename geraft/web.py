@@ -19,6 +19,7 @@ from html import escape
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from geraft.common.logs import Logger
 from geraft.errors import (
     CommandTooLarge,
     FeatureLevelTooLow,
@@ -39,6 +40,8 @@ from geraft.plugins import complaints
 if TYPE_CHECKING:
     from geraft.calls.requests import Consistency
     from geraft.runtime.status import NodeStatus
+
+log = Logger(__name__)
 
 RETRY_SECONDS = 1
 """Retry-After for errors that pass by themselves: an election takes less."""
@@ -159,8 +162,13 @@ def status_of(node: Node) -> dict[str, Any]:
 # Sites of one cluster -------------------------------------------------------------------------------------------------
 
 SITES = "web sites"
-"""Name of the dict in the cluster that maps each secret key to its site, and each plain structure name to its
-owner."""
+"""Name of the dict in the cluster that records the sites. Its values are identities of sites, under these keys:
+
+key FINGERPRINT, site NAME   the site with this secret key, or with this name in its settings
+name NAME                    the owner of a plain structure name
+program FINGERPRINT          the site that runs this program; "" if several do
+before IDENTITY              the site whose lasting structures this one continues
+"""
 FINGERPRINT_DIGITS = 16
 
 
@@ -173,37 +181,76 @@ class SiteNames:
     the same name. Names of other sites get the identity of the site appended. The cluster stores the identity for each
     secret key, so it stays the same when a key is replaced. May be used from any thread.
 
+    A new key without the older ones makes a new site, which is logged as a warning. It continues the lasting structures
+    of an earlier site, such as its tasks, if that is the only one with the same program.
+
     store: the Structures.
     secret_keys: the present key first, then the keys that it replaced. Without any, names stay unchanged.
     site: identifies the site instead of the keys, if its settings name one.
+    program: text that describes the site's code and data apart from its keys, equal in all its processes.
     """
 
-    def __init__(self, store: Any, secret_keys: Sequence[str | bytes], site: str = "") -> None:
+    def __init__(self, store: Any, secret_keys: Sequence[str | bytes], site: str = "", program: str = "") -> None:
         self.store = store
         self._marks = [f"site {site}"] if site else [f"key {_fingerprint(key)}" for key in secret_keys]
-        self._identity = ""
+        self._program = f"program {_fingerprint(program)}" if program and not site else ""
+        self._identity = self._lasting_identity = ""
+        self._has_new_key = False
         self._names: dict[str, str] = {}
 
-    def own(self, name: str) -> str:
-        """Return the name of this site's structure. The first use blocks for a few calls, and raises their errors."""
+    def own(self, name: str, *, lasting: bool = False) -> str:
+        """Return the name of this site's structure. The first use blocks for a few calls, and raises their errors.
+
+        lasting: the structure holds data that must outlast a new key. Pass the same at each use of a name.
+        """
         found = self._names.get(name)
         if found is None:
-            found = self._names[name] = self._find(name) if self._marks else name
+            found = self._names[name] = self._find(name, lasting) if self._marks else name
         return found
 
-    def _find(self, name: str) -> str:
+    def _find(self, name: str, lasting: bool) -> str:
         sites = self.store.with_options(consistency="linearizable").dict(SITES)
         if not self._identity:
-            present = self._marks[0]
-            known = [sites.get(mark) for mark in self._marks]
-            # The oldest known key decides, as the site may have used the present key before it listed the older ones.
-            identity: str = next(filter(None, reversed(known)), present.partition(" ")[2])
-            if known[0] != identity:
-                sites[present] = identity
-            self._identity = identity
-        plain = f"name {name}"
-        owner = sites.get(plain) or sites.setdefault(plain, self._identity)
-        return name if owner == self._identity else f"{name} {self._identity}"
+            self._identify(sites)
+        identity, plain = self._lasting_identity if lasting else self._identity, f"name {name}"
+        owner = sites.get(plain) or sites.setdefault(plain, identity)
+        if self._has_new_key and (owner != self._identity or self._lasting_identity != self._identity):
+            self._has_new_key = False
+            self._warn_of_new_key(owner)
+        return name if owner == identity else f"{name} {identity}"
+
+    def _identify(self, sites: Any) -> None:
+        present = self._marks[0]
+        known = [sites.get(mark) for mark in self._marks]
+        # The oldest known key decides, as the site may have used the present key before it listed the older ones.
+        identity: str = next(filter(None, reversed(known)), present.partition(" ")[2])
+        is_new = not any(known)
+        lasting = sites.get(f"before {identity}", identity)
+        if self._program:
+            earlier = sites.get(self._program)
+            earlier = sites.setdefault(self._program, lasting) if earlier is None else earlier
+            if earlier and earlier != lasting:
+                if is_new:  # recorded before the key, so that other processes never find the key without it
+                    lasting = sites.setdefault(f"before {identity}", earlier)
+                else:
+                    sites[self._program] = ""
+        if known[0] != identity:
+            sites[present] = identity
+        self._has_new_key = is_new and present.startswith("key ")
+        self._lasting_identity, self._identity = lasting, identity
+
+    def _warn_of_new_key(self, owner: str) -> None:
+        is_continued = self._lasting_identity != self._identity
+        log.warning(
+            "the SECRET_KEY of this site is new to the cluster, so the site shares no %s with processes that have"
+            " another key. If the key is drawn at each start, set a fixed one. If this is the site %s with a new key,"
+            " list the old key in SECRET_KEY_FALLBACKS, or set its SITE (GERAFT_SITE in Flask) to %r. If it is another"
+            " site, %s",
+            "caches, sessions and rate limits" if is_continued else "caches, sessions, rate limits and tasks",
+            earlier := self._lasting_identity if is_continued else owner,
+            earlier,
+            "set that to a name of its own, as both share their tasks until then" if is_continued else "ignore this",
+        )
 
 
 def _fingerprint(secret_key: str | bytes) -> str:

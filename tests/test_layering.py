@@ -211,7 +211,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "sites": {"client", "config", "errors", "names", "node", "opening", "security", "storage.store_lock"},
     "webhook": {"common.logs", "errors", "feeds", "names", "node", "words"},
-    "web": {"calls.requests", "errors", "plugins", "runtime.status"},
+    "web": {"calls.requests", "common.logs", "errors", "plugins", "runtime.status"},
     "service": {"app", "common.forks", "node", "security", "storage.base", "threads", "transport", *PLAIN},
     "kv": {
         "app",

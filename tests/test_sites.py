@@ -23,6 +23,8 @@ from geraft.security.secret import new_secret
 from geraft.sites import Site
 from geraft.sql import Database
 from geraft.structures import Structures
+from geraft.testing.memory import MemoryCluster
+from geraft.web import SiteNames
 
 ELSEWHERE = {"n2": "198.51.100.2:7001", "n3": "198.51.100.3:7001"}
 """Members on other machines. No test connects to them."""
@@ -117,6 +119,15 @@ def test_takeover_moves_to_a_free_port(tmp_path: Path, lone_address: str, monkey
         assert attached.node.address != lone_address
 
 
+def test_client_that_is_made_during_a_takeover_waits_for_the_address(tmp_path: Path) -> None:
+    site = Site(str(tmp_path / "n1"), Shop)
+    with site.open() as store:
+        lock_path, make_client = store.node.lock_path, store.node.make_client
+    Path(lock_path).write_text("")  # as the next owner leaves it until its node listens
+    with make_client() as client, site.open():
+        assert Shop.over(client).counter("visits").add() == 1
+
+
 def test_member_of_a_larger_cluster_does_not_move(tmp_path: Path, lone_address: str, run: Run) -> None:
     site = Site(str(tmp_path / "n1"), Shop)
     with site.open() as store:
@@ -175,3 +186,28 @@ def test_kv_command_is_refused_before_it_reaches_the_log_of_another_app(tmp_path
             main(["kv", "put", "color", "green", "--seeds", node.address], standalone_mode=False)
         page = node.ask_feed(FeedRequest(after=index))
         assert list(page.items) == []
+
+
+def test_new_key_continues_the_lasting_structures_of_the_same_program(caplog: pytest.LogCaptureFixture) -> None:
+    store = MemoryCluster(Structures).object()
+
+    def names(*keys: str, program: str = "shop") -> tuple[str, str]:
+        found = SiteNames(store, keys, program=program)
+        return found.own("cache"), found.own("tasks", lasting=True)
+
+    names("of the blog", program="blog")
+    cache, tasks = names("first")
+    caplog.clear()
+    later = [names("second"), names("second"), names("third", "second", program="new shop"), names("fourth")]
+    assert [each[1] for each in later] == [tasks] * 4 and tasks != "tasks"
+    assert cache not in [each[0] for each in later]
+    assert caplog.text.count(f"to {tasks.split()[1]!r}") == 2
+
+
+def test_new_key_continues_nothing_if_two_sites_have_its_program(caplog: pytest.LogCaptureFixture) -> None:
+    store = MemoryCluster(Structures).object()
+    released = [SiteNames(store, [key]).own("tasks") for key in "ab"]  # as 0.2.0, which records no program
+    caplog.clear()
+    found = [SiteNames(store, [key], program="shop").own("tasks", lasting=True) for key in "abc"]
+    assert found[:2] == released and len(set(found)) == 3
+    assert caplog.text.count("rate limits and tasks") == 1

@@ -11,6 +11,9 @@ from geraft.security.tls import Tls
 from geraft.storage.disk import DiskStorage
 from geraft.storage.store_lock import holder_of
 
+NO_ADDRESS = "127.0.0.1:0"
+"""The seed while the node starts and no address is known. Nothing listens at port 0, so calls wait and look again."""
+
 
 def directory_client(
     storage: DiskStorage,
@@ -22,7 +25,7 @@ def directory_client(
     timeout_seconds: float = 5.0,
 ) -> Client:
     """Return a client that follows the node of the store from process to process. addresses: of known members."""
-    last = seeds_of(storage, addresses)
+    last = seeds_of(storage, addresses) or (NO_ADDRESS,)
 
     def seeds() -> tuple[str, ...]:
         nonlocal last

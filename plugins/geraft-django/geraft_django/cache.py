@@ -15,6 +15,7 @@ from django.utils.crypto import constant_time_compare, salted_hmac
 from geraft.common.logs import Logger
 from geraft.errors import CommandTooLarge
 from geraft.structures import Cache, Lock, Structures
+from geraft.structures.state import SECONDS_MAX
 from geraft_django.opened import own_name, store
 
 log = Logger(__name__)
@@ -178,7 +179,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         """Return the time to live; None: for ever, 0: expired at once."""
         if timeout is DEFAULT_TIMEOUT:
             timeout = self.default_timeout
-        return None if timeout is None else max(timeout, 0)
+        return None if timeout is None or timeout > SECONDS_MAX else max(float(timeout), 0.0)
 
     def _too_large(self, key: str, error: CommandTooLarge) -> None:
         log.warning("%s is not kept in the cache: %s", begin_of(key), error)

@@ -61,16 +61,25 @@ def store(kind: type[Any] = Structures) -> Any:
     return cast(Any, found)
 
 
-def own_name(name: str) -> str:
+def own_name(name: str, *, lasting: bool = False) -> str:
     """Return the cluster-wide name of a structure of this site. Other sites may use the same short name.
 
-    Opens the store at the first use.
+    Opens the store at the first use. lasting: as in SiteNames.own.
     """
     global _names
     held, keys = store(), (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)
     if _names is None or _names[0] != keys or _names[1].store is not held:
-        _names = keys, SiteNames(held, keys, conf.read_settings().get("SITE") or "")
-    return _names[1].own(name)
+        _names = keys, SiteNames(held, keys, conf.read_settings().get("SITE") or "", _program())
+    return _names[1].own(name, lasting=lasting)
+
+
+def _program() -> str:
+    """Describe the site by its modules, hosts and database, which a new SECRET_KEY does not change."""
+    database = settings.DATABASES.get("default", {})
+    place = [str(database.get(key) or "") for key in ("NAME", "HOST", "PORT")]
+    return repr(
+        (settings.SETTINGS_MODULE, getattr(settings, "ROOT_URLCONF", ""), sorted(settings.ALLOWED_HOSTS), place)
+    )
 
 
 _names: tuple[tuple[str, ...], SiteNames] | None = None

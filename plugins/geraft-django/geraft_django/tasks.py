@@ -6,6 +6,7 @@ python manage.py geraft_worker
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 from collections.abc import Mapping
@@ -52,7 +53,8 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         super().__init__(alias, params)
-        self._result_seconds = self.options.get("RESULT_SECONDS", RESULT_SECONDS)
+        seconds = self.options.get("RESULT_SECONDS", RESULT_SECONDS)
+        self._result_seconds = None if seconds == math.inf else seconds
         self._attempts_max = self.options.get("ATTEMPTS_MAX", ATTEMPTS_MAX)
         self.is_running = False
         """Whether run_next runs a task, rather than waits for one."""
@@ -166,11 +168,12 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
 
     @property
     def _results(self) -> Cache[Any]:
-        return self._store.cache(own_name(f"django task results {self.alias}"))
+        return self._store.cache(own_name(f"django task results {self.alias}", lasting=True))
 
     def _queue(self, name: str) -> Queue[str]:
+        name = own_name(f"django tasks {self.alias} {name}", lasting=True)
         # The worker that takes it once more records the failure.
-        return self._store.queue(own_name(f"django tasks {self.alias} {name}"), attempts_max=self._attempts_max + 1)
+        return self._store.queue(name, attempts_max=self._attempts_max + 1)
 
     def _keep(self, found: TaskResult) -> None:
         task = found.task

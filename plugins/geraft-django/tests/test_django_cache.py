@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import pickle
 from concurrent.futures import ThreadPoolExecutor, wait
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -13,6 +15,7 @@ pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 
 from django.core.cache import cache, caches
 from django.test import override_settings
+from geraft_django.opened import own_name
 
 from geraft.errors import NoLeader
 
@@ -190,3 +193,24 @@ def test_lock_raises_an_error_while_the_cluster_is_unreachable(cluster: Any) -> 
         assert waiting.result(60)
         cache.lock("report").release()
         assert cache.lock("report").acquire()
+
+
+@pytest.mark.parametrize("timeout", [math.inf, 10**400, Decimal("Infinity"), Decimal("2.5")])
+def test_timeout_may_be_any_number(cluster: Any, timeout: Any) -> None:
+    cache.set_many({"set": 1, "touch": 1}, timeout)
+    assert cache.add("add", 1, timeout) and cache.touch("touch", timeout)
+    cluster.pass_time(1e9)
+    assert len(cache.get_many(["set", "touch", "add"])) == (3 if timeout > 3 else 0)
+
+
+def test_timeout_that_is_not_a_number_is_refused(cluster: Any) -> None:
+    with pytest.raises(ValueError, match="not nan"):
+        cache.set("key", 1, math.nan)
+
+
+def test_names_of_tasks_outlast_a_new_key_of_the_same_site_only(cluster: Any) -> None:
+    name = own_name("tasks", lasting=True)
+    with override_settings(SECRET_KEY="a new key"):
+        assert own_name("tasks", lasting=True) == name
+    with override_settings(SECRET_KEY="of the staging site", ALLOWED_HOSTS=["staging.example.org"]):
+        assert own_name("tasks", lasting=True) != name

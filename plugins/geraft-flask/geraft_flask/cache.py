@@ -11,9 +11,12 @@ Nothing is pickled.
 from __future__ import annotations
 
 import math
+import sys
 from collections import Counter, OrderedDict, deque, namedtuple
 from datetime import date, datetime, timedelta
+from enum import Enum, EnumType
 from functools import lru_cache
+from types import ModuleType
 from typing import Any
 
 from cachelib import BaseCache
@@ -22,21 +25,27 @@ from markupsafe import Markup
 from werkzeug.exceptions import HTTPException, default_exceptions
 from werkzeug.wrappers import Response
 
+from geraft.common.logs import Logger
 from geraft.objects.registry import by_kind
 from geraft.objects.values import Unserializable, pack
 from geraft.structures import Cache, Structures
 from geraft.structures.state import SECONDS_MAX
 from geraft_flask.extension import current_geraft, object_of, own_name
 
+log = Logger(__name__)
+
 RESPONSE, ABORT, MARKUP = "flask response", "flask abort", "flask markup"
 """First items of the tuples that stand for a response, for an exception of abort(), and for values that are or contain
 safe HTML, as flash(Markup(...)) puts into a session."""
 NAMED = "flask named tuple"
 """First item of the tuple that stands for a named tuple, within a value marked by MARKUP."""
+ENUM = "flask enum"
+"""First item of the tuple that stands for a member of an enum, within an exact value marked by MARKUP."""
 
 SCALARS = (type(None), bool, int, float, str, bytes)
 DICTS = (dict, OrderedDict, Counter)
 SEQUENCES = (list, tuple, set, frozenset, deque)
+BUILT_IN = (*SCALARS, *DICTS, *SEQUENCES, date, datetime)
 
 RENEWAL = 0.1
 """An unchanged session is written again once this share of its lifetime has passed."""
@@ -66,7 +75,7 @@ class GeraftCache(BaseCache):
         maxsize: int = 0,
         ignore_delete_many_errors: bool = True,
     ) -> None:
-        super().__init__(default_timeout)
+        super().__init__(0 if default_timeout == math.inf else default_timeout)
         self.ignore_delete_many_errors = ignore_delete_many_errors
         self._name = name
         self._store = store
@@ -84,7 +93,7 @@ class GeraftCache(BaseCache):
         if timeout is None:
             timeout = self.default_timeout
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
-        return None if seconds == 0 else float(seconds)
+        return None if seconds == 0 or seconds > SECONDS_MAX else float(seconds)
 
     def get(self, key: str) -> Any:
         return _given(self._cache.get(key))
@@ -97,9 +106,13 @@ class GeraftCache(BaseCache):
         return key in self._cache
 
     def set(self, key: str, value: Any, timeout: Timeout = None) -> bool:
-        if not (self._holds_sessions() and self._is_fresh(key, value, timeout)):
-            self.set_many({key: value}, timeout)
-        return True
+        if self._holds_sessions() and self._is_fresh(key, value, timeout):
+            return True
+        return bool(self.set_many({key: value}, timeout))
+
+    def _stored_forms(self, mapping: dict[str, Any]) -> dict[str, Any]:
+        """Return the items that this cache accepts, in the form in which the cluster stores them."""
+        return {key: _kept(value) for key, value in mapping.items()}
 
     def _holds_sessions(self) -> bool:
         """Whether Flask-Session uses this cache. It saves each session at each request, to prolong it."""
@@ -119,22 +132,27 @@ class GeraftCache(BaseCache):
             return False  # the write that follows reports the error
         left_seconds = cache.ttl_seconds(key)
         if left_seconds is None or ttl_seconds is None:
-            return left_seconds is None and (ttl_seconds is None or ttl_seconds > SECONDS_MAX)
+            return left_seconds is None and ttl_seconds is None
         return (1 - RENEWAL) * ttl_seconds <= left_seconds <= ttl_seconds
 
     def set_many(self, mapping: dict[str, Any], timeout: Timeout = None) -> list[str]:
         ttl_seconds = self._ttl_seconds(timeout)
         if ttl_seconds is not None and ttl_seconds < 0:
             self._cache.delete_many(mapping)
-        else:
-            self._cache.set_many({key: _kept(value) for key, value in mapping.items()}, ttl_seconds=ttl_seconds)
-        return [*mapping]
+            return [*mapping]
+        items = self._stored_forms(mapping)
+        if outdated := mapping.keys() - items:
+            self._cache.delete_many(outdated)
+        if items:
+            self._cache.set_many(items, ttl_seconds=ttl_seconds)
+        return [*items]
 
     def add(self, key: str, value: Any, timeout: Timeout = None) -> bool:
         ttl_seconds = self._ttl_seconds(timeout)
         if ttl_seconds is not None and ttl_seconds < 0:
             return not self.has(key)
-        return self._cache.add(key, _kept(value), ttl_seconds=ttl_seconds)
+        items = self._stored_forms({key: value})
+        return bool(items) and self._cache.add(key, items[key], ttl_seconds=ttl_seconds)
 
     def delete(self, key: str) -> bool:
         return self._cache.delete(key)
@@ -164,14 +182,21 @@ def add_up(cache: Cache[Any], key: str, amount: int, ttl_seconds: float | None) 
                 return amount
 
 
-def _kept(value: Any) -> Any:
-    """Return the form in which the cluster stores the value."""
+class _TypeLost(Exception):
+    """A value would come back with another type. The argument is the name of its class."""
+
+
+def _kept(value: Any, exact: bool = False) -> Any:
+    """Return the form in which the cluster stores the value. exact: as in _marked."""
     if isinstance(value, Response):
         return RESPONSE, value.status, value.headers.to_wsgi_list(), value.get_data()
     if isinstance(value, HTTPException) and value.code in default_exceptions:
         return ABORT, value.code, value.description, _kept(value.response)
-    marked = _marked(value)
-    return marked if marked is value or type(marked) in SCALARS else (MARKUP, marked, "", "")
+    marked = _marked(value, exact)
+    if marked is value or type(marked) in SCALARS:
+        return marked
+    # Releases before 0.3.0 know no enums. They read the second item, and take None for a missing value.
+    return (MARKUP, None, marked, "") if exact else (MARKUP, marked, "", "")
 
 
 def _given(value: Any) -> Any:
@@ -179,31 +204,43 @@ def _given(value: Any) -> Any:
         return value
     kind, status, about, body = value
     if kind == MARKUP:
-        return _unmarked(status)
+        try:
+            return _unmarked(about if status is None else status)
+        except _TypeLost:
+            return None
     if kind == ABORT:
         return default_exceptions[status](about, _given(body))
     return Response(body, status, about)
 
 
-def _marked(value: Any) -> Any:
+def _marked(value: Any, exact: bool) -> Any:
     """Return the value in types that the cluster can hold; the same object if it needs no change.
 
     The conversions are those of Flask's own sessions: lazy text becomes text, a subclass of dict a dict. Tuples stand
     for safe HTML and for named tuples. A value without such a form is returned unchanged, and the cluster refuses it
     with an error that names it.
+
+    exact: members of enums are stored by name, and other subclasses of built-in types raise _TypeLost.
     """
     kind = type(value)
     if kind in SCALARS or kind in by_kind:
         return value
+    if exact and isinstance(value, Enum):
+        names = kind.__module__, kind.__qualname__, value.name
+        if _member(*names) is not value:
+            raise _TypeLost(kind.__qualname__)
+        return ENUM, *names
+    if exact and isinstance(value, BUILT_IN) and kind not in (*BUILT_IN, Markup) and not _has_only_fields(kind):
+        raise _TypeLost(kind.__qualname__)
     if isinstance(value, dict):
-        items = [(_marked(key), _marked(one)) for key, one in value.items()]
+        items = [(_marked(key, exact), _marked(one, exact)) for key, one in value.items()]
         if kind not in DICTS:
             return dict(items)
         same = all(new[0] is old[0] and new[1] is old[1] for new, old in zip(items, value.items(), strict=True))
         return value if same else kind(dict(items))
     for plain in SEQUENCES:
         if isinstance(value, plain):
-            parts = [_marked(one) for one in value]
+            parts = [_marked(one, exact) for one in value]
             if kind is plain and all(part is one for part, one in zip(parts, value, strict=True)):
                 return value
             if fields := getattr(value, "_fields", None):
@@ -212,6 +249,23 @@ def _marked(value: Any) -> Any:
     if not isinstance(value, type) and callable(html := getattr(value, "__html__", None)):
         return MARKUP, str(html())
     return _plain(value)
+
+
+def _has_only_fields(kind: type) -> bool:
+    """Return whether the class is a named tuple without methods or properties of its own."""
+    public = {name for name in dir(kind) if not name.startswith("_")}
+    return hasattr(kind, "_fields") and public <= {*kind._fields, "count", "index"}
+
+
+def _member(module: str, qualified_name: str, name: str) -> Enum:
+    """Return the member of an enum that this process has loaded. Imports and calls nothing. Raises _TypeLost."""
+    found: Any = sys.modules.get(module)
+    for part in qualified_name.split("."):
+        found = vars(found).get(part) if isinstance(found, ModuleType | type) else None
+    member: Enum | None = found.__members__.get(name) if isinstance(found, EnumType) else None
+    if member is None:
+        raise _TypeLost(qualified_name)
+    return member
 
 
 def _plain(value: Any) -> Any:
@@ -241,6 +295,8 @@ def _unmarked(value: Any) -> Any:
         return Markup(value[1])
     if kind is tuple and len(value) == 4 and value[0] == NAMED:
         return _named_tuple(value[1], value[2])(*map(_unmarked, value[3]))
+    if kind is tuple and len(value) == 4 and value[0] == ENUM:
+        return _member(*value[1:])
     if kind in DICTS:
         return kind({_unmarked(key): _unmarked(one) for key, one in value.items()})
     if kind is deque:
@@ -254,11 +310,26 @@ def _named_tuple(name: str, fields: tuple[str, ...]) -> Any:
 
 
 class _CacheOfSite(GeraftCache):
-    """The cache of one site, which also works outside of requests."""
+    """The cache of Flask-Caching for one site, which also works outside of requests.
+
+    A hit stands in for the result of a function, so a value that would come back with another type is not cached.
+    """
 
     def __init__(self, app: Flask, name: str, **options: Any) -> None:
         super().__init__(name, **options)
         self._app = app
+        self._reported: set[str] = set()
+
+    def _stored_forms(self, mapping: dict[str, Any]) -> dict[str, Any]:
+        items, exact = {}, not self._holds_sessions()
+        for key, value in mapping.items():
+            try:
+                items[key] = _kept(value, exact)
+            except _TypeLost as error:
+                if (name := str(error)) not in self._reported:
+                    self._reported.add(name)
+                    log.warning("values with a %s are not cached, as they would come back with another type", name)
+        return items
 
     @property
     def _cache(self) -> Cache[Any]:
@@ -276,5 +347,5 @@ def flask_caching(app: Flask, config: dict[str, Any], args: list[Any], options: 
     """
     prefix = config["CACHE_KEY_PREFIX"]
     name = args[0] if args else "cache" if prefix in (None, "", PREFIX) else f"cache {prefix}"
-    given = {"default_timeout": math.ceil(config["CACHE_DEFAULT_TIMEOUT"]), "maxsize": config["CACHE_THRESHOLD"]}
+    given = {"default_timeout": config["CACHE_DEFAULT_TIMEOUT"], "maxsize": config["CACHE_THRESHOLD"]}
     return _CacheOfSite(app, name, **(given | options))

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
+import re
 from collections import OrderedDict, UserString, defaultdict, deque, namedtuple
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from enum import IntEnum, StrEnum
-from typing import Any
+from enum import Enum, IntEnum, StrEnum
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -272,6 +274,79 @@ def test_subclasses_of_plain_types_are_stored_as_plain_types(store: Structures, 
     assert (kept, type(kept)) == (found, type(found))
     if isinstance(kept, list):
         assert [type(part) for part in kept] == [type(part) for part in found]
+
+
+class Plan(Enum):
+    FREE = object()
+
+
+class Place(NamedTuple):
+    x: int
+
+    def doubled(self) -> int:
+        return 2 * self.x
+
+
+@pytest.mark.parametrize(
+    ("value", "is_cached"),
+    [
+        ({Colour.RED: [Size.LARGE, Plan.FREE, Point(1, Markup("<i>"))]}, True),
+        (Size.LARGE, True),
+        ([float("nan"), datetime(2026, 1, 2, tzinfo=UTC), OrderedDict(a=True)], True),
+        (re.IGNORECASE | re.DOTALL, False),
+        (IntEnum("Unnamed", "ONE").ONE, False),
+        ([Token(access="a")], False),
+        ({"cart": defaultdict(list)}, False),
+        (Moment(2026, 1, 2, tzinfo=UTC), False),
+        (Place(1), False),
+    ],
+)
+def test_memoized_result_keeps_its_types_or_is_not_cached(
+    site: Flask, value: Any, is_cached: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    site.config["CACHE_TYPE"] = "geraft_flask.cache.flask_caching"
+    cache, calls = pytest.importorskip("flask_caching").Cache(site), []
+
+    @cache.memoize()
+    def compute() -> Any:
+        calls.append(1)
+        return value
+
+    with site.app_context():
+        assert [repr(compute()) for _ in range(2)] == [repr(value)] * 2
+        assert (len(calls), caplog.text.count("are not cached")) == ((1, 0) if is_cached else (2, 1))
+        cache.set("key", "outdated")
+        assert (cache.set("key", value), cache.has("key")) == (is_cached, is_cached)
+
+
+def test_member_that_the_enum_no_longer_has_is_a_miss(site: Flask, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.config["CACHE_TYPE"] = "geraft_flask.cache.flask_caching"
+    cache = pytest.importorskip("flask_caching").Cache(site)
+    cache.set("key", [Size.LARGE])
+    monkeypatch.setitem(globals(), "Size", IntEnum("Size", "SMALL"))
+    assert cache.get("key") is None
+
+
+def test_infinite_timeout_keeps_an_item(cluster: MemoryCluster[Structures], site: Flask) -> None:
+    site.config.update(CACHE_TYPE="geraft_flask.cache.flask_caching", CACHE_DEFAULT_TIMEOUT=math.inf)
+    cache = pytest.importorskip("flask_caching").Cache(site)
+    assert cache.set("default", 1) and cache.set("set", 1, math.inf) and cache.add("add", 1, 10**400)
+    with pytest.raises(ValueError, match="not nan"):
+        cache.set("key", 1, math.nan)
+    cluster.pass_time(1e9)
+    assert cache.get_many("default", "set", "add", "key") == [1, 1, 1, None]
+
+
+def test_key_that_is_drawn_at_each_start_is_reported(store: Structures, caplog: pytest.LogCaptureFixture) -> None:
+    def hit(key: str, **settings: str) -> int:
+        with site_with_sessions(store, key, **settings).app_context():
+            return storage_from_string(STORAGE_URI).incr("ann", 60)
+
+    assert (hit("of the first worker"), caplog.text) == (1, "")
+    assert hit("of the second worker") == 1
+    (name,) = re.findall(r"drawn at each start.*GERAFT_SITE in Flask\) to '(\w+)'", caplog.text)
+    assert hit("of the third worker", GERAFT_SITE=name) == 2
+    assert len(caplog.records) == 1
 
 
 def test_a_named_tuple_keeps_its_names(store: Structures) -> None:
