@@ -63,16 +63,16 @@ def commands_of(page: str) -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize("name", PAGES)
 def test_tutorial_commands_print_the_documented_output(tmp_path: Path, name: str) -> None:
-    framework = name.removeprefix("tutorial-")
+    framework = "flask" if name == "operating-a-site" else name.removeprefix("tutorial-")
     if framework in ("flask", "django"):
         pytest.importorskip(f"geraft_{framework}", reason="make .venv/dev installs it")
     page = (ROOT / "docs" / f"{name}.md").read_text()
     places = sorted(set(re.findall(r"127\.0\.0\.\d:\d+", page)))
     free = dict(zip(places, free_addresses(len(places)), strict=True))
     page = re.sub(r"127\.0\.0\.\d:\d+", lambda place: free[place[0]], page)
-    if framework == "flask":
+    if name == "tutorial-flask":
         page = page.replace("--port 8000", f"--port {free['127.0.0.1:8000'].partition(':')[2]}")
-    page = page.replace('"ID": NODE', f'"ID": NODE, {PATIENT_DJANGO}')
+    page = page.replace('"MEMBERS": {', f'{PATIENT_DJANGO}, "MEMBERS": {{')
     page = page.replace("exactly_once=True)", f"{PATIENT_SCRIPT})")
     for file, code in re.findall(r"```\w+\n# (\S+)\n(.*?)```", page, re.DOTALL):
         (tmp_path / file).write_text(code)

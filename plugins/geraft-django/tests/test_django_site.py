@@ -232,15 +232,16 @@ README = (Path(__file__).resolve().parents[1] / "README.md").read_text()
 EXAMPLES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 
 
-def test_settings_in_the_readme_are_valid() -> None:
+def test_settings_in_the_readme_are_valid(monkeypatch: pytest.MonkeyPatch) -> None:
     (code,) = [code for code in EXAMPLES if code.startswith("# settings.py")]
     given: dict[str, Any] = {}
     exec(code, {"BASE_DIR": Path("/srv/site")}, given)
     assert "geraft_django" in given.pop("INSTALLED_APPS")
     given["MIDDLEWARE"] = [one for one in given.get("MIDDLEWARE", ()) if one is not ...]
+    monkeypatch.setenv("GERAFT_SECRET", SECRET)
+    given["GERAFT"]["ADVERTISE"] = "10.0.0.1:7001"  # as if this were that machine
     with override_settings(**given):
-        (found,) = run_checks()
-    assert "/srv/site/tls/tls.crt can't be read" in found.msg, "the certificates are all that is missing here"
+        assert run_checks() == []
 
 
 def test_views_in_the_readme_work(cluster: Any) -> None:
