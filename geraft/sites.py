@@ -161,12 +161,12 @@ class Site:
         from geraft.config import Config
         from geraft.node.directory_client import directory_client
         from geraft.opening import storage_in
-        from geraft.storage.store_lock import is_locked
+        from geraft.storage.store_lock import is_held
 
         if not self.directory:
             return None
         storage = storage_in(self.directory)
-        if self.is_alone and not (is_locked(storage.lock_path) and self.seeds()):
+        if self.is_alone and not (is_held(storage.lock_path) and self.seeds()):
             raise NodeStopped(f"no node runs in {self.directory}: start the site, and send it a request")
         if not os.path.exists(storage.path):
             return None

@@ -154,21 +154,6 @@ def is_held(name: str) -> bool:
     return False
 
 
-def is_locked(name: str) -> bool:
-    """Return whether a process holds the lock file. Raises OSError if the file exists and can't be read."""
-    try:
-        descriptor = open_file(name, os.O_RDONLY)
-    except FileNotFoundError:
-        return False
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    finally:
-        close_now(descriptor)
-    return False
-
-
 # Claims: locks taken before their store is opened. A first start closes and reopens the store; the claim keeps other
 # processes out in between.
 

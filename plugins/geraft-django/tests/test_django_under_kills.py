@@ -12,11 +12,13 @@ import pytest
 
 pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 
+from geraft.security.secret import new_secret
 from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # starts three processes and kills each of them
 
 README = Path(__file__).resolve().parents[1] / "README.md"
+SECRET = new_secret()
 IDS = ("n1", "n2", "n3")
 BEFORE = """
 import os
@@ -72,7 +74,7 @@ class Machine:
         self._process = subprocess.Popen(
             [sys.executable, "machine.py"],
             cwd=directory,
-            env={**os.environ, "DJANGO_SETTINGS_MODULE": "settings", "NODE": id},
+            env={**os.environ, "DJANGO_SETTINGS_MODULE": "settings", "NODE": id, "GERAFT_SECRET": SECRET},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -97,10 +99,8 @@ def site(tmp_path: Path) -> Iterator[Path]:
     """Directory of a site with the settings in the README; only the addresses differ."""
     (settings,) = [code for code in README.read_text().split("```") if code.startswith("python\n# settings.py")]
     settings = settings.partition("# settings.py\n")[2].replace("..., ", "")
-    assert len(settings.strip().splitlines()) <= 5 and 'BASE_DIR / "n1"' in settings
-    settings = settings.replace('BASE_DIR / "n1"', 'BASE_DIR / os.environ["NODE"]')
-    settings = settings.replace('"ID": "n1"', '"ID": os.environ["NODE"]')
-    settings = settings.replace('"TLS_DIR": BASE_DIR / "tls", ', "")  # needs no certificates
+    assert len(settings.strip().splitlines()) <= 5 and 'BASE_DIR / "data"' in settings
+    settings = settings.replace('BASE_DIR / "data"', 'BASE_DIR / os.environ["NODE"]')
     for number, address in enumerate(free_addresses(3), 1):
         assert f"10.0.0.{number}:7001" in settings
         settings = settings.replace(f"10.0.0.{number}:7001", address)
