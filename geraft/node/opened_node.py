@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from geraft.calls.fresh_reads import FreshReads
 from geraft.calls.requests import LOCAL_CONSISTENCIES, Consistency, checked_consistency
@@ -65,7 +65,7 @@ LOCAL_READ_SECONDS = 1.0
 WATCH_SECONDS = 0.25
 """Interval at which the process that runs the node checks whether another one has asked for it."""
 GRACE_SECONDS = 0.1
-"""Time in which the calls of this process can end before it stops a node that it gives up."""
+"""Time in which calls that are under way can end before a process stops the node that it gives up."""
 HAND_OVER_SECONDS = 5.0
 """How long geraft.open waits for a process of another user to give the node up."""
 
@@ -566,11 +566,15 @@ class _NodeAccess:
     def _watch(self, node: RaftNode) -> None:
         """Give the node up once a fitter process has asked for it, or can apply the entry at which the app is stuck."""
         candidacy = self.candidacy
+        parts = node._runtime.parts
+        app: Any = getattr(parts.app, "app", None)
         is_asked = not candidacy.own.owns_store  # a process of the owner may have attached during the start
         while not self._watching.acquire(True, WATCH_SECONDS) and node.running:
-            is_stuck = bool(candidacy.own.abilities and node._runtime.parts.applier.apply_error)
+            is_stuck = bool(candidacy.own.abilities and parts.applier.apply_error)
             if is_stuck != candidacy.own.is_stuck:
                 candidacy.update(is_stuck=is_stuck)
+            if getattr(app, "_geraft_lacked_a_method", False):  # for a caller on any machine
+                app._geraft_lacked_a_method, is_asked = False, True
             if (candidacy.take_request() or is_asked or is_stuck) and (fitter := candidacy.choose_successor()):
                 reason = (
                     "has a newer class" if fitter.owns_store == candidacy.own.owns_store else "is of the store's owner"
@@ -586,6 +590,11 @@ class _NodeAccess:
         client = self._client or self._opened.make_client()
         self.attach(client, self.threads)
         sleep(GRACE_SECONDS)
+        raft = node._runtime.parts.raft
+        if not raft.peer_ids:  # with other members, the transfer of leadership lets the writes in the log end
+            with suppress(NodeStopped):
+                node._runtime.life.post(setattr, raft, "is_leaving", True)
+            sleep(GRACE_SECONDS)
         node.stop()
         if self._stopped:
             client.close()

@@ -153,6 +153,8 @@ class ObjectApp(SimpleRaftApp):
         self._geraft_default_hash = self._hash_attributes if self._state_hash is None else None
         self._user_code = UserCode(make, state)
         self._geraft_has_user_code = bool(self._user_code.unrecorded)
+        self._geraft_lacked_a_method = False
+        """Set by a read that needs a newer class. The OpenedNode resets it, and looks for a fitter process."""
         self._unrecorded = self._user_code.unrecorded
         self._left_out = UnknownCommandGuard(log)
         self._omitted = OmittedEntries() or None
@@ -331,6 +333,7 @@ class ObjectApp(SimpleRaftApp):
                     return pack_value(self._context.versions.get(call[1], 0))
                 method = self._find("query", call)
             except (Malformed, ClassMismatch) as error:
+                self._geraft_lacked_a_method |= isinstance(error, ClassMismatch)
                 raise ReadFailed(f"this is no query that this node's {self._name} has: {error}") from None
             call[0] = self._state
             self._context.begin(self._context.index, QUERY)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, cast
 from weakref import WeakSet
@@ -341,6 +342,8 @@ class ClusterLink:
                 self._way.shorter[method] = one, monotonic() + AGAIN_SECONDS
                 return one
         if of_leader[method]:
+            with suppress(GeraftError):  # the failed read makes the leader's process look for one with a newer class
+                self._ask_leader(pack_call(self.seal(method), method, ()))
             raise Refused(f"the leader can't run {method.attribute}, so nothing was written: {of_leader[method]}")
         return method  # a new command: members that lack it wait at the entry for the newer class
 

@@ -112,6 +112,15 @@ def test_new_query_gets_the_node_and_a_forgotten_process_leaves_it_to_newer_ones
         assert not shell.runs_node()
 
 
+def test_caller_outside_the_directory_gets_the_node_to_a_newer_class(start: Start) -> None:
+    shell, new = start("Old"), start("New")
+    new("(remote := New.over(geraft.Client(address)))")
+    refusal = new("remote.withdraw(1)")
+    assert refusal.startswith("Refused") and f"process {shell.child.pid} on " in refusal
+    wait_until("the node is handed over", new.runs_node)
+    assert new("remote.with_options(timeout_seconds=30).withdraw(1)") == "-1"
+
+
 def test_process_that_is_stuck_at_an_entry_is_named_and_gives_the_node_up(start: Start) -> None:
     new, shell = start("New"), start("Old")
     assert new("bank.deposit(Cheque(5))") == "5"
