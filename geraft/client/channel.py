@@ -19,6 +19,8 @@ from geraft.threads.waiters import HubCallbacks, Waiter, fail, finish
 from geraft.transport import failures
 from geraft.transport.grpc_mode import GeventMode, GrpcMode, sleep
 
+UPLOAD_BYTES = 32 * 1024
+"""A larger request uses the connection for large messages."""
 LOOK_AGAIN_SECONDS = 0.05
 """Pause between two searches for a leader by a call with wait_for_ready."""
 
@@ -114,7 +116,8 @@ class LeaderChannel(grpc.Channel):
 
         def begin() -> Any:
             try:
-                channel = gateway.connection(address).channel.get()
+                connection = gateway.connection(address)
+                channel = (connection.patient_channel if method.uploads(request) else connection.channel).get()
             except (NodeStopped, ValueError):
                 return FailedCall(grpc.StatusCode.CANCELLED, "the client was closed")
             remaining = None if deadline is None else max(deadline - monotonic(), 0)
@@ -229,6 +232,13 @@ class _Method:
     def __init__(self, kind: str, name: str, serializer: Any, deserializer: Any) -> None:
         self.kind = kind
         self._parts = name, serializer, deserializer
+
+    def uploads(self, request: Any) -> bool:
+        """Whether the call may send so much that pings wait behind it on a slow link."""
+        if self.kind.startswith("stream"):
+            return self.kind == "stream_unary"
+        size_bytes = len(request) if isinstance(request, bytes) else getattr(request, "ByteSize", int)()
+        return size_bytes > UPLOAD_BYTES
 
     def on(self, channel: grpc.Channel) -> Any:
         callable = getattr(channel, self.kind)(*self._parts)

@@ -66,6 +66,7 @@ from geraft.transport.feed_rpcs import ask_by
 from geraft.transport.groups import check_group
 from geraft.transport.grpc_mode import interpreter_is_ending
 from geraft.transport.lazy_grpc import grpc
+from geraft.transport.limits import SLOWEST_BYTES
 
 FEED_GRACE_SECONDS = 2.0
 """How much longer than its wait time a node may take to answer a feed request."""
@@ -548,6 +549,7 @@ class Client(MembershipCalls, RightsCalls, ProcessBound):
         gateway.use()
         deadline = monotonic() + (ask.wait_seconds or self._timeout_seconds) + FEED_GRACE_SECONDS
         address = address or gateway.any_server(deadline).address
+        deadline += ask.bytes_max / SLOWEST_BYTES  # the page's time on a slow link; pings notice a silent server
 
         def ask_node(method: str, request: Any, answer_type: Any) -> Any:
             return gateway.ask(address, method, request, answer_type, deadline, changes_something=ask.mark is not None)

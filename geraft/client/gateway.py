@@ -103,7 +103,7 @@ class Connection:
         self._dialer = dialer
         self._group = group
         self.channel = dialer.channel(address)
-        self._patient_channel = dialer.patient_channel(address)
+        self.patient_channel = dialer.patient_channel(address)
         self._mode = mode
         self._lock = native_lock()
         self._streams: dict[bool, CallStream] = {}
@@ -131,7 +131,7 @@ class Connection:
             "group": self._group,
         }
         if monotonic() < self._grpc_until:
-            return GrpcCallStream(self._patient_channel, self._mode, self.address, **options)
+            return GrpcCallStream(self.patient_channel, self._mode, self.address, **options)
         returned = partial(self._returned, forwarded)
         return FramedCallStream(
             self._hub, self._dialer, self.address, self.address, gathers=True, returned=returned, **options
@@ -190,7 +190,7 @@ class Connection:
         for stream in streams:
             stream.close()
         self.channel.close()
-        self._patient_channel.close()
+        self.patient_channel.close()
 
     @property
     def waits_over_grpc(self) -> bool:

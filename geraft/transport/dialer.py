@@ -86,8 +86,8 @@ IDLE_MS = 10_000
 def channel_options(bytes_max: int, keepalive_ms: int = 500) -> list[tuple[str, int]]:
     """Options of every channel.
 
-    A peer that stops responding is noticed within keepalive_ms + 1 s. A restarted peer is reconnected within about 0.25
-    s.
+    A peer that stops responding is noticed within keepalive_ms + 1 s. gRPC sends no ping while bytes arrive. A
+    restarted peer is reconnected within about 0.25 s.
     """
     return [
         ("grpc.max_send_message_length", bytes_max),
@@ -97,6 +97,10 @@ def channel_options(bytes_max: int, keepalive_ms: int = 500) -> list[tuple[str, 
         ("grpc.keepalive_timeout_ms", 1000),
         ("grpc.http2.ping_timeout_ms", 1000),  # the default of 60 s overrules keepalive_timeout_ms
         ("grpc.keepalive_permit_without_calls", 1),
+        # A window of fixed size. gRPC would measure the bandwidth with pings, whose answers wait behind the data and
+        # time out on a slow link. It would also keep a grown window in memory on both sides.
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", 2 * 1024 * 1024),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.initial_reconnect_backoff_ms", 50),
         # Also the connect timeout: a stopped process accepts connections without responding.
@@ -111,11 +115,11 @@ def channel_options(bytes_max: int, keepalive_ms: int = 500) -> list[tuple[str, 
 
 
 BULK_OPTIONS = [
-    # A window of fixed size. gRPC would let it grow with the bandwidth, and keep that much in memory on both sides.
-    ("grpc.http2.bdp_probe", 0),
-    ("grpc.http2.lookahead_bytes", 2 * 1024 * 1024),
+    ("grpc.keepalive_time_ms", 5000),
+    ("grpc.keepalive_timeout_ms", 3000),
+    ("grpc.http2.ping_timeout_ms", 3000),
 ]
-"""Options of a channel for snapshots, beside channel_options."""
+"""Options of a channel for snapshots, beside channel_options. A long transfer must survive gaps between its bytes."""
 PATIENT_OPTIONS = [
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 30_000),
@@ -179,7 +183,7 @@ class Dialer:
 
     def bulk_channel(self, address: str, id: str = "") -> LazyChannel:
         """Channel for snapshots, over a connection of its own: calls and votes do not queue behind the data."""
-        return self._made(address, id, [*self._options, *BULK_OPTIONS])
+        return self._made(address, id, list({**dict(self._options), **dict(BULK_OPTIONS)}.items()))
 
     def patient_channel(self, address: str, id: str = "") -> LazyChannel:
         """Channel for large messages, over a connection of its own. It does not notice that the server has stopped

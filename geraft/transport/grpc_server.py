@@ -22,6 +22,7 @@ from geraft.errors import AddressInUse, ConfigError, NodeStopped
 from geraft.names import join_address, split_address
 from geraft.threads.native import native_lock
 from geraft.threads.single_flight import SingleFlight
+from geraft.transport.frames import UNHEARD_SECONDS
 from geraft.transport.grpc_mode import GrpcMode, interpreter_is_ending
 from geraft.transport.lazy_grpc import grpc
 from geraft.transport.listening_sockets import check_address_free
@@ -35,6 +36,8 @@ def check_socket_directory() -> None:
 CONNECTIONS_MAX = 10_000
 START_SECONDS = 30.0
 """Limit for starting to listen."""
+PING_SECONDS = 90
+"""Limit for the answer to a ping, which waits behind a caller's whole window of 2.5 MiB: enough at 32 KiB a second."""
 UNREAD_BYTES_MAX = 256 * 1024
 """Limit for received data of one RPC that waits in gRPC."""
 
@@ -77,8 +80,8 @@ def server_options(bytes_max: int) -> tuple[tuple[str, int], ...]:
         ("grpc.keepalive_permit_without_calls", 1),
         # Callers that disappeared without closing are noticed, too, and their streams ended.
         ("grpc.keepalive_time_ms", 5000),
-        ("grpc.keepalive_timeout_ms", 5000),
-        ("grpc.http2.ping_timeout_ms", 5000),
+        ("grpc.keepalive_timeout_ms", UNHEARD_SECONDS * 1000),  # the system's limit for unacknowledged data
+        ("grpc.http2.ping_timeout_ms", PING_SECONDS * 1000),
     )
 
 

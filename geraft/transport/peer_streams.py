@@ -18,7 +18,7 @@ from geraft.core.entries import Pieces
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock
 from geraft.transport import failures
-from geraft.transport.call_client import CallStream, GrpcCallStream, ReturnUnexecuted
+from geraft.transport.call_client import GrpcCallStream, ReturnUnexecuted
 from geraft.transport.dialer import Dialer, LazyChannel
 from geraft.transport.grpc_mode import GrpcMode, Outbox, SendQueue, sleep
 from geraft.transport.keepalive import ProcessKeepalive
@@ -375,7 +375,7 @@ class GrpcPeerConnection:
         self._patient_channel = dialer.patient_channel(link.address, link.peer)
         self.connected, self.disconnected, self.failed = link.connected, link.disconnected, link.failed
         self._lock = native_lock()
-        self._calls: CallStream | None = None
+        self._calls: GrpcCallStream | None = None
         self._appends = GrpcPeerStream(
             self,
             "/geraft.Raft/SendAppendEntry",
@@ -395,7 +395,13 @@ class GrpcPeerConnection:
             reports=False,
             header=link.header,
         )
-        self._heartbeats.ended = self._appends.give_up
+        self._heartbeats.ended = self._give_up
+
+    def _give_up(self) -> None:
+        """End the streams of the patient channel with that of heartbeats, as they may not notice the cause."""
+        self._appends.give_up()
+        if (calls := self._calls) is not None:
+            calls.give_up()
 
     @property
     def up(self) -> bool:
@@ -435,10 +441,11 @@ class GrpcPeerConnection:
         self._heartbeats.stop_reopening()
 
     def forward(self, calls: list[Call], returned: ReturnUnexecuted) -> None:
+        self._heartbeats.open()  # notices a silent member
         with self._lock:
             if self._calls is None or self._calls.broken:
                 self._calls = GrpcCallStream(
-                    self.channel,
+                    self._patient_channel,
                     self.mode,
                     f"{self.peer} ({self._link.address})",
                     forwarded=True,

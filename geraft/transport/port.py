@@ -22,13 +22,13 @@ from gevent.pool import Group
 
 from geraft.common.forks import register_private_descriptor, unregister_private_descriptor
 from geraft.common.logs import Logger
-from geraft.common.platform import MSG_NOSIGNAL, PrivateSocket
+from geraft.common.platform import MSG_NOSIGNAL, PrivateSocket, close_when_silent
 from geraft.errors import NodeFull
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic
 from geraft.transport import failures
-from geraft.transport.frames import PREFACE, READ, WRITE, FrameConnection, Frames, shut
+from geraft.transport.frames import PREFACE, PROBED_SECONDS, READ, UNHEARD_SECONDS, WRITE, FrameConnection, Frames, shut
 from geraft.transport.grpc_server import LazyGrpcServer
 from geraft.transport.limits import ConcurrencyLimit, client_for_quotas
 from geraft.transport.tls_socket import TlsSocket, frame_connection, unix_pair
@@ -298,6 +298,7 @@ def relay(
     caller; random by default, as addresses are not unique across nodes. begun: bytes already received.
     """
     try:
+        close_when_silent(outer, PROBED_SECONDS, UNHEARD_SECONDS)  # gRPC's own socket can't notice a lost machine
         caller = "{0[0]} port {0[1]} to port {1[1]}".format(outer.getpeername(), outer.getsockname())
         inner = server.connect(f"{caller} as {known_as or token_urlsafe(16)}")
     except OSError:
