@@ -361,11 +361,11 @@ def serve(
                     node.start()
             starting = False
             held = f"groups {', '.join(groups)}" if len(groups) <= 10 else f"{len(groups)} groups"
-            click.echo(
+            line = (
                 f"{node_id} {describe_readiness(host.nodes.values(), host.address)} with {held}, {place};"
                 " Ctrl-C stops it"
             )
-            wait_for_stop(list(host.nodes.values()), stopping)
+            wait_for_stop(list(host.nodes.values()), stopping, line)
         return
     app, store = make_app_and_storage(storage, data_dir, sync, factory, snapshots)
     node = RaftNode(
@@ -389,8 +389,8 @@ def serve(
         starting = False
         if callers is not None:
             _start_callers(node, callers)
-        click.echo(f"{node_id} {describe_readiness([node], node.address)}, {place}; Ctrl-C stops it")
-        wait_for_stop([node], stopping)
+        line = f"{node_id} {describe_readiness([node], node.address)}, {place}; Ctrl-C stops it"
+        wait_for_stop([node], stopping, line)
     finally:
         node.stop()
 
@@ -524,9 +524,16 @@ class StopRequest:
         return self._event.wait(timeout_seconds)
 
 
-def wait_for_stop(nodes: Sequence[RaftNode], stopping: StopRequest) -> None:
-    """Block until the end is requested. Raises NodeStopped if a node fails before."""
-    while not stopping.wait(0.5):
+def wait_for_stop(nodes: Sequence[RaftNode], stopping: StopRequest, line: str) -> None:
+    """Print the line, and block until the end is requested. Raises NodeStopped if a node fails before."""
+    from geraft.threads.log_queue import is_full
+
+    while True:
+        if line and not is_full(sys.stdout):  # a blocked write would ignore signals, and stop the app if patched
+            click.echo(line)
+            line = ""
+        if stopping.wait(0.5):
+            return
         for node in nodes:
             if not node.running:
                 node.status()

@@ -14,6 +14,7 @@ from collections import deque
 from contextlib import suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass
+from typing import Any
 
 import gevent
 from gevent import monkey
@@ -140,14 +141,19 @@ class LogQueue:
                 handler.createLock()
 
 
+def is_full(stream: Any) -> bool:
+    """Whether the stream leads to a pipe, socket or terminal that takes no data now."""
+    try:
+        return not _select([], [stream.fileno()], [], 0)[1]
+    except Exception:  # the stream may be any object, with or without a descriptor
+        return False
+
+
 def _has_full_stream(record: PendingRecord) -> bool:
-    """Whether a handler would write the record to a pipe, socket or terminal that takes no data now."""
-    for handler in record.handlers():
-        if isinstance(handler, logging.StreamHandler):
-            with suppress(Exception):  # the stream may be any object, with or without a descriptor
-                if not _select([], [handler.stream.fileno()], [], 0)[1]:
-                    return True
-    return False
+    return any(
+        isinstance(handler, logging.StreamHandler) and is_full(getattr(handler, "stream", None))
+        for handler in record.handlers()
+    )
 
 
 def _pause(seconds: float) -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -38,6 +40,27 @@ def test_serve_prints_one_line_and_stops_on_a_signal(tmp_path: Path, number: sig
         process.send_signal(number)
         stdout, stderr = process.communicate(timeout=30)
     assert (process.returncode, stdout, stderr) == (0, "", "")
+
+
+def test_serve_stops_on_a_signal_while_its_output_is_not_read() -> None:
+    (address,) = free_addresses(1)
+    reader, pipe = os.pipe()
+    os.set_blocking(pipe, False)
+    os.write(pipe, bytes(1 << 20))
+    os.set_blocking(pipe, True)
+    command = geraft_command("serve", "--id", "n1", "--bootstrap", f"n1={address}", "--storage", "memory")
+    process = subprocess.Popen(command, stdout=pipe, stderr=pipe, env=environment())
+    try:
+        with Client(address, 30.0) as client:
+            client.read_index()
+        time.sleep(0.2)  # serve tries to print its line
+        process.terminate()
+        assert process.wait(15) == 0
+    finally:
+        process.kill()
+        process.wait()
+        os.close(reader)
+        os.close(pipe)
 
 
 def test_stop_request_does_not_deadlock_in_a_signal_handler() -> None:
