@@ -85,7 +85,12 @@ class Unreachable(NothingHappened):
 
 
 class WrongCluster(Unreachable):
-    """The server at an address belongs to another cluster than that of the client or the opened directory."""
+    """The server at an address belongs to another cluster than that of the client or the opened directory.
+
+    is_final: another cluster has all the addresses, also that of the directory's own node, so the call was not retried.
+    """
+
+    is_final = False
 
 
 class UnknownGroup(NothingHappened):

@@ -87,6 +87,16 @@ def request_backup(
     gateway: Gateway, address: str, timeout_seconds: float, *, of_leader: bool = False, metadata: Metadata = ()
 ) -> Backup:
     """Request a backup from a server. of_leader: only if it leads. Raises the errors of the server, and Unreachable."""
+    return gateway.ask_checked(
+        address,
+        monotonic() + timeout_seconds,
+        lambda store: _request_backup(gateway, address, timeout_seconds, of_leader, (*metadata, *store)),
+    )
+
+
+def _request_backup(
+    gateway: Gateway, address: str, timeout_seconds: float, of_leader: bool, metadata: Metadata
+) -> Backup:
     mode = gateway.mode
     asked = pb.BackupReq(timeout_ms=timeout_in_ms(timeout_seconds), of_leader=of_leader, with_sessions=True)
     channel = gateway.dialer.bulk_channel(address)

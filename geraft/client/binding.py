@@ -57,9 +57,11 @@ class Incarnation(NamedTuple):
 class OtherIncarnation(WrongCluster):
     """The server's cluster was restored or recovered from that of the client, or the other way round."""
 
-    def __init__(self, message: str, *, answer: pb.ClusterInfoRep) -> None:
-        super().__init__(message)
-        self.answer = answer
+    answer: pb.ClusterInfoRep
+
+
+class OwnAddressTaken(WrongCluster):
+    """The server of another cluster has the name of the store's own node, so that node will not listen there."""
 
 
 class Binding(ABC):
@@ -92,11 +94,12 @@ class FirstCluster(Binding):
         if found.cluster_id == known.cluster_id and (shares_store or not known.contradicts(found)):
             self._known = known.updated(found)
         elif shares_store or (known.identity and known.identity == found.identity):
-            raise OtherIncarnation(
+            error = OtherIncarnation(
                 f"{address} belongs to {found}, a restored or recovered copy of {known}, which this client uses as long"
-                " as a member of it answers",
-                answer=answer,
+                " as a member of it answers"
             )
+            error.answer = answer
+            raise error
         else:
             raise WrongCluster(
                 f"{address} belongs to {found}, which is not the one that this client first reached, {known}: correct"
@@ -107,11 +110,15 @@ class FirstCluster(Binding):
 class ClusterOfStore(Binding):
     """Binds to the incarnation of which a store is a member.
 
-    place: the store, for people. stored: returns its cluster with the store as the only member, or None if that is
-    unknown; an empty cluster id stands for any. runs_at: whether the node of an unknown store runs at an address.
+    id: of its node. place: the store, for people. stored: returns its cluster with the store as the only member, or
+    None if that is unknown; an empty cluster id stands for any. runs_at: whether the node of an unknown store runs at
+    an address.
     """
 
-    def __init__(self, place: str, stored: Callable[[], Incarnation | None], runs_at: Callable[[str], bool]) -> None:
+    def __init__(
+        self, id: str, place: str, stored: Callable[[], Incarnation | None], runs_at: Callable[[str], bool]
+    ) -> None:
+        self._id = id
         self._place = place
         self._stored = stored
         self._runs_at = runs_at
@@ -119,21 +126,20 @@ class ClusterOfStore(Binding):
 
     def check(self, address: str, answer: pb.ClusterInfoRep) -> None:
         own, found = self._stored(), Incarnation.of(answer)
-        if own != self._own:  # the store was initialised, emptied, restored or recovered
+        if own is not None and own != self._own:  # the store was initialised, restored or recovered
             self._known = own
             self._own = own
         known = self._known
-        if known is not None and known.cluster_id in ("", found.cluster_id) and known.shares_store_with(found):
+        # A node writes its new cluster id to the store a moment before it stops to answer as undecided.
+        is_same_id = known is not None and (answer.undecided or known.cluster_id in ("", found.cluster_id))
+        if known is not None and is_same_id and known.shares_store_with(found):
             self._known = known.updated(found)
-        elif own is None and self._runs_at(address):
+        elif self._own is None and self._runs_at(address):
             self._known = found
-        elif known is None:
-            raise WrongCluster(
-                f"{address} belongs to {found}, and {self._place} is not known to be part of it: its node has not"
-                " started yet. If another site or cluster uses this address, give each one addresses of its own"
-            )
         else:
-            raise WrongCluster(
-                f"{address} belongs to {found}, of which {self._place} is not a member: give each site or cluster"
-                " addresses of its own"
+            kind = OwnAddressTaken if self._id and answer.node_id == self._id else WrongCluster
+            reason = "is no member of it" if known is not None else "has no node yet"
+            raise kind(
+                f"{address} belongs to {found}, and {self._place} {reason}. If two sites or clusters use this address,"
+                " give each one addresses of its own"
             )

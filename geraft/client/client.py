@@ -26,6 +26,7 @@ from geraft.calls.requests import (
     timeout_in_ms,
 )
 from geraft.client.backups import Backup, keep_connection, request_backup, request_leader_backup
+from geraft.client.binding import Binding, FirstCluster, OtherIncarnation
 from geraft.client.gateway import Connection, Gateway, Metadata, Seeds, parse_seeds
 from geraft.client.membership import MembershipCalls
 from geraft.client.retry import AttemptTime, retry_until
@@ -49,6 +50,7 @@ from geraft.errors import (
     StateDiverged,
     UnknownGroup,
     Unreachable,
+    WrongCluster,
 )
 from geraft.feeds.feed import Feed, drop_request
 from geraft.feeds.items import FeedPage, FeedRequest, FeedSource
@@ -99,6 +101,9 @@ class Client(MembershipCalls, RightsCalls, ProcessBound):
     seeds: addresses "host:port" of some servers, as a list or in one string with commas; the client learns the others.
     Or a function that returns them, which is called again whenever no leader is known: for addresses that change. The
     constructor sends nothing.
+
+    A client stays with the first cluster that it reaches, also after a restore or a recovery of it. It sends no call to
+    a server of another cluster, and raises WrongCluster if only such servers answer.
 
     A client is safe in any number of threads and greenlets, which share one stream. In a forked child it works too,
     with its own connections and its own session.
@@ -153,7 +158,11 @@ class Client(MembershipCalls, RightsCalls, ProcessBound):
         self._caller: RemoteCaller | None = None
         self._for: Metadata = ()
         self._own: ProcessLocal[_ProcessState] = ProcessLocal()
+        self._binding = self._make_binding()
         self._here()
+
+    def _make_binding(self) -> Binding:
+        return FirstCluster()
 
     def _make_own(self) -> _ProcessState:
         if self._closed:
@@ -165,7 +174,7 @@ class Client(MembershipCalls, RightsCalls, ProcessBound):
         return own
 
     def _make_gateway(self) -> Gateway:
-        return Gateway(self._seeds, self._message_bytes_max, self._group, self._tls)
+        return Gateway(self._seeds, self._message_bytes_max, self._group, self._tls, self._binding)
 
     def _here(self) -> _ProcessState:
         """Return the resources of this process; a forked child creates its own at its first call."""
@@ -472,6 +481,9 @@ class Client(MembershipCalls, RightsCalls, ProcessBound):
                 gateway.not_leader(asked, "")  # the next call probes the servers first
             case NodeFull():
                 gateway.full(asked)
+            case OtherIncarnation():
+                gateway.unreachable(asked)
+                gateway.probe(monotonic())  # decides whether to follow; a call with an address would start no probe
             case Unreachable() | UnknownGroup():
                 gateway.unreachable(asked)
                 gateway.check()  # raises NodeStopped if the client was closed meanwhile
@@ -479,7 +491,7 @@ class Client(MembershipCalls, RightsCalls, ProcessBound):
     def _may_retry(self, error: BaseException) -> bool:
         """Return whether nothing happened, and another attempt may succeed."""
         hopeless = isinstance(error, NodeForked) or self._closed or interpreter_is_ending()
-        return isinstance(error, NothingHappened) and not hopeless
+        return isinstance(error, NothingHappened) and not hopeless and not _is_final(error)
 
     def channel(self) -> grpc.Channel:
         """Return a gRPC channel that follows the leader, for stubs of your own services that run beside each node.
@@ -570,11 +582,17 @@ class Client(MembershipCalls, RightsCalls, ProcessBound):
     # Status and administration
 
     def status(self, address: str = "", timeout_seconds: float | None = None) -> NodeStatus:
-        """Return the status of one server and its view of the peers. address: by default the leader, else any."""
+        """Return the status of one server and its view of the peers. address: by default the leader, else any.
+
+        The server at a given address may belong to another cluster; the status tells which.
+        """
         deadline = self._deadline(timeout_seconds)
+        of_any_cluster = bool(address) and isinstance(self._binding, FirstCluster)
         address = checked_address(address) if address else self._gateway.any_server(deadline).address
         try:
-            record = self._gateway.ask(address, "Status", pb.StatusReq(), pb.StatusRep, deadline)
+            record = self._gateway.ask(
+                address, "Status", pb.StatusReq(), pb.StatusRep, deadline, of_any_cluster=of_any_cluster
+            )
         except (Unreachable, UnknownGroup):
             self._gateway.unreachable(address)
             raise
@@ -685,6 +703,10 @@ class Client(MembershipCalls, RightsCalls, ProcessBound):
             check_timeout(timeout_seconds)
         deadline: float = monotonic() + timeout_seconds
         return deadline
+
+
+def _is_final(error: BaseException) -> bool:
+    return isinstance(error, WrongCluster) and error.is_final
 
 
 def _timed_out(kind: CallKind, asked: str) -> GeraftError:

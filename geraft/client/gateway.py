@@ -4,6 +4,10 @@ All calls of the process to a server share one stream, and so do the requests fo
 leader from the answers of servers ("not me, but n2"), by asking it every second while there are calls, and, if no
 leader is known, by asking all seeds and known members at the same time. Seeds are never dropped, and a list of members
 is never replaced by an empty one.
+
+Every answer to a request for the leader passes the client's binding, and a server of another cluster counts as
+unreachable. A stream asks over its own connection before it sends calls. A unary request names the store of the server
+that was checked, and any other server rejects it.
 """
 
 from __future__ import annotations
@@ -11,9 +15,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 from geraft.calls.requests import ANSWER_GRACE_SECONDS, Call
+from geraft.client.binding import Binding, FirstCluster, OtherIncarnation, OwnAddressTaken
 from geraft.common.forks import reload_grpc_after_fork
 from geraft.common.logs import Logger
 from geraft.errors import (
@@ -28,6 +33,7 @@ from geraft.errors import (
     OutcomeUnknown,
     UnknownGroup,
     Unreachable,
+    WrongCluster,
 )
 from geraft.names import checked_addresses, is_address
 from geraft.pb import geraft_pb2 as pb
@@ -36,7 +42,7 @@ from geraft.threads.hub import HubThread, acquire_client_hub, release_hub
 from geraft.threads.native import fork_generation, monotonic, native_lock
 from geraft.threads.waiters import Waiter, fail, finish
 from geraft.transport import failures, wire
-from geraft.transport.call_client import CallStream, GrpcCallStream
+from geraft.transport.call_client import CallStream, CheckServer, GrpcCallStream
 from geraft.transport.call_client_frames import (
     RECEIVING_SECONDS,
     FramedCallStream,
@@ -44,16 +50,19 @@ from geraft.transport.call_client_frames import (
     OnClusterInfo,
     ask_who_leads,
 )
-from geraft.transport.dialer import Dialer
+from geraft.transport.dialer import TURN_SECONDS, Dialer
 from geraft.transport.groups import group_metadata
 from geraft.transport.grpc_mode import GrpcMode, interpreter_is_ending, mode_for, sleep
 from geraft.transport.lazy_grpc import grpc
+from geraft.transport.rpcs import STORE_KEY, store_name
 from geraft.transport.wire import BadMessage
 
 log = Logger(__name__)
 
+T = TypeVar("T")
+
 PROBE_SECONDS = 1.0
-"""How long a probe of all servers waits for answers."""
+"""How long a probe of all servers waits for answers. This and the following limits do not include a TLS handshake."""
 LOST_SECONDS = 3 * PROBE_SECONDS
 """A probe or question that is still open after this time was lost, as when a signal handler interrupted its sender."""
 DETOUR_SECONDS = 3.0
@@ -72,6 +81,10 @@ GRPC_SECONDS = 60.0
 """How long gRPC is used for a server that does not support frames. After that, it may run another release."""
 POLL_LOST_MAX = 3
 """How many unreachable servers are asked at each poll."""
+CHECKED_SECONDS = 2 * POLL_SECONDS
+"""How long a check of a server's cluster is valid for unary requests. Only servers of releases before 0.3.0 need this
+limit, as they ignore the store that a request names.
+"""
 
 _SERVICE = "/geraft.Raft/"
 
@@ -94,11 +107,15 @@ class Connection:
     forward.
 
     The streams use geraft's own frames; for servers that do not support them, and for requests of admins and tools,
-    gRPC is used. hub: runs the connections. group: the server's group that all calls are for.
+    gRPC is used. hub: runs the connections. group: the server's group that all calls are for. check_server: as in
+    CallStream.
     """
 
-    def __init__(self, mode: GrpcMode, hub: HubThread, address: str, dialer: Dialer, group: str) -> None:
+    def __init__(
+        self, mode: GrpcMode, hub: HubThread, address: str, dialer: Dialer, group: str, check_server: CheckServer
+    ) -> None:
         self.address = address
+        self._check_server = check_server
         self._hub = hub
         self._dialer = dialer
         self._group = group
@@ -129,6 +146,7 @@ class Connection:
             "forwarded": forwarded,
             "timeout_margin_seconds": ANSWER_GRACE_SECONDS,
             "group": self._group,
+            "check_server": self._check_server,
         }
         if monotonic() < self._grpc_until:
             return GrpcCallStream(self.patient_channel, self._mode, self.address, **options)
@@ -186,11 +204,20 @@ class Connection:
         """Close the connections. Call it where gRPC may be used."""
         with self._lock:
             self._closed = True
-            streams = list(self._streams.values())
-        for stream in streams:
-            stream.close()
+        self.close_streams()
         self.channel.close()
         self.patient_channel.close()
+
+    def close_streams(self) -> None:
+        """Close the streams of calls. Any thread."""
+        for stream in list(self._streams.values()):
+            stream.close()
+
+    @property
+    def is_connecting(self) -> bool:
+        """Whether a stream in frames is being opened. It has time limits of its own."""
+        streams = list(self._streams.values())
+        return any(isinstance(one, FramedCallStream) and not (one.is_up or one.broken) for one in streams)
 
     @property
     def waits_over_grpc(self) -> bool:
@@ -218,7 +245,13 @@ class LeaderProbe:
 
     @property
     def complete(self) -> bool:
-        return all(address in self.answers or address in self.errors for address in self._awaited)
+        """Whether all awaited servers are heard. If only other clusters have answered, the silent ones are awaited."""
+        awaited = self.asked if self._met_other_cluster and not self.answers else self._awaited
+        return all(address in self.answers or address in self.errors for address in awaited)
+
+    @property
+    def _met_other_cluster(self) -> bool:
+        return any(isinstance(error, WrongCluster) for error in list(self.errors.values()))
 
     def sentence(self) -> str:
         """Return a description of the result, for people."""
@@ -231,12 +264,18 @@ class LeaderProbe:
     def no_answer_error(self) -> GeraftError:
         """Return the error for a probe without answers.
 
-        UnknownGroup if every server has only other groups, AccessDenied if all of them reject the client, else
-        Unreachable.
+        UnknownGroup if every server has only other groups, AccessDenied if all of them reject the client, WrongCluster
+        if any belongs to another cluster, else Unreachable.
         """
         for kind in (UnknownGroup, AccessDenied):
             if all(isinstance(self.errors.get(address), kind) for address in self.asked):
                 return kind("; ".join(list(dict.fromkeys(map(str, self.errors.values())))[:3]))
+        if self._met_other_cluster:
+            errors = sorted(self.errors.values(), key=lambda error: not isinstance(error, WrongCluster))
+            wrong = WrongCluster(f"no server of the right cluster answers: {'; '.join(map(str, errors[:3]))}")
+            are_all_wrong = all(isinstance(self.errors.get(address), WrongCluster) for address in self.asked)
+            wrong.is_final = are_all_wrong and any(isinstance(error, OwnAddressTaken) for error in errors)
+            return wrong
         return Unreachable(f"no server answers: {self.sentence()}")
 
 
@@ -248,11 +287,18 @@ class OpenQuestion:
         self.began_at = monotonic()
 
 
+class CheckedServer(NamedTuple):
+    """A server that belonged to the client's cluster at a time. metadata: names its store in unary requests."""
+
+    at: float
+    metadata: Metadata
+
+
 class Gateway:
     """Finds the leader, and keeps the connections. Safe in any thread and greenlet.
 
     seeds: addresses, or a function that returns them and is called for each probe. group: the server group to use; a
-    server that lacks it counts as unreachable.
+    server that lacks it counts as unreachable. binding: decides which servers belong to the cluster.
     """
 
     def __init__(
@@ -261,12 +307,16 @@ class Gateway:
         message_bytes_max: int,
         group: str = "",
         tls: Tls | None = None,
+        binding: Binding | None = None,
     ) -> None:
+        self._binding = binding or FirstCluster()
+        self._checked: dict[str, CheckedServer] = {}
         self._find_seeds = seeds if callable(seeds) else None
         self._seeds = parse_seeds(seeds()) if callable(seeds) else seeds
         self._group = group
         self.metadata = group_metadata(group)
         self.dialer = Dialer(message_bytes_max, keepalive_ms=1000, tls=tls)
+        self.dialer.takes_turns = True
         self._generation = fork_generation()
         reload_grpc_after_fork()
         self._hub = acquire_client_hub()
@@ -281,6 +331,7 @@ class Gateway:
         self._full_until: dict[str, float] = {}
         self._probe: LeaderProbe | None = None
         self._open_questions: dict[str, OpenQuestion] = {}
+        self._polled_at: dict[str, float] = {}  # of each poll that has no answer yet
         self._used_at = 0.0
         self._poller: object | None = None  # identifies the active poller
         self._turn = count()
@@ -313,7 +364,8 @@ class Gateway:
             with self._lock:
                 connection = self._connections.get(address)
                 if connection is None:
-                    made = Connection(self._mode, self._hub, address, self.dialer, self._group)
+                    check_server = partial(self._check_server, address)
+                    made = Connection(self._mode, self._hub, address, self.dialer, self._group, check_server)
                     connection = self._connections[address] = made
         return connection
 
@@ -331,6 +383,56 @@ class Gateway:
             raise NodeStopped("the client was closed")
         if self._hub.patched and interpreter_is_ending():
             raise NodeStopped("the interpreter is ending, when gRPC does not work in a patched process: call earlier")
+
+    def _is_open(self, began_at: float) -> bool:
+        """Whether a question from this time may still get its answer."""
+        tls_seconds = TURN_SECONDS + self.dialer.handshake_seconds if self.dialer.encrypts else 0.0
+        return bool(monotonic() - began_at < LOST_SECONDS + tls_seconds)
+
+    # The client's cluster
+
+    def _check_server(self, address: str, answer: pb.ClusterInfoRep) -> None:
+        """Raise WrongCluster unless the server that gave this answer belongs to the client's cluster."""
+        store = ((STORE_KEY, store_name(answer.cluster_id, answer.store_id)),) if answer.store_id else ()
+        with self._lock:
+            self._checked.pop(address, None)
+            self._binding.check(address, answer)
+            self._checked[address] = CheckedServer(monotonic(), store)
+
+    def _follow_restored(self, probe: LeaderProbe) -> None:
+        """Go over to a restored or recovered copy of the cluster, if no server of the probe belongs to the cluster
+        itself. The caller holds the lock.
+        """
+        copies = {at: error.answer for at, error in probe.errors.items() if isinstance(error, OtherIncarnation)}
+        if not copies or len(probe.errors) < len(probe.asked):
+            return
+        chosen = max(copies.values(), key=lambda answer: bool(answer.leader_id))
+        self._binding.follow(chosen)
+        self._leader, self._leader_term, self._members_term = "", 0, 0  # the copy has terms of its own
+        probe.answers.update((at, answer) for at, answer in copies.items() if answer.cluster_id == chosen.cluster_id)
+        for address, answer in probe.answers.items():
+            del probe.errors[address]
+            self._learn(address, answer)
+
+    def ask_checked(self, address: str, deadline: float, ask: Callable[[Metadata], T]) -> T:
+        """Call `ask` with the metadata for a request to the server, once it is known to belong to the client's cluster.
+
+        May block for a request for the leader. Raises WrongCluster, and the errors of `who_leads` and of `ask`.
+        """
+        try:
+            return ask(self._metadata_for(address, deadline))
+        except WrongCluster as error:  # another node may have the address now, and yet belong to the cluster
+            self._checked.pop(address, None)
+            if isinstance(error, OtherIncarnation):
+                self.probe(deadline)
+            return ask(self._metadata_for(address, deadline))
+
+    def _metadata_for(self, address: str, deadline: float) -> Metadata:
+        checked = self._checked.get(address)
+        while checked is None or monotonic() - checked.at > CHECKED_SECONDS:
+            self.who_leads(address, deadline)
+            checked = self._checked.get(address)
+        return checked.metadata
 
     # Polling, while there are calls
 
@@ -381,7 +483,19 @@ class Gateway:
         return [address for address, each in list(self._connections.items()) if each.waits_over_grpc]
 
     def _poll_one(self, address: str) -> None:
+        """Ask the server, unless a question or a connection is under way, so that handshakes don't pile up."""
+        with self._lock:
+            connection, probed = self._connections.get(address), self._open_questions.get(address)
+            if address in self._polled_at and self._is_open(self._polled_at[address]):
+                return
+            is_probed = probed is not None and self._is_open(probed.began_at)
+            # Only a poll detects that the server of a gRPC stream is silent.
+            if connection is not None and not connection.waits_over_grpc and (is_probed or connection.is_connecting):
+                return
+            self._polled_at[address] = monotonic()
+
         def answered(answer: Any, error: GeraftError | None) -> None:
+            self._polled_at.pop(address, None)
             if error is not None:
                 if not isinstance(error, NodeFull):
                     self.unreachable(address)
@@ -422,10 +536,11 @@ class Gateway:
     def find_leader(self, deadline: float | None, *, surely: bool = False) -> str:
         """Return the address of the leader, for requests that only it can process; probes the servers if necessary.
 
-        surely: verify that it is alive. Blocks for one or two seconds at most. Raises NoLeader, Unreachable, and the
-        errors of LeaderProbe.no_answer_error.
+        surely: verify that it is alive. Blocks for one or two seconds at most, and for TLS handshakes. Raises NoLeader,
+        Unreachable, and the errors of LeaderProbe.no_answer_error.
         """
-        until = monotonic() + 2 * PROBE_SECONDS if deadline is None else deadline
+        question_seconds = PROBE_SECONDS + self.dialer.handshake_seconds
+        until = monotonic() + 2 * question_seconds if deadline is None else deadline
         if self._poller is None:
             self.not_leader(self._leader, "")  # without a poller, the known leader may be outdated
         self.use()
@@ -437,7 +552,7 @@ class Gateway:
                 raise NoLeader(f"no leader: {probe.sentence()}") if probe.answers else probe.no_answer_error()
         if surely:
             try:
-                self.who_leads(leader, min(until, monotonic() + PROBE_SECONDS))
+                self.who_leads(leader, min(until, monotonic() + question_seconds))
             except NothingHappened:
                 self.unreachable(leader)
                 raise
@@ -505,8 +620,16 @@ class Gateway:
     def probe(self, deadline: float) -> LeaderProbe:
         """Ask all servers for the leader at the same time. Callers that come meanwhile share the probe.
 
-        Ends when a server names a reachable leader, or all have answered, or after a second.
+        Ends when a server names a reachable leader, or all have answered, or after a second. If none has answered by
+        then, further probes follow while TLS handshakes may be under way.
         """
+        until = min(deadline, monotonic() + PROBE_SECONDS + self.dialer.handshake_seconds)
+        while True:
+            probe = self._probe_once(deadline)
+            if probe.answers or probe.complete or not self.dialer.encrypts or monotonic() >= until:
+                return probe
+
+    def _probe_once(self, deadline: float) -> LeaderProbe:
         self.check()
         if self._find_seeds is not None:
             self._seeds = parse_seeds(self._find_seeds())
@@ -529,6 +652,8 @@ class Gateway:
                 self._end_probe(mine)
             raise
         waiter.wait(min(PROBE_SECONDS + 0.5, max(deadline - monotonic(), 0)))
+        if monotonic() - probe.began_at >= PROBE_SECONDS + 0.5:
+            self._end_probe(probe)  # a slow handshake must not keep the next probe from asking the other servers again
         return probe
 
     def _end_probe(self, probe: LeaderProbe) -> None:
@@ -547,7 +672,7 @@ class Gateway:
         """
         with self._lock:
             earlier = self._open_questions.get(address)
-            if earlier is not None and monotonic() - earlier.began_at < LOST_SECONDS:
+            if earlier is not None and self._is_open(earlier.began_at):
                 earlier.probe = max(earlier.probe, probe, key=lambda one: one.began_at)
                 return
             question = self._open_questions[address] = OpenQuestion(probe)
@@ -564,6 +689,8 @@ class Gateway:
                     probe.errors[address] = error
                 if error is not None and not isinstance(error, NodeFull):
                     self._unreachable_since.setdefault(address, monotonic())
+                if error is not None and not probe.answers:
+                    self._follow_restored(probe)
                 ended = (error is None and bool(self._leader)) or probe.complete
             if ended:
                 self._end_probe(probe)
@@ -601,18 +728,27 @@ class Gateway:
     def _ask_who_leads(self, address: str, timeout_seconds: float, answered: OnClusterInfo) -> None:
         """Ask over frames, or over gRPC if the server does not support them. Call it where gRPC may be used.
 
-        Calls answered(...) once, in any thread.
+        Calls answered(...) once, in any thread; with WrongCluster for a server of another cluster.
         """
-        request, answer_type = pb.ClusterInfoReq(), pb.ClusterInfoRep
-        over_grpc = partial(
-            self._ask_here, address, "RequestClusterInfo", request, answer_type, timeout_seconds, answered
-        )
+
+        def checked(answer: pb.ClusterInfoRep | None, error: GeraftError | None) -> None:
+            try:
+                if answer is not None:
+                    self._check_server(address, answer)
+            except WrongCluster as wrong:
+                answer, error = None, wrong
+                if (connection := self._connections.get(address)) is not None:
+                    connection.close_streams()  # they may be from the time before the client had a cluster
+            answered(answer, error)
+
+        request, seconds = pb.ClusterInfoReq(), timeout_seconds + self.dialer.handshake_seconds
+        over_grpc = partial(self._ask_here, address, "RequestClusterInfo", request, pb.ClusterInfoRep, seconds, checked)
 
         def told(answer: pb.ClusterInfoRep | None, error: GeraftError | None) -> None:
             if isinstance(error, FramesUnsupported):
                 self._mode.spawn(over_grpc, name="geraft question")  # this runs on the hub, which must not load gRPC
             else:
-                answered(answer, error)
+                checked(answer, error)
 
         try:
             asked = self.connection(address).ask_who_leads(timeout_seconds, told)
@@ -634,30 +770,35 @@ class Gateway:
         *,
         changes_something: bool = False,
         metadata: Metadata = (),
+        of_any_cluster: bool = False,
     ) -> Any:
-        """Send one unary request to one server; blocks until it answers. Raises Unreachable and the errors of the
-        server.
+        """Send one unary request to one server; blocks until it answers. Raises Unreachable, WrongCluster and the
+        errors of the server.
 
         changes_something: raise OutcomeUnknown if there is no answer, unless the server was never reached. metadata: in
-        addition to that of the gateway.
+        addition to that of the gateway. of_any_cluster: the server may belong to another cluster.
         """
         self.check()
-        waiter = Waiter()
-        remaining = max(deadline - monotonic(), 0.001)
-        self._mode.enter(
-            self._ask_here,
-            address,
-            method,
-            request,
-            answer_type,
-            remaining,
-            _complete_waiter(waiter),
-            changes_something,
-            metadata,
-            name="geraft question",
-        )
-        silence = OutcomeUnknown if changes_something else Unreachable
-        return waiter.result(remaining + 0.1, lambda: silence(f"{address}: no answer in time"))
+
+        def ask(store: Metadata) -> Any:
+            waiter = Waiter()
+            remaining = max(deadline - monotonic(), 0.001)
+            self._mode.enter(
+                self._ask_here,
+                address,
+                method,
+                request,
+                answer_type,
+                remaining,
+                _complete_waiter(waiter),
+                changes_something,
+                (*metadata, *store),
+                name="geraft question",
+            )
+            silence = OutcomeUnknown if changes_something else Unreachable
+            return waiter.result(remaining + 0.1, lambda: silence(f"{address}: no answer in time"))
+
+        return ask(()) if of_any_cluster else self.ask_checked(address, deadline, ask)
 
     def _ask_here(
         self,

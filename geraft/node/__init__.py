@@ -4,7 +4,7 @@ raft_node        RaftNode: one server of a cluster; NodeSession: writes that are
 raft_host        RaftHost: the nodes of many groups in one process
 node_methods     feeds and membership changes, which RaftNode and OpenedNode have in common
 opened_node      OpenedNode, returned by geraft.open: one process runs the node, the others are attached to it
-directory_client the client of a process that has opened a directory
+directory_client clients that call only the cluster of a node's store
 own_id           the id of a node, from its directory or from the addresses of the machine
 takeover         how another process continues the node when its owner dies
 candidates       the processes that could run the node, and which of them is the fittest

@@ -1,15 +1,18 @@
-"""The client of a process that has opened the directory of a node."""
+"""Clients that belong to the store of a node: they call only the cluster of which that store is a member."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
+from geraft.client.binding import Binding, ClusterOfStore, FirstCluster, Incarnation
 from geraft.client.client import Client
 from geraft.client.gateway import Gateway
 from geraft.security.tls import Tls
+from geraft.storage.base import Identity, RaftStorage
 from geraft.storage.disk import DiskStorage
-from geraft.storage.store_lock import holder_of
+from geraft.storage.identity_file import read_identity
+from geraft.storage.store_lock import holder_of, is_held
 
 NO_ADDRESS = "127.0.0.1:0"
 """The seed while the node starts and no address is known. Nothing listens at port 0, so calls wait and look again."""
@@ -23,8 +26,10 @@ def directory_client(
     message_bytes_max: int,
     tls: Tls | None,
     timeout_seconds: float = 5.0,
+    id: str = "",
 ) -> Client:
-    """Return a client that follows the node of the store from process to process. addresses: of known members."""
+    """Return a client that follows the node of the store from process to process. addresses: of known members.
+    id: of the node, if it is known."""
     last = seeds_of(storage, addresses) or (NO_ADDRESS,)
 
     def seeds() -> tuple[str, ...]:
@@ -35,15 +40,32 @@ def directory_client(
     def beside(address: str) -> str:
         return storage.socket_path if holder_of(storage.lock_path)[1] == address else ""
 
-    return _LocalNodeClient(
-        beside,
-        seeds,
-        timeout_seconds,
-        exactly_once=exactly_once,
-        message_bytes_max=message_bytes_max,
-        secret="",
-        tls=tls,
+    options: dict[str, Any] = {"exactly_once": exactly_once, "message_bytes_max": message_bytes_max, "tls": tls}
+    return _StoreClient(_binding_of(id, storage, None), beside, seeds, timeout_seconds, secret="", **options)
+
+
+def node_client(id: str, storage: RaftStorage, identity: Identity | None, address: str, **options: Any) -> Client:
+    """Return a client of the node at the address. identity: of its store, if this process or its parent has started the
+    node. options: those of Client."""
+    return _StoreClient(_binding_of(id, storage, identity), None, address, **options)
+
+
+def _binding_of(id: str, storage: RaftStorage, identity: Identity | None) -> Binding:
+    # The cluster id is left out, as it may change after this process was forked.
+    started = _incarnation_of(identity and identity._replace(cluster_id=""))
+    if not isinstance(storage, DiskStorage):
+        return ClusterOfStore(id, f"node {id}", lambda: started, lambda _: False) if started else FirstCluster()
+    return ClusterOfStore(
+        id,
+        storage.path,
+        lambda: _incarnation_of(read_identity(storage.path)) or started,
+        # Releases before 0.3.0 write no identity file. Their node announces its address once it listens there.
+        lambda address: holder_of(storage.lock_path)[1] == address and is_held(storage.lock_path),
     )
+
+
+def _incarnation_of(identity: Identity | None) -> Incarnation | None:
+    return Incarnation(identity.cluster_id, "", {identity.node_id: identity.store_id}) if identity else None
 
 
 def seeds_of(storage: DiskStorage, addresses: tuple[str, ...]) -> tuple[str, ...]:
@@ -52,12 +74,16 @@ def seeds_of(storage: DiskStorage, addresses: tuple[str, ...]) -> tuple[str, ...
     return (address, *addresses) if address else addresses
 
 
-class _LocalNodeClient(Client):
-    """Client that reaches the node of a directory by the Unix socket in it. beside: see Dialer."""
+class _StoreClient(Client):
+    """Client with a given binding. beside: see Dialer."""
 
-    def __init__(self, beside: Callable[[str], str], *args: Any, **options: Any) -> None:
+    def __init__(self, binding: Binding, beside: Callable[[str], str] | None, *args: Any, **options: Any) -> None:
+        self._given_binding = binding
         self._socket_path_of = beside
         super().__init__(*args, **options)
+
+    def _make_binding(self) -> Binding:
+        return self._given_binding
 
     def _make_gateway(self) -> Gateway:
         gateway = super()._make_gateway()

@@ -494,6 +494,7 @@ class OpenedNode(NodeMethods):
             exactly_once=exactly_once,
             message_bytes_max=self._message_bytes_max,
             tls=self._tls,
+            id=self.id,
         )
 
     def make_node(self) -> RaftNode:

@@ -60,6 +60,7 @@ from geraft.names import (
     checked_members,
     split_address,
 )
+from geraft.node.directory_client import node_client
 from geraft.node.node_methods import NodeMethods
 from geraft.node.plugin_pages import Pages
 from geraft.plugins import load_plugins_once
@@ -635,7 +636,11 @@ class RaftNode(NodeMethods):
         """Return a client of the cluster, with the rights of this node and its address as the first seed. Close it
         after use."""
         bytes_max = self.config.largest_message_bytes
-        return Client(
+        parts = self._runtime.parts
+        return node_client(
+            self.id,
+            parts.storage,
+            getattr(parts, "identity", None),  # set by the start
             self.reached_at,
             group=self.group,
             exactly_once=exactly_once,

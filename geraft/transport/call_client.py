@@ -53,6 +53,8 @@ SWEEP_SECONDS = 1.0
 
 ReturnUnexecuted = Callable[[list[Call], GeraftError], None]
 """Takes back calls that were certainly not executed, with the reason. Called in any thread; must not block."""
+CheckServer = Callable[[pb.ClusterInfoRep], None]
+"""Raises WrongCluster unless calls may go to the server that gave this answer. Called in any thread; must not block."""
 
 
 class CallQueue(Protocol):
@@ -76,7 +78,8 @@ class CallStream(ABC):
     and calls to a server that does not lead. By default they fail with the error. A write that was sent before the
     stream broke fails with OutcomeUnknown.
     timeout_margin_seconds: how much earlier than our caller the server gives up, so that its reason arrives in time.
-    peer: name of the server in errors. waiting: queue of the calls to be sent.
+    peer: name of the server in errors. waiting: queue of the calls to be sent. check_server: gets the server's answer
+    to a request for the leader over the stream's own connection, before any call is sent.
     """
 
     def __init__(
@@ -87,8 +90,10 @@ class CallStream(ABC):
         forwarded: bool = False,
         timeout_margin_seconds: float = 0.0,
         returned: ReturnUnexecuted | None = None,
+        check_server: CheckServer | None = None,
     ) -> None:
         self._peer = peer
+        self._check_server = check_server
         self._forwarded = forwarded
         self._timeout_margin_seconds = timeout_margin_seconds
         self._returned: ReturnUnexecuted = returned or fail
@@ -366,6 +371,9 @@ class CallStream(ABC):
 
 
 _CALL = "/geraft.Raft/Call"
+_CLUSTER_INFO = "/geraft.Raft/RequestClusterInfo"
+ANSWER_SECONDS = 3.0
+"""Limit for each answer of a server that precedes the first call of a connection."""
 
 
 class GrpcCallStream(CallStream):
@@ -389,6 +397,7 @@ class GrpcCallStream(CallStream):
         super().__init__(peer, self._outbox, **options)
         self._channel = channel
         self._mode = mode
+        self._group = group
         self._metadata: Any = (*group_metadata(group), *header, (BYTES_KEY, str(channel.message_bytes_max)))
         self._up = mode.outbox()
         """Gets one item when the stream is up. Until then no call counts as sent."""
@@ -422,11 +431,13 @@ class GrpcCallStream(CallStream):
         error: GeraftError = Unreachable(f"{self._peer} closed the connection")
         taken: int | None = None
         try:
-            open_call: Any = self._channel.get().stream_stream(_CALL)
+            channel = self._channel.get()
+            open_call: Any = channel.stream_stream(_CALL)
             rpc = self._rpc = open_call(self._requests(), metadata=self._metadata)
             if self._error is not None:  # closed in the meantime
                 rpc.cancel()
             if bytes_max := wait_until_accepted(rpc):
+                self._check_over(channel)
                 self._request_bytes_max = min(bytes_max, self._channel.message_bytes_max) - ENVELOPE_BYTES
                 self._packed_bytes_max = self._request_bytes_max
                 self._up.put(True)
@@ -435,6 +446,8 @@ class GrpcCallStream(CallStream):
         except grpc.RpcError as failed:
             error = failures.error_from_rpc(failed, self._peer)
             taken = failures.taken_of(failed)
+        except GeraftError as refused:
+            error = refused
         except BadMessage as bad:
             error = Unreachable(f"{self._peer}: {bad}")
         except Exception as unexpected:
@@ -443,6 +456,20 @@ class GrpcCallStream(CallStream):
             error = Unreachable(f"{self._peer}: {unexpected}")
         finally:
             self._break(error, taken)
+
+    def _check_over(self, channel: Any) -> None:
+        """Check the server of the accepted stream, and cancel the stream if that fails.
+
+        A channel has one connection at a time. So if another server answers, the stream has ended and sends no call.
+        """
+        if self._check_server is not None:
+            try:
+                ask = channel.unary_unary(_CLUSTER_INFO)
+                encoded = ask(b"", timeout=ANSWER_SECONDS, metadata=group_metadata(self._group))
+                self._check_server(wire.parse_answer(pb.ClusterInfoRep.FromString, encoded))
+            except BaseException:
+                self._rpc.cancel()
+                raise
 
     def _requests(self) -> Iterator[bytes]:
         """Messages to send. gRPC iterates over them in its own thread or greenlet."""

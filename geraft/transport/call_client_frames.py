@@ -25,7 +25,7 @@ from geraft.security.tls import tls_error_reason
 from geraft.threads.hub import HubThread
 from geraft.threads.native import existing_hub, monotonic, native_lock
 from geraft.transport import failures, liveness, wire
-from geraft.transport.call_client import CallStream, ReturnUnexecuted
+from geraft.transport.call_client import ANSWER_SECONDS, CallStream, ReturnUnexecuted
 from geraft.transport.dialer import Dialer
 from geraft.transport.frames import PIECE_BYTES_MAX, PREFACE, FrameConnection, FrameOutbox, Frames, frame
 from geraft.transport.liveness import KeepaliveTimeout
@@ -101,7 +101,10 @@ def ask_who_leads(
     hub: HubThread, dialer: Dialer, address: str, group: str, timeout_seconds: float, answered: OnClusterInfo
 ) -> None:
     """Ask the server at the address for the leader, over a new connection. answered: called once; with
-    FramesUnsupported if gRPC must be used. Any thread; never blocks. Raises as HubThread.post."""
+    FramesUnsupported if gRPC must be used. Any thread; never blocks. Raises as HubThread.post.
+
+    The TLS handshake does not count for timeout_seconds: the answer may come dialer.handshake_seconds later.
+    """
     hub.spawn(_ask, hub, dialer, address, group, timeout_seconds, answered)
 
 
@@ -109,14 +112,16 @@ def _ask(
     hub: HubThread, dialer: Dialer, address: str, group: str, timeout_seconds: float, answered: OnClusterInfo
 ) -> None:
     try:
-        with gevent.Timeout(
-            timeout_seconds, TimeoutError(errno.ETIMEDOUT, "it takes connections, but does not respond")
-        ):
+        with dialer.turn(hub, address, "question"), _time_limit(timeout_seconds + dialer.handshake_seconds):
             answer = _fetch_cluster_info(hub, dialer, address, group, timeout_seconds)
     except Exception as failed:
         answered(None, connection_error(address, failed))
     else:
         answered(answer, None)
+
+
+def _time_limit(seconds: float) -> gevent.Timeout:
+    return gevent.Timeout(seconds, TimeoutError(errno.ETIMEDOUT, "it takes connections, but does not respond"))
 
 
 def _fetch_cluster_info(
@@ -126,21 +131,24 @@ def _fetch_cluster_info(
         hub, dialer.connect(hub, address, "", timeout_seconds), min(dialer.message_bytes_max, ANSWER_BYTES_MAX)
     )
     try:
-        hello = pb.CallerHelloReq(group=group, token=dialer.token)
-        _, kind, encoded = exchange_hello(connection, address, pb.ITEM_KIND_CLUSTER_INFO_REQ, hello.SerializeToString())
-        if kind != pb.ITEM_KIND_CLUSTER_INFO_REP:
-            raise BadMessage(f"a frame of kind {kind} is no answer to a request for the leader")
-        return wire.parse(pb.ClusterInfoRep.FromString, encoded)
+        hello = pb.CallerHelloReq(group=group, token=dialer.token).SerializeToString()
+        with _time_limit(timeout_seconds):
+            _, kind, encoded = exchange_hello(connection, address, pb.ITEM_KIND_CLUSTER_INFO_REQ, hello)
+        return _cluster_info_in(kind, encoded)
     finally:
         connection.release()
+
+
+def _cluster_info_in(kind: int, encoded: bytes) -> pb.ClusterInfoRep:
+    if kind != pb.ITEM_KIND_CLUSTER_INFO_REP:
+        raise BadMessage(f"a frame of kind {kind} is no answer to a request for the leader")
+    return wire.parse(pb.ClusterInfoRep.FromString, encoded)
 
 
 CONNECT_SECONDS = 2.0
 """Limit for establishing a connection."""
 LOOK_SECONDS = 0.5
 """Interval at which the hub checks for calls that no thread sends."""
-ANSWER_SECONDS = 3.0
-"""Limit for the answer to a hello."""
 RECEIVING_SECONDS = 1.0
 """For this long after its last bytes a large answer counts as being transferred."""
 
@@ -327,7 +335,8 @@ class FramedCallStream(CallStream):
         taken: int | None = None
         connection: FrameConnection | None = None
         try:
-            sock = self._dialer.connect(self._hub, self._address, self._id, CONNECT_SECONDS)
+            with self._dialer.turn(self._hub, self._address, "calls"):
+                sock = self._dialer.connect(self._hub, self._address, self._id, CONNECT_SECONDS)
             connection = frame_connection(self._hub, sock, self._dialer.message_bytes_max, self._frames)
             error, taken = self._converse(connection)
         except Exception as failed:
@@ -348,6 +357,8 @@ class FramedCallStream(CallStream):
         connection.takes_pieces = True
         connection.arriving = self._note_progress
         connection.begin()
+        if self._check_server is not None and up.tells_cluster:
+            self._check_server(self._ask_first(frames))
         bytes_max = min(up.message_bytes_max, self._dialer.message_bytes_max) - ENVELOPE_BYTES
         self._packed_bytes_max = bytes_max
         if up.takes_pieces:
@@ -377,6 +388,15 @@ class FramedCallStream(CallStream):
             watch.end()
             checks.stop()
             checks.close()
+
+    def _ask_first(self, frames: Frames) -> pb.ClusterInfoRep:
+        """Ask for the leader while no call is sent yet. Raises as _converse."""
+        self._frames.put((pb.ITEM_KIND_CLUSTER_INFO_REQ, b""))
+        with _time_limit(ANSWER_SECONDS):
+            kind, encoded = next(one for one in frames if one[0] != pb.ITEM_KIND_KEEPALIVE_REP)
+        if kind == pb.ITEM_KIND_FAILURE:
+            raise self._failure_in(encoded)[0]
+        return _cluster_info_in(kind, encoded)
 
     def _note_progress(self, size_bytes: int) -> None:
         self._arrived_at = monotonic()

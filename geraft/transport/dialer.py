@@ -6,15 +6,16 @@ import errno
 import socket
 import ssl
 from _socket import socket as native_socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent import futures
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, NoReturn
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 import gevent.socket
 from gevent import monkey
+from gevent.lock import BoundedSemaphore
 
 from geraft.common.forks import keep_after_fork, prepare_grpc
 from geraft.config import Config
@@ -32,6 +33,13 @@ from geraft.transport.unix_socket import connect_unix
 
 GREETING_SECONDS = 3.0
 """Limit for a TLS handshake. Both ends compute for it, and may have to wait on a busy machine."""
+HANDSHAKES_MAX = 8
+"""Handshakes of one kind that the clients of a process have with one server at a time. Hundreds would share the
+processor until all of them time out."""
+TURN_SECONDS = 10.0
+"""Longest wait for one of these places."""
+
+_turns: WeakValueDictionary[tuple[HubThread, str, str], BoundedSemaphore] = WeakValueDictionary()
 
 
 def _dial(address: str, options: Sequence[tuple[str, Any]], credentials: TlsCredentials | None = None) -> grpc.Channel:
@@ -147,6 +155,8 @@ class Dialer:
         self._tls = tls if tls is not None and tls.plain != "dial" else None
         self._dialled: WeakSet[TlsSocket] = WeakSet()
         self.message_bytes_max = int(message_bytes_max)
+        self.takes_turns = False
+        """Whether `turn` limits the handshakes. For clients, of which a process may have hundreds."""
         self.beside: Callable[[str], str] | None = None
         """Returns the path of the Unix socket by which processes of the same user reach the node at an address; ""
         without one."""
@@ -166,6 +176,11 @@ class Dialer:
     def has_secret(self) -> bool:
         """Whether all connections use TLS with credentials from a secret."""
         return self._tls is not None and self._tls.is_from_secret
+
+    @property
+    def handshake_seconds(self) -> float:
+        """The time that a new connection may take for TLS, in addition to the limit of its first request."""
+        return GREETING_SECONDS if self.encrypts else 0.0
 
     @property
     def token(self) -> str:
@@ -200,6 +215,21 @@ class Dialer:
             "grpc.min_reconnect_backoff_ms": int(GREETING_SECONDS * 1000),
         }
         return SecureChannel(self.reached_at(address), list(ours.items()), self._tls)
+
+    @contextmanager
+    def turn(self, hub: HubThread, address: str, kind: str) -> Iterator[None]:
+        """Hold one of HANDSHAKES_MAX places while connecting, if this dialer takes turns and uses TLS. Start the time
+        limits within the block. In a greenlet of the hub. Raises TimeoutError."""
+        if not (self.takes_turns and self.encrypts):
+            yield
+            return
+        places = _turns.setdefault((hub, address, kind), BoundedSemaphore(HANDSHAKES_MAX))
+        if not places.acquire(timeout=TURN_SECONDS):
+            raise TimeoutError(errno.ETIMEDOUT, "too many clients of this process wait for a TLS handshake with it")
+        try:
+            yield
+        finally:
+            places.release()
 
     def connect(self, hub: HubThread, address: str, id: str, timeout_seconds: float) -> native_socket:
         """Connect to a member for frames; without an id any member will do. In a greenlet of the hub. Raises OSError,

@@ -105,6 +105,14 @@ rejection."""
 BYTES_KEY = "geraft-message-bytes-max"
 """Metadata key of the largest message that an end takes; used by both ends. A larger message would end the stream, also
 for other callers."""
+STORE_KEY = "geraft-store-bin"
+"""Metadata key of the store_name of the node that a client has checked. A gRPC channel reconnects by itself, perhaps to
+another node, so the server has to compare."""
+
+
+def store_name(cluster_id: str, store_id: str) -> bytes:
+    """The value of STORE_KEY for a node."""
+    return f"{cluster_id} {store_id}".encode()
 
 
 def opening_header(context: grpc.ServicerContext) -> pb.Header | None:

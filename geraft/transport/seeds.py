@@ -98,7 +98,8 @@ class SeedClient:
         return waiter
 
     def _end(self, address: str, waiter: Waiter, kind: type[A], timeout_seconds: float) -> A:
-        encoded = waiter.result(timeout_seconds + 3 * ANSWER_GRACE_SECONDS, partial(_late, address))
+        seconds = timeout_seconds + self._dialer.handshake_seconds + 3 * ANSWER_GRACE_SECONDS
+        encoded = waiter.result(seconds, partial(_late, address))
         try:
             answer: A = wire.parse_answer(kind.FromString, encoded)  # type: ignore[attr-defined]
         except BadMessage:
@@ -120,7 +121,6 @@ class SeedClient:
                 self._mode.spawn(channel.close, name="geraft seed close")
 
         rpc: Any = channel.get().unary_unary(f"/geraft.Raft/{method}")
-        future = rpc.future(
-            record.SerializeToString(), timeout=timeout_seconds + 2 * ANSWER_GRACE_SECONDS, metadata=self._metadata
-        )
+        seconds = timeout_seconds + self._dialer.handshake_seconds + 2 * ANSWER_GRACE_SECONDS
+        future = rpc.future(record.SerializeToString(), timeout=seconds, metadata=self._metadata)
         future.add_done_callback(done)

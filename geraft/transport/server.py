@@ -8,7 +8,7 @@ from typing import Any
 
 from geraft.common.logs import Logger
 from geraft.config import Config
-from geraft.errors import AccessDenied, NodeStopped, UnknownGroup
+from geraft.errors import AccessDenied, GeraftError, NodeStopped, UnknownGroup, WrongCluster
 from geraft.names import is_loopback, split_address
 from geraft.security.tls import Tls
 from geraft.threads.hub import HubThread
@@ -28,7 +28,7 @@ from geraft.transport.limits import ConcurrencyLimit, ServerLimits, client_for_q
 from geraft.transport.listening_sockets import bind, exposed_without_tls
 from geraft.transport.peer_inbound import InboundStreamRegistry, PeerInbox, PeerRpcs
 from geraft.transport.port import Port, ServeConnection, ServeHttp
-from geraft.transport.rpcs import Context, OpenStreams, with_failure_status
+from geraft.transport.rpcs import STORE_KEY, Context, OpenStreams, store_name, with_failure_status
 from geraft.transport.services import Services
 from geraft.transport.snapshots import SnapshotRpcs
 from geraft.transport.tls_terminator import TlsTerminator
@@ -43,24 +43,26 @@ REFUSALS_MAX = 256
 """RPCs that are being rejected at a time; beyond that gRPC itself answers RESOURCE_EXHAUSTED."""
 
 
-class _GroupHandler(grpc.GenericRpcHandler):
-    """Restricts handlers to RPCs of one group. An RPC for another group would be answered from the wrong state."""
+class _NodeHandler(grpc.GenericRpcHandler):
+    """Restricts handlers to the RPCs that are meant for one node. Others would be answered from the wrong state.
 
-    def __init__(self, inner: grpc.GenericRpcHandler, group: str, refusal: Callable[[str], UnknownGroup]) -> None:
+    refusal: returns the error for an RPC with this metadata; None if the RPC is for the node.
+    """
+
+    def __init__(self, inner: grpc.GenericRpcHandler, refusal: Callable[[Any], GeraftError | None]) -> None:
         self._inner = inner
-        self._group = group
         self._refusal = refusal
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
         found = self._inner.service(handler_call_details)
         if found is None:
             return None
-        named = group_in_metadata(handler_call_details.invocation_metadata)
-        if not named or named == self._group:
+        refusal = self._refusal(handler_call_details.invocation_metadata)
+        if refusal is None:
             return found
 
         def refuse(requests: Any, context: Context) -> Any:
-            failures.abort(context, self._refusal(named))
+            failures.abort(context, refusal)
 
         return grpc.stream_stream_rpc_method_handler(refuse)  # this type fits every RPC, as no message is read
 
@@ -100,8 +102,20 @@ class RaftHandlers:
 
     def generic_handler(self) -> grpc.GenericRpcHandler:
         """Handlers for a gRPC server. Messages pass as bytes, as these handlers decode them and explain what is
-        invalid. RPCs for another group are rejected."""
-        return _GroupHandler(self._every_method(), self._group, self._no_such_group)
+        invalid. RPCs for another group or another store are rejected."""
+        return _NodeHandler(self._every_method(), self._refusal)
+
+    def _refusal(self, metadata: Any) -> GeraftError | None:
+        group, services = group_in_metadata(metadata), self.services
+        if group not in ("", self._group):
+            return self._no_such_group(group)
+        for key, value in metadata or ():
+            if key == STORE_KEY and value != store_name(services.cluster_id, services.store_id):
+                return WrongCluster(
+                    f"node {services.node_id} of cluster {services.cluster_id} has taken the address of the node that"
+                    " this request is for"
+                )
+        return None
 
     def _every_method(self) -> grpc.GenericRpcHandler:
         server_limits, stream = self._server_limits, grpc.stream_stream_rpc_method_handler

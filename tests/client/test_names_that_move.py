@@ -19,12 +19,13 @@ from geraft.testing.cluster import free_addresses
 hosts = sys.argv[1]
 subprocess.run(["mount", "--bind", hosts, "/etc/hosts"], check=True)
 port = free_addresses(1)[0].split(":")[1]
+storage = MemoryStorage()
 
 def started(address):
     open(hosts, "w").write(f"{address} node-that-moves\\n")
     app = to_raft_app(KeyValueApp(), MemoryRepository())
     members = {"n1": f"node-that-moves:{port}"}
-    return RaftNode(app, MemoryStorage(), id="n1", listen=f"{address}:{port}", bootstrap=members).start()
+    return RaftNode(app, storage, id="n1", listen=f"{address}:{port}", bootstrap=members).start()
 
 client = Client(f"node-that-moves:{port}")
 with started("127.0.0.11"):
