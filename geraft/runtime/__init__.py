@@ -7,7 +7,8 @@ Start, stop and settings
 node_runtime       starts a node: store, app, transport, threads
 lifecycle          the order in which a node starts, stops and fails
 node_components    creates the components below and connects them, for nodes and for the simulator
-joining            founds a cluster, joins one, or checks the list of members over existing state
+member_list        prepares an empty store, or checks the list of members against existing state
+joining            joins a cluster by addresses of seeds, and promotes a new member
 listed_entry       asks the listed members on behalf of a node with an empty log, which then founds, joins or replaces
 settings           identity and settings of a node, and how settings change while it runs
 shared_runtime     what the nodes of a RaftHost share

@@ -17,9 +17,10 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import ConfigError
 from geraft.runtime.feeds import NodeFeeds
 from geraft.runtime.inline_reads import InlineReader
-from geraft.runtime.joining import ClusterJoin, MovedMembers, check_member_list, is_undecided, prepare_store
+from geraft.runtime.joining import ClusterJoin
 from geraft.runtime.lifecycle import Lifecycle, StartDeadline
 from geraft.runtime.listed_entry import ListedEntry
+from geraft.runtime.member_list import MovedMembers, check_member_list, is_undecided, prepare_store
 from geraft.runtime.node_components import NodeComponents
 from geraft.runtime.report import StatusReporter, explain_lost
 from geraft.runtime.services import NodeServices
@@ -60,6 +61,8 @@ class NodeRuntime:
     transport: Transport
     services: NodeServices
     ticker: Ticker
+    _mark: NewcomerMark
+    _is_newcomer: bool
 
     def __init__(
         self,
@@ -155,22 +158,7 @@ class NodeRuntime:
         writer.start(store_threads)
         parts.log_reader.start(store_threads)
         state: StoredState = writer.run(parts.open_store, start.left(), start.too_long("opening the log store"))
-        self._check_listen((self.spec.bootstrap or {}).get(self.spec.id, "") if state.took_no_part else "")
-        joined_id = admission.cluster_to_join(state, start.deadline) if self.spec.join else ""
-        state = writer.run(
-            lambda: prepare_store(self.spec, parts.storage, state, joined_id),
-            start.left(),
-            start.too_long("preparing the log store"),
-        )
-        assert state.identity is not None
-        parts.is_undecided = is_undecided(self.spec, state)
-        mark = self._mark = NewcomerMark(parts.storage, state.identity.store_id)
-        if admission.must_request_admission:
-            writer.run(mark.set, start.left(), start.too_long("preparing the log store"))
-        is_marked = writer.run(mark.is_set, start.left(), start.too_long("preparing the log store"))
-        self._is_newcomer = is_marked or admission.must_request_admission
-        if state.configurations and not self._is_newcomer:  # the members in a newcomer's log may be long gone
-            check_member_list(self.spec, state)
+        state = self._prepare_store(state, start)
         self._look_for_moved(state)
         parts.dispatcher.start(self._threads)  # before the applier, which may report damaged snapshots
         parts.applier.start(self._threads)
@@ -191,7 +179,26 @@ class NodeRuntime:
         if admission.must_request_admission:
             admission.request_membership(start.deadline)
         if self.spec.bootstrap is None:
-            hub.spawn(admission.complete_membership, mark)
+            hub.spawn(admission.complete_membership, self._mark)
+
+    def _prepare_store(self, found: StoredState, start: StartDeadline) -> StoredState:
+        """Check the store against the settings, or give an empty one its identity. Return what it holds then."""
+        spec, parts, admission = self.spec, self.parts, self._admission
+        writer, too_long = parts.log_writer, start.too_long("preparing the log store")
+        self._check_listen((spec.bootstrap or {}).get(spec.id, "") if found.took_no_part else "")
+        joined_id = admission.cluster_to_join(found, start.deadline) if spec.join else ""
+        state: StoredState = writer.run(
+            partial(prepare_store, spec, parts.storage, found, joined_id), start.left(), too_long
+        )
+        assert state.identity is not None
+        parts.is_undecided = is_undecided(spec, state)
+        self._mark = NewcomerMark(parts.storage, state.identity.store_id)
+        if admission.must_request_admission:
+            writer.run(self._mark.set, start.left(), too_long)
+        self._is_newcomer = admission.must_request_admission or writer.run(self._mark.is_set, start.left(), too_long)
+        if state.configurations and not self._is_newcomer:  # the members in a newcomer's log may be long gone
+            check_member_list(spec, state)
+        return state
 
     def _look_for_moved(self, state: StoredState) -> None:
         """Use the addresses of the list of members that are newer than those of the log. Raises BootstrapRefused."""
