@@ -2,8 +2,8 @@
 
     unshare --net python site_on_three_machines.py DIRECTORY
 
-Each machine is a network namespace with gunicorn. All have the same files and variables, and the only commands are starts
-and stops. Prints a line for each step.
+Each machine is a network namespace with gunicorn. All have the same files and variables, and the only commands are
+starts and stops. Prints a line for each step.
 """
 
 from __future__ import annotations
