@@ -56,9 +56,8 @@ class SecretTls(Tls):
         self._member = member
         role, name = (SecurityRole.MEMBER, check_id(member)) if member else (SecurityRole.ADMIN, _client_name())
         trusted = self.authority.pem
-        self._credentials = TlsCredentials(
-            *self.authority.issue(TlsIdentity(CLUSTER, role, name), None), trusted, trusted
-        )
+        certificate, key = self.authority.issue(TlsIdentity(CLUSTER, role, name), days=None)
+        self._credentials = TlsCredentials(certificate, key, trusted, trusted)
 
     def __repr__(self) -> str:
         return f"<Tls of {self._member or 'a client'} from a secret>"
@@ -103,9 +102,8 @@ def credentials_from(tls: Tls | str | os.PathLike[str] | None, secret: str | Non
         secret = _secret_in_environment() if secret is None else secret
         if secret == "":
             return None
-        return SecretTls(
-            secret, member=member, plain=checked_plain(os.environ.get(PLAIN_VARIABLE) or "refuse", PLAIN_VARIABLE)
-        )
+        plain = checked_plain(os.environ.get(PLAIN_VARIABLE) or "refuse", PLAIN_VARIABLE)
+        return SecretTls(secret, member=member, plain=plain)
     if secret not in (None, ""):
         raise ConfigError("a secret replaces certificates: pass only one of secret and tls")
     return tls.of_member(member) if member and isinstance(tls, SecretTls) else checked_tls(tls)

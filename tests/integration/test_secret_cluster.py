@@ -124,7 +124,7 @@ def test_single_node_gets_a_secret_by_one_restart(tmp_path: Path, monkeypatch: p
             probe.close()
 
 
-def test_node_with_another_secret_is_told_so() -> None:
+def test_node_with_another_secret_is_rejected_with_the_reason() -> None:
     nodes = Nodes(config=PATIENT_CONFIG)
     try:
         for id in nodes.members:
