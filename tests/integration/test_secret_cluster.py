@@ -30,7 +30,6 @@ OLD, NEW = new_secret(), new_secret()
 
 def restart_each_under_writes(cluster: Cluster, round_name: str, client_secret: str) -> None:
     """Restart one node after the other. All acknowledged writes stay, and frames and gRPC reach every node."""
-    cluster.wait_until_even()  # a founding needs all members
     with Client(cluster.members.values(), 60.0, exactly_once=True, secret=client_secret) as client:
         writer = Writer(client, round_name)
         try:
@@ -49,6 +48,7 @@ def restart_each_under_writes(cluster: Cluster, round_name: str, client_secret: 
 
 def test_secret_is_rotated_by_two_rolling_restarts_under_writes(tmp_path: Path) -> None:
     with Cluster(tmp_path, options=PATIENT, secret=OLD) as cluster:
+        cluster.wait_until_even()  # no node may stop before the cluster is founded
         cluster.set_secret(f"{NEW},{OLD}")
         restart_each_under_writes(cluster, "first", OLD)
         cluster.set_secret(NEW)
@@ -82,6 +82,7 @@ def test_node_joins_by_a_snapshot_in_each_round_of_a_rotation(
 
 def test_running_cluster_gets_a_secret_under_writes(tmp_path: Path) -> None:
     with Cluster(tmp_path, options=PATIENT) as cluster:
+        cluster.wait_until_even()  # no node may stop before the cluster is founded
         cluster.set_secret(NEW)
         for plain, client_secret in (("dial", ""), ("accept", ""), ("", NEW)):
             for node in cluster.nodes.values():
