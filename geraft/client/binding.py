@@ -14,7 +14,7 @@ A cluster from its founding, restore or recovery to the next one is an *incarnat
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from geraft.errors import WrongCluster
@@ -104,42 +104,4 @@ class FirstCluster(Binding):
             raise WrongCluster(
                 f"{address} belongs to {found}, which is not the one that this client first reached, {known}: correct"
                 " the address, or make a new Client for the new cluster"
-            )
-
-
-class ClusterOfStore(Binding):
-    """Binds to the incarnation of which a store is a member.
-
-    id: of its node. place: the store, for people. stored: returns its cluster with the store as the only member, or
-    None if that is unknown; an empty cluster id stands for any. runs_at: whether the node of an unknown store runs at
-    an address.
-    """
-
-    def __init__(
-        self, id: str, place: str, stored: Callable[[], Incarnation | None], runs_at: Callable[[str], bool]
-    ) -> None:
-        self._id = id
-        self._place = place
-        self._stored = stored
-        self._runs_at = runs_at
-        self._own: Incarnation | None = None
-
-    def check(self, address: str, answer: pb.ClusterInfoRep) -> None:
-        own, found = self._stored(), Incarnation.of(answer)
-        if own is not None and own != self._own:  # the store was initialised, restored or recovered
-            self._known = own
-            self._own = own
-        known = self._known
-        # A node writes its new cluster id to the store a moment before it stops to answer as undecided.
-        is_same_id = known is not None and (answer.undecided or known.cluster_id in ("", found.cluster_id))
-        if known is not None and is_same_id and known.shares_store_with(found):
-            self._known = known.updated(found)
-        elif self._own is None and self._runs_at(address):
-            self._known = found
-        else:
-            kind = OwnAddressTaken if self._id and answer.node_id == self._id else WrongCluster
-            reason = "is no member of it" if known is not None else "has no node yet"
-            raise kind(
-                f"{address} belongs to {found}, and {self._place} {reason}. If two sites or clusters use this address,"
-                " give each one addresses of its own"
             )

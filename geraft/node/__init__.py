@@ -6,6 +6,7 @@ node_methods     feeds and membership changes, which RaftNode and OpenedNode hav
 opened_node      OpenedNode, returned by geraft.open: one process runs the node, the others are attached to it
 directory_client clients that call only the cluster of a node's store
 own_id           the id of a node, from its directory or from the addresses of the machine
+store_binding    decides whether a server belongs to that cluster
 takeover         how another process continues the node when its owner dies
 candidates       the processes that could run the node, and which of them is the fittest
 signal_listener  passes the signals of the node to attached processes

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from geraft.client.binding import Binding, ClusterOfStore, FirstCluster, Incarnation
+from geraft.client.binding import Binding
 from geraft.client.client import Client
 from geraft.client.gateway import Gateway
+from geraft.node.store_binding import StoreBinding
 from geraft.security.tls import Tls
 from geraft.storage.base import Identity, RaftStorage
 from geraft.storage.disk import DiskStorage
-from geraft.storage.identity_file import read_identity
-from geraft.storage.store_lock import holder_of, is_held
+from geraft.storage.store_lock import holder_of
 
 NO_ADDRESS = "127.0.0.1:0"
 """The seed while the node starts and no address is known. Nothing listens at port 0, so calls wait and look again."""
@@ -41,31 +41,15 @@ def directory_client(
         return storage.socket_path if holder_of(storage.lock_path)[1] == address else ""
 
     options: dict[str, Any] = {"exactly_once": exactly_once, "message_bytes_max": message_bytes_max, "tls": tls}
-    return _StoreClient(_binding_of(id, storage, None), beside, seeds, timeout_seconds, secret="", **options)
+    return _StoreClient(StoreBinding(storage, id), beside, seeds, timeout_seconds, secret="", **options)
 
 
 def node_client(id: str, storage: RaftStorage, identity: Identity | None, address: str, **options: Any) -> Client:
     """Return a client of the node at the address. identity: of its store, if this process or its parent has started the
     node. options: those of Client."""
-    return _StoreClient(_binding_of(id, storage, identity), None, address, **options)
-
-
-def _binding_of(id: str, storage: RaftStorage, identity: Identity | None) -> Binding:
-    # The cluster id is left out, as it may change after this process was forked.
-    started = _incarnation_of(identity and identity._replace(cluster_id=""))
-    if not isinstance(storage, DiskStorage):
-        return ClusterOfStore(id, f"node {id}", lambda: started, lambda _: False) if started else FirstCluster()
-    return ClusterOfStore(
-        id,
-        storage.path,
-        lambda: _incarnation_of(read_identity(storage.path)) or started,
-        # Releases before 0.3.0 write no identity file. Their node announces its address once it listens there.
-        lambda address: holder_of(storage.lock_path)[1] == address and is_held(storage.lock_path),
-    )
-
-
-def _incarnation_of(identity: Identity | None) -> Incarnation | None:
-    return Incarnation(identity.cluster_id, "", {identity.node_id: identity.store_id}) if identity else None
+    if identity is None and not isinstance(storage, DiskStorage):
+        return Client(address, **options)  # nothing tells which store the node will have
+    return _StoreClient(StoreBinding(storage, id, identity), None, address, **options)
 
 
 def seeds_of(storage: DiskStorage, addresses: tuple[str, ...]) -> tuple[str, ...]:

@@ -2559,6 +2559,7 @@ class ClusterInfoRep(_message.Message):
     UNDECIDED_FIELD_NUMBER: _builtins.int
     LISTED_FIELD_NUMBER: _builtins.int
     IDENTITY_FIELD_NUMBER: _builtins.int
+    PROCESS_ID_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader_id: _builtins.str
     """Empty if no leader is known."""
@@ -2571,6 +2572,7 @@ class ClusterInfoRep(_message.Message):
     """The node has an empty log, and has neither founded nor joined a cluster yet. cluster_id then stands for its list."""
     identity: _builtins.str
     """As in StatusRep."""
+    process_id: _builtins.int
     @_builtins.property
     def configuration(self) -> Global___Configuration: ...
     @_builtins.property
@@ -2590,10 +2592,11 @@ class ClusterInfoRep(_message.Message):
         undecided: _builtins.bool = ...,
         listed: _abc.Iterable[Global___Member] | None = ...,
         identity: _builtins.str = ...,
+        process_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "configuration", b"configuration", "identity", b"identity", "leader_address", b"leader_address", "leader_id", b"leader_id", "listed", b"listed", "node_id", b"node_id", "store_id", b"store_id", "term", b"term", "undecided", b"undecided"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "configuration", b"configuration", "identity", b"identity", "leader_address", b"leader_address", "leader_id", b"leader_id", "listed", b"listed", "node_id", b"node_id", "process_id", b"process_id", "store_id", b"store_id", "term", b"term", "undecided", b"undecided"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import Any
@@ -109,6 +110,7 @@ class NodeServices(Services):
         return pb.ClusterInfoRep(
             cluster_id=info.cluster_id,
             identity=info.identity,
+            process_id=os.getpid(),
             node_id=self.node_id,
             store_id=self.store_id,
             term=info.term,

@@ -30,6 +30,7 @@ from geraft.errors import (
     ProposalDropped,
     ReadTimeout,
     Rejected,
+    WrongCluster,
 )
 from geraft.pb import geraft_pb2 as pb
 from geraft.security.identity import SecurityRole, TlsIdentity
@@ -494,10 +495,10 @@ class CallService:
     def serve(self, requests: Iterator[bytes], context: Context) -> Iterator[bytes]:
         """Serve one stream. The handler's thread or greenlet sends the answers; a second one reads the calls."""
         bytes_max = told_bytes_max(context.invocation_metadata() or ())
-        limit = self.server_limits.forwarders if self._is_of_member(context) else self.server_limits.clients
         try:
-            identity = self.authorizer.caller(context)
-        except AccessDenied as error:  # the connection ended after the role check
+            limit = self.server_limits.forwarders if self._is_of_member(context) else self.server_limits.clients
+            identity = self.authorizer.caller(context)  # fails if the connection ended after the role check
+        except (AccessDenied, WrongCluster) as error:
             failures.abort(context, error)
             raise
         with self.open.opened(context) as outbox:
@@ -522,11 +523,15 @@ class CallService:
             failures.abort(context, session.error, session.taken)
 
     def _is_of_member(self, context: Context) -> bool:
-        """Whether another member forwards calls of its callers over the stream."""
+        """Whether another member forwards calls of its callers over the stream.
+
+        Raises WrongCluster for a node that this cluster rejects: its leader has left this address.
+        """
         try:
-            return self.is_of_member(opening_header(context), self.authorizer.proven_member(context))
+            header, proven_member = opening_header(context), self.authorizer.proven_member(context)
         except (BadMessage, GeraftError):
             return False
+        return self.is_of_member(header, proven_member)
 
     def is_of_member(self, header: pb.Header | None, proven_member: str | None) -> bool:
         """As _is_of_member, by the header and identity of the connection."""
@@ -535,9 +540,11 @@ class CallService:
         try:
             check_sender(header.sender, proven_member)
             services = self.services_of(header.group)
-            return not admission_refusal(header, services) and services.is_member(header.sender)
         except GeraftError:
             return False
+        if refusal := admission_refusal(header, services):
+            raise WrongCluster(refusal)
+        return services.is_member(header.sender)
 
 
 class UnaryCallRpcs:

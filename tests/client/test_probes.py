@@ -4,14 +4,26 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
 
+import gevent
 import pytest
 
+from geraft import Client, MemoryRepository, MemoryStorage, RaftNode, to_raft_app
 from geraft.client import gateway as gateway_module
 from geraft.client.gateway import Gateway
+from geraft.errors import Unreachable
+from geraft.kv import KeyValueApp
 from geraft.pb import geraft_pb2 as pb
+from geraft.testing.certificates import Certificates
+from geraft.testing.cluster import free_addresses
+from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic
+from geraft.transport import dialer
 from geraft.transport.call_client_frames import OnClusterInfo
+from geraft.transport.tls_socket import TlsSocket
 
 FAST, SLOW = "127.0.0.1:1", "127.0.0.1:2"
 
@@ -59,3 +71,43 @@ def test_lost_question_is_asked_again(gateway: TwoServers, monkeypatch: pytest.M
     monkeypatch.setattr(gateway_module, "LOST_SECONDS", 0.0)
     assert gateway.probe(monotonic()) is not first
     assert gateway.asked[SLOW] == 2
+
+
+def test_server_gets_no_poll_while_a_question_is_open(gateway: TwoServers) -> None:
+    gateway.connection(SLOW)
+    gateway.probe(monotonic() + 30)
+    gateway._poll_one(SLOW)
+    assert gateway.asked[SLOW] == 1
+    gateway.waiting.pop()(None, Unreachable("no answer"))
+    for _ in range(3):
+        gateway._poll_one(SLOW)
+    assert gateway.asked[SLOW] == 2
+
+
+@pytest.mark.slow
+def test_tls_handshakes_take_turns_and_do_not_count_for_the_limit_of_a_question(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    certificates, (address,) = Certificates(tmp_path), free_addresses(1)
+    shake_hands, dialling, most = TlsSocket.shake_hands, set(), []
+
+    def slowly(sock: TlsSocket, hub: HubThread) -> None:
+        if sock._dialled:
+            dialling.add(sock)
+            most.append(len(dialling))
+            gevent.sleep(0.6)  # longer than the limit of a question
+            dialling.remove(sock)
+        shake_hands(sock, hub)
+
+    monkeypatch.setattr(TlsSocket, "shake_hands", slowly)
+    monkeypatch.setattr(gateway_module, "PROBE_SECONDS", 0.5)
+    monkeypatch.setattr(dialer, "HANDSHAKES_MAX", 2)
+    app, tls = to_raft_app(KeyValueApp(), MemoryRepository()), certificates.client("admin")
+    with ExitStack() as stack:
+        stack.enter_context(
+            RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": address}, tls=certificates.member("n1"))
+        )
+        clients = [stack.enter_context(Client(address, 20.0, tls=tls)) for _ in range(4)]
+        with ThreadPoolExecutor(4) as pool:
+            assert [len(info.members) for info in pool.map(Client.cluster_info, clients)] == [1] * 4
+    assert max(most) == 2
