@@ -41,7 +41,8 @@ def directory_client(
         return storage.socket_path if holder_of(storage.lock_path)[1] == address else ""
 
     options: dict[str, Any] = {"exactly_once": exactly_once, "message_bytes_max": message_bytes_max, "tls": tls}
-    return _StoreClient(StoreBinding(storage, id), beside, seeds, timeout_seconds, secret="", **options)
+    binding = StoreBinding(storage, id if addresses else "")  # without known addresses, the node may get another one
+    return _StoreClient(binding, beside, seeds, timeout_seconds, secret="", **options)
 
 
 def node_client(id: str, storage: RaftStorage, identity: Identity | None, address: str, **options: Any) -> Client:

@@ -17,8 +17,8 @@ class StoreBinding(Binding):
     A server belongs to it if it has the store's cluster id, and if its configuration names the store or the store of a
     server that was accepted before.
 
-    id: of the store's node; "" if it is unknown. started: the identity of the store, if this process or its parent has
-    started the node.
+    id: of the store's node, if its address is fixed: another server with this id then ends the retries. started: the
+    identity of the store, if this process or its parent has started the node.
     """
 
     def __init__(self, storage: RaftStorage, id: str, started: Identity | None = None) -> None:
@@ -32,8 +32,9 @@ class StoreBinding(Binding):
     def check(self, address: str, answer: pb.ClusterInfoRep) -> None:
         self._read_identity()
         known, found = self._known, Incarnation.of(answer)
+        kind = OwnAddressTaken if self._id and answer.node_id == self._id else WrongCluster
         if self._runs_in_copy(answer):
-            raise OwnAddressTaken(
+            raise kind(
                 f"{address} runs in another copy of {self._place}, in process {answer.process_id}: give each site or"
                 " cluster addresses of its own"
             )
@@ -44,7 +45,6 @@ class StoreBinding(Binding):
         elif self._identity is None and self._runs_at(address):
             self._known = found
         else:
-            kind = OwnAddressTaken if self._id and answer.node_id == self._id else WrongCluster
             reason = "is no member of it" if known is not None else "has no node yet"
             raise kind(
                 f"{address} belongs to {found}, and {self._place} {reason}. If two sites or clusters use this address,"
