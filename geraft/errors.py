@@ -84,6 +84,11 @@ class Unreachable(NothingHappened):
     """No server answered at the given addresses."""
 
 
+class NoFitProcess(Unreachable):
+    """No process runs the node of the opened directory, as the takeover failed. The message names the process, and has
+    the error of its start, such as ClassEdited."""
+
+
 class WrongCluster(Unreachable):
     """The server at an address belongs to another cluster than that of the client or the opened directory.
 

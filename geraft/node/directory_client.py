@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from geraft.calls.requests import Call
 from geraft.client.binding import Binding
 from geraft.client.client import Client
 from geraft.client.gateway import Gateway
+from geraft.errors import NoFitProcess, Unreachable
+from geraft.node.candidates import why_none_runs
 from geraft.node.store_binding import StoreBinding
 from geraft.security.tls import Tls
 from geraft.storage.base import Identity, RaftStorage
@@ -42,7 +45,7 @@ def directory_client(
 
     options: dict[str, Any] = {"exactly_once": exactly_once, "message_bytes_max": message_bytes_max, "tls": tls}
     binding = StoreBinding(storage, id if addresses else "")  # without known addresses, the node may get another one
-    return _StoreClient(binding, beside, seeds, timeout_seconds, secret="", **options)
+    return _DirectoryClient(storage, binding, beside, seeds, timeout_seconds, secret="", **options)
 
 
 def node_client(id: str, storage: RaftStorage, identity: Identity | None, address: str, **options: Any) -> Client:
@@ -74,3 +77,29 @@ class _StoreClient(Client):
         gateway = super()._make_gateway()
         gateway.dialer.beside = self._socket_path_of
         return gateway
+
+
+class _DirectoryClient(_StoreClient):
+    """Client whose errors give the cause if no process of the directory can take the node over."""
+
+    def __init__(self, storage: DiskStorage, *args: Any, **options: Any) -> None:
+        self._storage = storage
+        super().__init__(*args, **options)
+
+    def _attempt(self, *args: Any, **options: Any) -> Any:
+        try:
+            return Client._attempt(self, *args, **options)
+        except Unreachable as error:
+            self._raise_cause(error)
+            raise
+
+    def _attempt_all(self, calls: list[Call]) -> list[Any]:
+        try:
+            return Client._attempt_all(self, calls)
+        except Unreachable as error:
+            self._raise_cause(error)
+            raise
+
+    def _raise_cause(self, error: Unreachable) -> None:
+        if type(error) is Unreachable and (reason := why_none_runs(self._storage)):
+            raise NoFitProcess(f"{reason} ({error})") from error

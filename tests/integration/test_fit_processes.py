@@ -152,6 +152,18 @@ def test_suspended_process_with_a_newer_class_only_delays_a_takeover(start: Star
     assert old("bank.with_options(timeout_seconds=30, exactly_once=True).deposit(5)") == "5"
 
 
+def test_callers_get_the_cause_of_a_refused_takeover(start: Start) -> None:
+    old, edited = start("Old"), start("Edited")
+    assert old("bank.deposit(5)") == "5"
+    old.kill()
+    for call in ("balance()", "deposit(1)"):
+        error = edited(f"bank.with_options(timeout_seconds=1).{call}")
+        assert error.startswith(f"NoFitProcess: process {edited.child.pid} on ")
+        assert "ClassEdited: the code of Bank.deposit" in error and "GERAFT_ACCEPT_EDITS" in error
+    start("Old")
+    assert edited("bank.with_options(timeout_seconds=30).balance()") == "5"
+
+
 # Users ---------------------------------------------------------------------------------------------------------------
 
 
