@@ -38,7 +38,7 @@ _sleep = monkey.get_original("time", "sleep")
 
 @dataclass(slots=True)
 class _Queued:
-    """context: of the call, for filters that read context variables. offset: bytes of all records queued before."""
+    """A record with the context variables of its call. offset: bytes of all records queued before."""
 
     record: PendingRecord
     context: Context
