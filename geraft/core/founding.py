@@ -72,21 +72,31 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
+    """Ask again later. refused_by: the listed server whose answer blocks this one until an operator acts, if any."""
+
     reason: str
+    refused_by: str = ""
 
 
 Move = Enter | Request | Wait
 
 
-def next_move(own: Applicant, answers: Mapping[str, Standing]) -> Move:
-    """Return what the server does next. answers: by id, of those other listed servers that have answered."""
+def next_move(own: Applicant, answers: Mapping[str, Standing], entered_id: str = "") -> Move:
+    """Return what the server does next. answers: by id, of those other listed servers that have answered.
+
+    entered_id: of the cluster that it has entered as a newcomer, which may yet roll its admission back.
+    """
     decided = {id: answer for id, answer in answers.items() if not answer.is_undecided}
+    if entered_id:
+        members = {id: answer for id, answer in decided.items() if answer.cluster_id == entered_id}
+        return _join(own, entered_id, members, is_unused=False)
     if not decided:
         return _found(own, answers)
     # The first entry has term 1, so a cluster with a later term has had an election and may hold data.
     clusters = sorted({answer.cluster_id for answer in decided.values() if answer.term > 1})
     if len(clusters) > 1:
-        return Wait(f"the listed members belong to different clusters, {' and '.join(clusters)}: correct the list")
+        reason = f"the listed members belong to different clusters, {' and '.join(clusters)}: correct the list"
+        return Wait(reason, min(decided))
     cluster_id = clusters[0] if clusters else min(answer.cluster_id for answer in decided.values())
     members = {id: answer for id, answer in decided.items() if answer.cluster_id == cluster_id}
     return _join(own, cluster_id, members, is_unused=not clusters and len(answers) == len(own.listed) - 1)
@@ -98,10 +108,11 @@ def _found(own: Applicant, answers: Mapping[str, Standing]) -> Move:
     stores[own.id] = own.store_id
     needed = len(own.listed) if own.has_secret else len(own.listed) // 2 + 1
     if len(stores) < needed:
-        others = "".join(f"; {id} has another list or cluster name" for id in sorted(answers.keys() - stores.keys()))
+        others = sorted(answers.keys() - stores.keys())
         return Wait(
             f"{len(stores)} of {len(own.listed)} voters {'answers' if len(stores) == 1 else 'answer'}, and it takes"
-            f" {needed} to found a cluster{others}"
+            f" {needed} to found a cluster{''.join(f'; {id} has another list or cluster name' for id in others)}",
+            others[0] if others else "",
         )
     first = initial_configuration(own.listed)
     if own.has_secret:
@@ -123,7 +134,7 @@ def _join(own: Applicant, cluster_id: str, answers: Mapping[str, Standing], *, i
     """
     informed = {id: answer for id, answer in answers.items() if answer.configuration.voters}
     if not informed:
-        return Wait(f"{min(answers)} belongs to cluster {cluster_id}, but does not know its members yet")
+        return Wait(f"no listed member answers with the members of cluster {cluster_id}")
     via = max(
         sorted(informed), key=lambda id: (informed[id].term, informed[id].leader_id == id, bool(informed[id].leader_id))
     )
@@ -140,7 +151,8 @@ def _join(own: Applicant, cluster_id: str, answers: Mapping[str, Standing], *, i
     if not any(answer.listed.get(own.id) == address for answer in answers.values()):
         return Wait(
             f"{via} belongs to cluster {cluster_id}, and no list of its members has {own.id}={address}: restart them"
-            " with the list of this node, or start this node with join"
+            " with the list of this node, or start this node with join",
+            via,
         )
     if is_vacant and (not own.has_secret or (is_unused and newest.voter_ids <= own.listed.keys())):
         return Enter(cluster_id, newest, is_first=False)
@@ -155,7 +167,8 @@ def _join(own: Applicant, cluster_id: str, answers: Mapping[str, Standing], *, i
         return Request(cluster_id, RemoveServer(id=own.id, replaced_by=own.store_id), via)
     return Wait(
         f"cluster {cluster_id} knows {own.id} with another store: start this node with the directory that it had; if"
-        f" that is lost, run geraft remove-server {own.id}, and this node joins by itself"
+        f" that is lost, run geraft remove-server {own.id}, and this node joins by itself",
+        via,
     )
 
 

@@ -12,7 +12,7 @@ from geraft.core.entries import Ballot
 from geraft.core.events import Found
 from geraft.core.founding import Applicant, Enter, Request, Standing, Wait, next_move
 from geraft.core.membership import NO_MEMBERS, RemoveServer
-from geraft.errors import GeraftError, StorageFailed
+from geraft.errors import AccessDenied, ConfigError, GeraftError, StorageFailed, Unreachable
 from geraft.names import printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import BadRecord, decode_configuration
@@ -64,52 +64,53 @@ class ListedEntry:
         self._set_addresses = set_addresses
         self._others = {id: address for id, address in sorted(self._own.listed.items()) if id != spec.id}
         if parts.is_undecided:
-            parts.why_not_entered = self._move({}, [f"{id} at {at}: no answer" for id, at in self._others.items()])
+            parts.entry_wait = self._move({}, {id: Unreachable("no answer") for id in self._others})
 
     def run(self) -> None:
         """Block until the node is a founder, or until its log has the entry that added it as a learner."""
-        parts, began_at, warned = self._parts, monotonic(), ""
+        parts, began_at, warned = self._parts, monotonic(), None
         while parts.is_undecided or (parts.raft.is_newcomer and not parts.raft.was_member):
-            reason = parts.why_not_entered = printable(self._move(*self._ask()))
+            wait = parts.entry_wait = self._move(*self._ask())
             waited_seconds = monotonic() - began_at
-            if reason not in ("", warned) and waited_seconds > QUIET_SECONDS:
-                warned = reason
-                log.warning("%s has an empty store, and waits: %s", self._label, reason)
+            if wait is not None and wait != warned and (wait.refused_by or waited_seconds > QUIET_SECONDS):
+                warned = wait
+                log.warning("%s has an empty store, and waits: %s", self._label, wait.reason)
             gevent.sleep(min(max(waited_seconds / 20, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX))
-        parts.why_not_entered = ""
+        parts.entry_wait = None
 
-    def _move(self, answers: dict[str, Standing], silences: list[str]) -> str:
-        """Make the move for a round of answers. Return what the node waits for; "" if it has made progress."""
-        if not self._parts.is_undecided:
-            cluster_id = self._parts.identity.cluster_id
-            answers = {id: one for id, one in answers.items() if one.cluster_id == cluster_id and not one.is_undecided}
-            if not answers:
-                return f"no listed member of cluster {cluster_id} answers ({'; '.join(silences)})"
-        match next_move(self._own, answers):
-            case Wait(reason):
-                return f"{reason} ({'; '.join(silences)})" if silences else reason
-            case Request() as request:
-                return self._request(request)
-            case Enter() as enter:
-                self._enter(enter)
-                return ""
+    def _move(self, answers: dict[str, Standing], errors: Mapping[str, Exception]) -> Wait | None:
+        """Make the move for a round of answers. Return what the node waits for; None if it has made progress."""
+        move = next_move(self._own, answers, "" if self._parts.is_undecided else self._parts.identity.cluster_id)
+        if isinstance(move, Enter):
+            self._enter(move)
+            return None
+        wait = self._request(move) if isinstance(move, Request) else move
+        if wait is None:
+            return None
+        silent = "; ".join(
+            f"{id} at {self._others[id]}: {str(error).removeprefix(f'{self._others[id]}: ')}"
+            for id, error in errors.items()
+        )
+        denied = next((id for id, error in errors.items() if isinstance(error, AccessDenied | ConfigError)), "")
+        return Wait(printable(f"{wait.reason} ({silent})" if silent else wait.reason), wait.refused_by or denied)
 
-    def _ask(self) -> tuple[dict[str, Standing], list[str]]:
-        """Return the answers by id, and for each other listed member why there is none."""
+    def _ask(self) -> tuple[dict[str, Standing], dict[str, Exception]]:
+        """Return the answer or the error of each other listed member, by id."""
         replies = self._seeds.ask(self._others.values())
-        answers, silences = {}, []
+        answers: dict[str, Standing] = {}
+        errors: dict[str, Exception] = {}
         for id, address in self._others.items():
             reply = replies[address]
             if isinstance(reply, GeraftError):
-                silences.append(f"{id} at {reply}" if str(reply).startswith(address) else f"{id} at {address}: {reply}")
+                errors[id] = reply
             elif reply.node_id not in ("", id):
-                silences.append(f"node {reply.node_id} answers at {address}, not {id}: correct the address")
+                errors[id] = ConfigError(f"node {reply.node_id} answers there: correct the address")
             else:
                 try:
                     answers[id] = self._standing(reply)
                 except BadRecord as error:
-                    silences.append(f"{id} at {address}: {error}")
-        return answers, silences
+                    errors[id] = error
+        return answers, errors
 
     def _standing(self, reply: pb.ClusterInfoRep) -> Standing:
         has_other_name = is_store_of(reply.store_id, self._own.cluster_name) is False
@@ -124,7 +125,7 @@ class ListedEntry:
             listed=listed,
         )
 
-    def _request(self, request: Request) -> str:
+    def _request(self, request: Request) -> Wait | None:
         if not self._parts.raft.is_newcomer:
             self._store(self._mark.set)
             self._parts.raft.is_newcomer = True
@@ -134,10 +135,10 @@ class ListedEntry:
             self._seeds.fulfil(self._own.listed[request.via], admin_request, request.cluster_id, REQUEST_SECONDS)
         except GeraftError as error:
             what = f"remove the earlier {self._own.id}" if replaces else "add this node"
-            return f"cluster {request.cluster_id} does not {what} yet: {error}"
+            return Wait(f"cluster {request.cluster_id} does not {what} yet: {error}")
         if replaces:
             log.warning("%s has an empty store, and replaces the member of that id", self._label)
-        return ""
+        return None
 
     def _enter(self, enter: Enter) -> None:
         parts = self._parts

@@ -28,6 +28,7 @@ from geraft.core.events import (
     SnapshotFetchFailed,
     StateHashed,
 )
+from geraft.core.founding import Wait
 from geraft.core.messages import PeerMessage
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
@@ -97,7 +98,7 @@ class NodeComponents(SnapshotEvents):
         self.listening = False
         self.is_undecided = False
         """Whether the node has an empty log, and has neither founded nor joined a cluster (core/founding.py)."""
-        self.why_not_entered = ""
+        self.entry_wait: Wait | None = None
         """What a node with an empty store and a list of members waits for."""
         self.quiescence: Quiescence | None = None
         self.last_failed_fetch: SnapshotFetch | None = None

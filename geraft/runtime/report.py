@@ -66,12 +66,14 @@ class StatusReporter:
     def _all_refusals(self) -> Mapping[str, str]:
         """Refused connections, and members that get no entries from this leader because of their feature level."""
         parts = self._parts
+        if (wait := parts.entry_wait) is not None and wait.refused_by:
+            return {wait.refused_by: wait.reason}
         excluded = parts.loop.levels.excluded if parts.raft.role is Role.LEADER else {}
         return {**self.refusals, **excluded} if excluded else self.refusals
 
     def why_no_leader(self) -> str:
-        if reason := self._parts.why_not_entered:
-            return f"no leader: {reason}"
+        if (wait := self._parts.entry_wait) is not None:
+            return f"no leader: {wait.reason}"
         return explain_no_leader(self._parts.raft, self._peers())
 
     @property
@@ -139,7 +141,7 @@ class StatusReporter:
             snapshot_error,
             parts.storage.warning,
         )
-        if parts.why_not_entered and not raft.leader_id:
+        if parts.entry_wait is not None and not raft.leader_id:
             explanation = self.why_no_leader()
         if parts.quiescence is not None and parts.quiescence.quiescent:
             explanation += "; is quiescent until there is something to do"
@@ -206,7 +208,9 @@ class StatusReporter:
         heard_at, quiescence = self._heard_at, self._parts.quiescence
         if quiescence is not None:
             heard_at = {peer: max(at, quiescence.seen_at(peer)) for peer, at in list(heard_at.items())}
-        return peer_statuses(self._parts.raft, heard_at, self._all_refusals(), self.carriers, monotonic())
+        return peer_statuses(
+            self._parts.raft, self.configuration, heard_at, self._all_refusals(), self.carriers, monotonic()
+        )
 
 
 def _name_of(app: RaftApp) -> str:
@@ -217,9 +221,13 @@ def _name_of(app: RaftApp) -> str:
 
 
 def peer_statuses(
-    raft: Raft, heard_at: dict[str, float], refusals: Mapping[str, str], carriers: dict[str, str], now_seconds: float
+    raft: Raft,
+    configuration: Configuration,
+    heard_at: dict[str, float],
+    refusals: Mapping[str, str],
+    carriers: dict[str, str],
+    now_seconds: float,
 ) -> tuple[PeerStatus, ...]:
-    configuration = raft.configuration
     statuses = []
     for id, member in sorted(configuration.members.items()):
         if id == raft.id:

@@ -262,4 +262,4 @@ def test_rejected_node_is_not_reported_as_ready(monkeypatch: pytest.MonkeyPatch)
     with node("n1", {"n1": first}) as founder, node("n2", {"n1": first, "n2": second}) as stranger:
         assert describe_readiness([founder], first) == f"is ready on {first}"
         told = describe_readiness([stranger], second)
-    assert told.startswith(f"runs on {second}, but the cluster rejects it (node n1 belongs to cluster ")
+    assert told.startswith(f"runs on {second}, but the cluster rejects it (n1 belongs to cluster ")

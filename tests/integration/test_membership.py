@@ -230,8 +230,11 @@ def test_cluster_without_quorum_is_recovered_from_one_store(tmp_path: Path, stor
 
         address = cluster.address("n1")
         old = {node: cluster.members.pop(node) for node in ("n2", "n3")}
-        with pytest.raises(DidNotStart, match="without bootstrap"):
+        cluster.start(*old)
+        with pytest.raises(DidNotStart, match="answers at the addresses of the list"):
             cluster.start("n1")  # its bootstrap list names the old cluster
+        for node in old:
+            cluster.kill(node)
         recovered = NodeProcess("n1", ["--id", "n1", "--listen", address, *data, *kind], tmp_path / "n1.log")
         cluster.nodes["n1"] = recovered
         recovered.start()

@@ -57,12 +57,8 @@ def test_bootstrap_is_rejected_for_the_store_of_another_cluster(tmp_path: Path) 
             node.wait_for_leader()
             assert decode_value(node.read(get("kept"))) == b"1"
             assert node.status().cluster_id == cluster_id
-    for changes in (
-        {"bootstrap": {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2"}},
-        {"cluster_name": "another"},
-    ):
-        with pytest.raises(BootstrapRefused, match=cluster_id):
-            alone(tmp_path / "log.db", **changes).start()
+    with pytest.raises(BootstrapRefused, match=cluster_id):
+        alone(tmp_path / "log.db", cluster_name="another").start()
     with pytest.raises(StorageForeign, match="'n1'"):
         alone(tmp_path / "log.db", id="n2", bootstrap=None).start()
     with alone(tmp_path / "log.db") as node:
@@ -72,8 +68,11 @@ def test_bootstrap_is_rejected_for_the_store_of_another_cluster(tmp_path: Path) 
 
 @pytest.mark.parametrize("kind", ["a disk that was wiped", "a store in memory"])
 def test_node_with_a_lost_store_is_rejected_under_its_old_id(
-    kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The node founds without asking, as one of an earlier release or of a RaftHost does."""
+    monkeypatch.setattr("geraft.runtime.member_list.is_undecided", lambda spec, state: False)
+
     def storage(node: str) -> RaftStorage:
         return SqliteStorage(tmp_path / node / "log.db") if kind == "a disk that was wiped" else MemoryStorage()
 
@@ -119,10 +118,11 @@ def test_two_clusters_with_swapped_addresses_reject_each_other() -> None:
     red = Nodes(members={"n1": a1, "n2": a2, "n3": b3}, config=PATIENT)  # where the other cluster's third node listens
     blue = Nodes(members={"n1": b1, "n2": b2, "n3": a3}, config=PATIENT)
     try:
-        for nodes, address in ((red, a3), (blue, b3)):
+        for nodes in (red, blue):
             nodes.start("n1", "n2")
             # before the third node starts, which could lead, as it has the right addresses of the others
             nodes.leader()
+        for nodes, address in ((red, a3), (blue, b3)):
             nodes.make("n3", listen=address).start()
         for nodes, other in ((red, blue), (blue, red)):
             leader = nodes.leader("n1", "n2")

@@ -168,12 +168,8 @@ class Run:
         server, raft = machine.server, machine.server.raft
         if raft is None or server.starts != starts:
             return
-        if machine.cluster_id:
-            answers = {id: one for id, one in answers.items() if one.cluster_id == machine.cluster_id}
-            if all(one.is_undecided for one in answers.values()):
-                return
         own = Applicant(id=server.id, store_id=server.store_id, listed=self.listed, has_secret=True)
-        move = next_move(own, answers)
+        move = next_move(own, answers, machine.cluster_id)
         if isinstance(move, Request):
             raft.is_newcomer = server.is_newcomer = True
             self.counts[type(move.change).__name__] += 1
