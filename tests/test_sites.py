@@ -119,6 +119,15 @@ def test_takeover_moves_to_a_free_port(tmp_path: Path, lone_address: str, monkey
         assert attached.node.address != lone_address
 
 
+@pytest.mark.slow
+def test_site_gets_a_list_while_another_has_its_former_address(tmp_path: Path) -> None:
+    shop, blog = (Site(str(tmp_path / name / "n1"), Shop) for name in ("shop", "blog"))
+    with blog.open() as store:
+        store.counter("visits").add()
+    with shop.open(), replace(blog, members={"n1": free_addresses(1)[0]}).open() as store:
+        assert store.counter("visits").add() == 2
+
+
 def test_client_that_is_made_during_a_takeover_waits_for_the_address(tmp_path: Path) -> None:
     site = Site(str(tmp_path / "n1"), Shop)
     with site.open() as store:

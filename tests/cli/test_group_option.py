@@ -16,7 +16,7 @@ from group_server import GroupServer
 from transport_harness import Peer
 
 from geraft.cli import main
-from geraft.kv import put
+from geraft.kv import get, put
 
 OFFLINE = {"simulate"}
 """Verbs whose --seeds are not addresses."""
@@ -52,7 +52,7 @@ ASKING = [
 
 
 def test_verbs_that_ask_running_nodes_are_found() -> None:
-    assert len(ASKING) == 27
+    assert len(ASKING) == 28
     assert {("kv", "put"), ("status",), ("config", "set"), ("backup",), ("timeout-now",), ("snapshot",)} < set(ASKING)
 
 
@@ -92,7 +92,7 @@ def test_group_option_selects_the_group(verb: tuple[str, ...], server: GroupServ
 
 def test_verbs_read_and_write_their_group_only(server: GroupServer) -> None:
     geraft("kv", "put", "key", "value", "--seeds", server.address, "--group", "a")
-    assert [each.message for each in server.peers["a"].calls] == [put("key", b"value")]
+    assert [each.message for each in server.peers["a"].calls] == [get("geraft probe"), put("key", b"value")]
     assert not server.peers["b"].calls
     shown = geraft("cluster-info", "--seeds", server.address, "--group", "b")
     assert shown.output.startswith("cluster c-b")
