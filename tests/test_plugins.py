@@ -263,7 +263,9 @@ def test_node_runs_with_store_and_snapshot_repository_of_plugins(installed: None
 
 
 def test_node_is_not_ready_while_a_health_check_fails(installed: None, caplog: pytest.LogCaptureFixture) -> None:
-    status = SimpleNamespace(id="n1", leader_id="n1", apply_error="", explanation="", commit_index=500, last_applied=3)
+    status = SimpleNamespace(
+        id="n1", leader_id="n1", apply_error="", not_ready_reason="", explanation="", commit_index=500, last_applied=3
+    )
     node: Any = SimpleNamespace(status=lambda: status)
     assert readiness(node) == (503, {"ready": False, "node": "n1", "explanation": "lag: it lags"})
     status.last_applied = 499
