@@ -85,12 +85,29 @@ class Site:
                 self.directory, self.members, self.advertise or self.listen, setting=self.setting_format.format("ID")
             )
         except ConfigError:
-            if self.members and name not in self.members:
+            if self.members and not self._may_take(name, self.members):
                 raise
             id = name
         if self.members and id not in self.members:
             raise ConfigError(self._explain_unlisted(id, self.members))
         return id
+
+    def _may_take(self, name: str, members: Mapping[str, str]) -> bool:
+        """Return whether the name of the directory may decide which member this machine is.
+
+        With a secret an empty node replaces the member of its id, and the directory may have one name on all machines.
+        So the member's address must then be one of this machine.
+        """
+        from geraft.node.own_id import own_id
+
+        if name not in members:
+            return False
+        if self.tls_dir or self.credentials("") is None:
+            return True
+        try:
+            return own_id(None, {name: members[name]}) == name
+        except ConfigError:
+            return False
 
     def _explain_unlisted(self, id: str, members: Mapping[str, str]) -> str:
         from geraft.node.own_id import own_id

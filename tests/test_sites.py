@@ -72,6 +72,15 @@ def test_address_decides_before_the_name_of_an_empty_directory(tmp_path: Path) -
         replace(site, directory=str(tmp_path / "data"), members=ELSEWHERE).node_id()
 
 
+def test_with_a_secret_no_node_is_named_after_a_member_on_another_machine(tmp_path: Path) -> None:
+    site = Site(str(tmp_path / "n2"), Shop, members=ELSEWHERE, listen="0.0.0.0:7001")
+    assert site.node_id() == "n2"
+    site = replace(site, secret=new_secret())
+    with pytest.raises(ConfigError, match="no member has an address of this machine"):
+        site.node_id()
+    assert replace(site, members={"n1": "127.0.0.1:7001", "n2": "127.0.0.1:7002"}).node_id() == "n2"
+
+
 def test_site_that_ran_alone_keeps_its_id_in_a_list(tmp_path: Path) -> None:
     site = Site(str(tmp_path / "geraft"), Shop)
     with site.open():
