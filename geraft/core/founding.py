@@ -22,13 +22,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Applicant:
-    """A server with an empty log. listed: addresses by id from its settings, its own included."""
+    """A server with an empty log. listed: addresses by id from its settings, its own included.
+
+    seen_decided: the listed servers that have belonged to a cluster in any earlier answer.
+    """
 
     id: str
     store_id: str
     listed: Mapping[str, str]
     cluster_name: str = ""
     has_secret: bool = False
+    seen_decided: frozenset[str] = frozenset()
 
     @property
     def list_id(self) -> str:
@@ -104,6 +108,8 @@ def next_move(own: Applicant, answers: Mapping[str, Standing], entered_id: str =
 
 def _found(own: Applicant, answers: Mapping[str, Standing]) -> Move:
     """Found a cluster if enough servers with the same list are undecided: all with a secret, else a majority."""
+    if absent := sorted(own.seen_decided - answers.keys()):
+        return Wait(f"{absent[0]} belongs to a cluster, and does not answer at present")
     stores = {id: answer.store_id for id, answer in answers.items() if answer.cluster_id == own.list_id}
     stores[own.id] = own.store_id
     needed = len(own.listed) if own.has_secret else len(own.listed) // 2 + 1

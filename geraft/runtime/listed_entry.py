@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 import gevent
 
@@ -65,6 +66,8 @@ class ListedEntry:
         self._others = {id: address for id, address in sorted(self._own.listed.items()) if id != spec.id}
         if parts.is_undecided:
             parts.entry_wait = self._move({}, {id: Unreachable("no answer") for id in self._others})
+        elif not parts.raft.configuration.voters:
+            set_addresses(self._others)  # the first thing to arrive may be the offer of a snapshot
 
     def run(self) -> None:
         """Block until the node is a founder, or until its log has the entry that added it as a learner."""
@@ -81,6 +84,8 @@ class ListedEntry:
     def _move(self, answers: dict[str, Standing], errors: Mapping[str, Exception]) -> Wait | None:
         """Make the move for a round of answers. Return what the node waits for; None if it has made progress."""
         move = next_move(self._own, answers, "" if self._parts.is_undecided else self._parts.identity.cluster_id)
+        decided = {id for id, answer in answers.items() if not answer.is_undecided}
+        self._own = replace(self._own, seen_decided=self._own.seen_decided | decided)
         if isinstance(move, Enter):
             self._enter(move)
             return None
@@ -126,10 +131,16 @@ class ListedEntry:
         )
 
     def _request(self, request: Request) -> Wait | None:
+        own, replaces = self._own, isinstance(request.change, RemoveServer)
+        if replaces and not self._is_at_listed_address():
+            reason = (
+                f"this node does not answer at {own.listed[own.id]}, so it does not replace the member {own.id}:"
+                f" correct its id or address; if only calls to itself are blocked, run geraft remove-server {own.id}"
+            )
+            return Wait(reason, request.via)
         if not self._parts.raft.is_newcomer:
             self._store(self._mark.set)
             self._parts.raft.is_newcomer = True
-        replaces = isinstance(request.change, RemoveServer)
         admin_request = MembershipRequest(request.change, monotonic() + REQUEST_SECONDS)
         try:
             self._seeds.fulfil(self._own.listed[request.via], admin_request, request.cluster_id, REQUEST_SECONDS)
@@ -139,6 +150,11 @@ class ListedEntry:
         if replaces:
             log.warning("%s has an empty store, and replaces the member of that id", self._label)
         return None
+
+    def _is_at_listed_address(self) -> bool:
+        """Whether the own address in the list leads to this store. If not, the real member may be restarting."""
+        (reply,) = self._seeds.ask([self._own.listed[self._own.id]]).values()
+        return not isinstance(reply, GeraftError) and reply.store_id == self._own.store_id
 
     def _enter(self, enter: Enter) -> None:
         parts = self._parts

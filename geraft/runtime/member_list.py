@@ -52,6 +52,8 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
         raise ConfigError(f"the bootstrap list {sorted(listed)} does not name this node, {id!r}")
     is_blank = state.took_no_part and not state.last_entry.index
     if listed is not None and is_undecided(spec, state):
+        if spec.has_secret and type(storage).recover is RaftStorage.recover:
+            raise ConfigError(f"{type(storage).__name__} needs the method recover to enter a cluster with a secret")
         # The store id stays, as other servers may have founded a cluster with it.
         keeps_id = identity is not None and identity.node_id == id and is_store_of(identity.store_id, name) is not False
         store_id = identity.store_id if identity is not None and keeps_id else new_store_id(name)

@@ -211,7 +211,7 @@ class RaftStorage(ABC):
         For recovery after the loss of a quorum, and for a store that took no part yet. All stores of geraft support it;
         a store of your own that does not raises StorageError.
         """
-        raise StorageError(f"{type(self).__name__} can't take another identity: use an empty store")
+        raise StorageError(f"{type(self).__name__} can't take another identity, as it lacks the method recover")
 
     @property
     def warning(self) -> str:

@@ -66,8 +66,8 @@ def refusal_sentence(refusal: PeerRefusal, header: pb.Header, services: Services
         case PeerRefusal.STORE_REPLACED:
             return (
                 f"node {header.sender} answers from another store than the one this cluster knows (its log and vote"
-                " were lost): it can't come back under its old id; remove it and add it under a new id, or start it"
-                " with the data directory that it had when it stopped"
+                " were lost): it can't come back under its old id; start it with the data directory that it had"
+                " when it stopped, or else with an empty one, after geraft remove-server if there is no secret"
             )
     raise AssertionError(f"no text for {refusal!r}")
 

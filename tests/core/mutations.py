@@ -1481,6 +1481,13 @@ MUTATIONS = (
         ("test_rule_21_empty_server_is_a_first_voter_of_a_restored_cluster_only_before_any_election",),
     ),
     Mutation(
+        "only the last round of answers counts for a founding",
+        "founding.py",
+        "sorted(own.seen_decided - answers.keys())",
+        "[]",
+        ("test_rule_21_empty_majority_waits_while_a_member_that_it_has_seen_restarts",),
+    ),
+    Mutation(
         "a member that answers is replaced",
         "membership_changes.py",
         " and replaces in replication.recently_heard(raft, leader):",

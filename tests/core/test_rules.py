@@ -2426,6 +2426,12 @@ def test_rule_21_empty_majority_joins_the_cluster_of_a_listed_server() -> None:
         assert move == Request("old", AddServer(id="1", address="1.test:1", store_id="new", learner=True), "3")
 
 
+def test_rule_21_empty_majority_waits_while_a_member_that_it_has_seen_restarts() -> None:
+    own = dataclasses.replace(applicant(has_secret=False), seen_decided=frozenset("3"))
+    assert isinstance(next_move(own, {"2": standing("2")}), Wait)
+    assert isinstance(next_move(own, {"2": standing("2"), "3": standing("3")}), Enter)
+
+
 def test_rule_21_server_joins_no_cluster_that_does_not_list_it() -> None:
     for listed in ({"3": "3.test:1"}, {**LISTED, "1": "elsewhere:1"}):
         assert isinstance(next_move(applicant(), {"3": standing("3", configuration("3"), listed=listed)}), Wait)

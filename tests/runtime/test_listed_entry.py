@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -10,9 +11,11 @@ from typing import Any
 import pytest
 from runtime_parts import QUICK, wait_until
 
-from geraft import RaftNode, SqliteStorage, kv, to_raft_app
-from geraft.errors import BootstrapRefused, NoLeader
+from geraft import MemoryStorage, RaftNode, RaftStorage, SqliteStorage, kv, to_raft_app
+from geraft.core.entries import Ballot
+from geraft.errors import BootstrapRefused, ConfigError, NoLeader
 from geraft.security.secret import new_secret
+from geraft.storage.base import Identity
 from geraft.testing.cluster import free_addresses
 
 pytestmark = pytest.mark.slow
@@ -102,9 +105,11 @@ def test_machines_join_once_a_member_has_the_longer_list(make: Callable[[str], M
     machines.start("n1", bootstrap={"n1": machines.listed["n1"]})
     machines.write("n1")
     machines.start("n2", "n3")
-    machines.wait_for_reason("n2", "no list of its members has n2=")
-    machines.stop("n3", "n2", "n1")
-    machines.start("n2", "n1", "n3")
+    for id in ("n2", "n3"):
+        machines.wait_for_reason(id, f"no list of its members has {id}=")
+    machines.stop("n1")
+    machines.wait_for_reason("n2", "n1 belongs to a cluster, and does not answer at present")
+    machines.start("n1")
     machines.wait_until_whole()
 
 
@@ -139,6 +144,48 @@ def test_rule_21_two_emptied_machines_wait_beside_the_third(make: Callable[[str]
     machines.start("n2", "n3")
     machines.wait_for_reason("n2", "needs a leader to admit this node")
     assert len(machines.nodes["n1"].cluster_info().members) == 3
+
+
+def test_rule_21_second_machine_with_the_same_id_does_not_replace_a_restarting_member(
+    make: Callable[[str], Machines], tmp_path: Path
+) -> None:
+    machines, twin = make(SECRET), make(SECRET)
+    machines.start("n1", "n2", "n3")
+    machines.write("n1")
+    machines.wait_until_whole()
+    machines.stop("n3")
+    twin.directory, twin.listed = tmp_path / "twin", machines.listed
+    twin.start("n3", listen=free_addresses(1)[0])
+    twin.wait_for_reason("n3", "so it does not replace the member n3")
+    machines.start("n3")
+    machines.wait_until_whole()
+
+
+def test_voter_that_restarts_before_its_first_entry_fetches_a_snapshot(make: Callable[[str], Machines]) -> None:
+    machines = make("")
+    config = dataclasses.replace(QUICK, trailing_entries=0)
+    machines.start("n1", "n2", config=config)
+    for _ in range(3):
+        machines.write("n1")
+        for node in machines.nodes.values():
+            node.take_snapshot()
+    wait_until(lambda: all(node.status().log_base_index for node in machines.nodes.values()))
+    storage = SqliteStorage(machines.directory / "n3" / "log.db")
+    storage.open()
+    storage.initialise(Identity(machines.nodes["n1"].status().cluster_id, "n3", "store"), [])
+    storage.write(Ballot(2), [])
+    storage.close()
+    machines.start("n3")
+    machines.wait_until_whole()
+
+
+def test_store_without_recover_is_refused_at_the_start_with_a_secret() -> None:
+    class Plain(MemoryStorage):
+        recover = RaftStorage.recover
+
+    listed = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
+    with pytest.raises(ConfigError, match="Plain needs the method recover"):
+        RaftNode(to_raft_app(kv.KeyValueApp()), Plain(), id="n1", bootstrap=listed, secret=SECRET).start()
 
 
 def test_emptied_machine_without_a_secret_joins_after_its_removal(make: Callable[[str], Machines]) -> None:
