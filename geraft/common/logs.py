@@ -83,7 +83,9 @@ class PendingRecord:
         while logger is not None:
             found += logger.handlers
             logger = logger.parent if logger.propagate else None
-        return (each for each in found or [logging.lastResort] if each is not None and self.level >= each.level)
+        if not found and logging.lastResort is not None:
+            found.append(logging.lastResort)
+        return (handler for handler in found if self.level >= handler.level)
 
     def write(self) -> None:
         """Pass the record to the handlers, which may block."""
