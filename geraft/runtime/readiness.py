@@ -64,6 +64,8 @@ class Readiness:
     @property
     def needs_checks(self) -> bool:
         """Whether the node must not quiesce: without ticks it would never report that it is ready again."""
+        if self._raft.leadership is not None and self._is_cut_off():
+            return False  # quiescence itself requires a quorum
         return bool(self._reported or self._unreachable_seconds)
 
     def leader_changed(self) -> None:
