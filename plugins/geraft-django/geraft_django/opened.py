@@ -74,9 +74,13 @@ def own_name(name: str, *, lasting: bool = False) -> str:
 
 
 def _program() -> str:
-    """Describe the site by its modules, hosts and database, which a new SECRET_KEY does not change."""
+    """Describe the site by its modules, hosts and database, which a new SECRET_KEY does not change.
+
+    Passwords are left out, as they change together with a key that has leaked.
+    """
     database = settings.DATABASES.get("default", {})
-    place = [str(database.get(key) or "") for key in ("NAME", "HOST", "PORT")]
+    place = [str(database.get(key) or "") for key in ("ENGINE", "NAME", "HOST", "PORT", "USER")]
+    place += [str((database.get("OPTIONS") or {}).get(key) or "") for key in ("options", "service")]  # select a schema
     return repr(
         (settings.SETTINGS_MODULE, getattr(settings, "ROOT_URLCONF", ""), sorted(settings.ALLOWED_HOSTS), place)
     )

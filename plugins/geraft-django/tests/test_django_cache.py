@@ -13,6 +13,7 @@ import pytest
 
 pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 
+from django.conf import settings
 from django.core.cache import cache, caches
 from django.test import override_settings
 from geraft_django.opened import own_name
@@ -206,6 +207,16 @@ def test_timeout_may_be_any_number(cluster: Any, timeout: Any) -> None:
 def test_timeout_that_is_not_a_number_is_refused(cluster: Any) -> None:
     with pytest.raises(ValueError, match="not nan"):
         cache.set("key", 1, math.nan)
+
+
+@pytest.mark.parametrize("change", [{"USER": "tenant"}, {"OPTIONS": {"options": "-c search_path=tenant"}}])
+def test_site_with_another_database_user_or_schema_has_its_own_tasks(
+    cluster: Any, monkeypatch: pytest.MonkeyPatch, change: dict[str, Any]
+) -> None:
+    name = own_name("tasks", lasting=True)
+    monkeypatch.setitem(settings.DATABASES, "default", {**settings.DATABASES.get("default", {}), **change})
+    with override_settings(SECRET_KEY="of the tenant"):
+        assert own_name("tasks", lasting=True) != name
 
 
 def test_names_of_tasks_outlast_a_new_key_of_the_same_site_only(cluster: Any) -> None:
