@@ -132,6 +132,8 @@ class ListedEntry:
 
     def _request(self, request: Request) -> Wait | None:
         own, replaces = self._own, isinstance(request.change, RemoveServer)
+        if self._parts.storage.durable and not self._parts.storage.path:
+            return Wait("its store has no path beside which to mark it as a newcomer: give it one", request.via)
         if replaces and not self._is_at_listed_address():
             reason = (
                 f"this node does not answer at {own.listed[own.id]}, so it does not replace the member {own.id}:"

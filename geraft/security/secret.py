@@ -106,6 +106,8 @@ def credentials_from(tls: Tls | str | os.PathLike[str] | None, secret: str | Non
         return SecretTls(secret, member=member, plain=plain)
     if secret not in (None, ""):
         raise ConfigError("a secret replaces certificates: pass only one of secret and tls")
+    if isinstance(tls, str) and re.search("geraft_[0-9a-f]{64}", tls):
+        raise ConfigError("tls is the directory of certificates: pass a secret as secret=")  # without the value
     return tls.of_member(member) if member and isinstance(tls, SecretTls) else checked_tls(tls)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from runtime_parts import QUICK, wait_until
 
-from geraft import MemoryStorage, RaftNode, RaftStorage, SqliteStorage, kv, to_raft_app
+from geraft import FileRepository, MemoryStorage, RaftNode, RaftStorage, SqliteStorage, kv, to_raft_app
 from geraft.core.entries import Ballot
 from geraft.errors import BootstrapRefused, ConfigError, NoLeader
 from geraft.security.secret import new_secret
@@ -186,6 +186,18 @@ def test_store_without_recover_is_refused_at_the_start_with_a_secret() -> None:
     listed = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
     with pytest.raises(ConfigError, match="Plain needs the method recover"):
         RaftNode(to_raft_app(kv.KeyValueApp()), Plain(), id="n1", bootstrap=listed, secret=SECRET).start()
+
+
+def test_durable_store_without_a_path_does_not_join_by_the_list(make: Callable[[str], Machines]) -> None:
+    class Remote(MemoryStorage):
+        durable = True
+
+    machines = make("")
+    machines.run_alone()
+    machines.start("n1")
+    app = to_raft_app(kv.KeyValueApp(), FileRepository(machines.directory / "snapshots"))
+    machines.nodes["n2"] = RaftNode(app, Remote(), id="n2", bootstrap=machines.listed).start()
+    machines.wait_for_reason("n2", "its store has no path")
 
 
 def test_emptied_machine_without_a_secret_joins_after_its_removal(make: Callable[[str], Machines]) -> None:

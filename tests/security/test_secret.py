@@ -92,6 +92,8 @@ def test_arguments_take_precedence_over_the_variable(
     assert credentials_from(tls, None) is tls
     with pytest.raises(ConfigError, match="pass only one of secret and tls"):
         credentials_from(tls, NEW)
+    with pytest.raises(ConfigError, match=r"^tls is the directory of certificates: pass a secret as secret=$"):
+        credentials_from(new_secret(), None)
     with pytest.raises(ConfigError, match="pass it to RaftHost as id"):
         RaftHost("127.0.0.1:0")
 
