@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 
-from geraft.errors import ConfigError, GeraftError, Unreachable
+from geraft.errors import ConfigError, GeraftError, StorageForeign, Unreachable
 from geraft.names import check_id, check_text, checked_address, checked_addresses, checked_members, printable
 
 if TYPE_CHECKING:
@@ -332,12 +332,14 @@ def explain_state_errors(place: object) -> Iterator[None]:
     """Context for loading the state in place into an app. Raises Failed with advice if the app raises an exception."""
     try:
         yield
-    except (GeraftError, OSError, click.ClickException, Failed):
-        raise
     except Exception as error:
+        is_wrapped = isinstance(error, StorageForeign) and not error.path
+        of_app = error.__cause__ if is_wrapped and isinstance(error.__cause__, Exception) else error
+        if isinstance(of_app, GeraftError | OSError | click.ClickException | Failed):
+            raise
         raise Failed(
             f"the app can't load the state in {place}. If it belongs to another app, name that one:"
-            f" {describe_user_error(error)}"
+            f" {describe_user_error(of_app)}"
         ) from error
 
 
