@@ -12,13 +12,14 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import re
 import time
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
 from geraft.common.this_process import describe_this_process
-from geraft.files import DIRECTORY_MODE, close_now, open_file, pass_on, write_all
+from geraft.files import DIRECTORY_MODE, FILE_MODE, close_now, give_to_owner, open_file, pass_on, write_all
 from geraft.names import printable
 from geraft.storage.disk import DiskStorage
 from geraft.storage.ownership import other_owner
@@ -26,48 +27,63 @@ from geraft.storage.store_lock import FileLock, release_in_children
 from geraft.threads.native import monotonic, native_rlock
 from geraft.transport.grpc_mode import sleep
 
+TOKEN = re.compile(r"\d+-[0-9a-f]{8}")
 REQUEST = "request"
 """Name of the empty file that asks the process which runs the node to look for a fitter one."""
 POLL_SECONDS = 0.02
 DEFER_SECONDS = 2.0
 """How long a process leaves the free lock to a fitter one, which may be suspended."""
+AGAIN_SECONDS = 30.0
+"""Pause before a process repeats a hand-over, or its request for one. Each attempt interrupts the node."""
 
 
 class Candidate(NamedTuple):
     """The record of a process.
 
-    token: name of its file. process: description for people. opened_at, changed_at: Unix times. owns_store: whether its
-    user owns the store. abilities: see objects/abilities.py; empty for other apps. is_stuck: whether its class could
-    not apply the log when it last ran the node. failure: why it last failed to take the node over.
+    token: name of its file. process: description for people. opened_at, changed_at, ran_at: Unix times, the last one of
+    its latest start of the node. owns_store: whether its user owns the store. abilities: see objects/abilities.py;
+    empty for other apps. is_stuck: whether its class could not apply the log when it last ran the node. failure: why it
+    last failed to take the node over.
     """
 
     token: str
     process: str
     opened_at: float
     changed_at: float = 0.0
+    ran_at: float = 0.0
     owns_store: bool = True
     abilities: frozenset[str] = frozenset()
     is_running: bool = False
     is_stuck: bool = False
     failure: str = ""
 
+    def methods(self) -> tuple[set[str], set[str]]:
+        """Return its commands and its queries. Tuples compare by the first of these sets that differs."""
+        commands, queries = ({one for one in self.abilities if one.startswith(noun)} for noun in ("command ", "query "))
+        return commands, queries
 
-def fittest(candidates: Sequence[Candidate]) -> Candidate | None:
-    """Return the process that should run the node; None if all are known to be unfit.
 
-    Processes of the owner come first. Among them, one whose class has all that another's has, and more, comes before
-    that one. Among the rest, the one that opened the directory last has the newest code.
+def fittest(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Return the processes that should run the node, which have equal methods; none if all are known to be unfit.
+
+    Callers keep writing a command once the node has had it, and a class without that command would be stuck. So the
+    commands of the process that ran the node last are required, and of unrelated classes the older one comes first.
+    Registered types only help to replace a stuck process, as they depend on what a process happens to import.
     """
     stuck = [one.abilities for one in candidates if one.is_stuck]
     fit = [one for one in candidates if not one.failure and not any(one.abilities <= other for other in stuck)]
     fit = [one for one in fit if one.owns_store] or fit
-    fit = [one for one in fit if not any(one.abilities < other.abilities for other in fit)]
-    return max(fit, key=lambda one: (one.opened_at, one.token), default=None)
+    fit.sort(key=lambda one: (-one.ran_at, one.opened_at, one.token))
+    methods = [one.methods() for one in fit]
+    best = methods[0] if methods else (set(), set())
+    for other in methods:
+        best = max(best, other)  # changes only to a strict superset
+    return [one for one, its in zip(fit, methods, strict=True) if its == best]
 
 
 def why_none_runs(storage: DiskStorage) -> str:
     """Return why no process runs the node, if one has failed to take it over; else ""."""
-    candidates = _read_all(_directory_of(storage))
+    candidates = _read_all(storage)
     failed = [one for one in candidates if one.failure]
     if not failed or any(one.is_running and not one.failure for one in candidates):
         return ""
@@ -83,7 +99,6 @@ class Candidacy:
 
     def __init__(self, storage: DiskStorage, abilities: Callable[[], Iterable[str]]) -> None:
         self._storage = storage
-        self._directory = _directory_of(storage)
         self._abilities = abilities
         self.own = Candidate(f"{os.getpid()}-{os.urandom(4).hex()}", describe_this_process(), time.time())
         self._guard = native_rlock()
@@ -91,7 +106,8 @@ class Candidacy:
         self._is_withdrawn = False
         self._asked: dict[str, float] = {}
         """By token of a process that was asked to give the node up: until when callers wait for that."""
-        self._given_to: set[str] = set()
+        self._given_at: dict[str, float] = {}
+        """By token: when this process last gave the node up to that one."""
         self._deferred: tuple[Candidate, float] | None = None
 
     def update(self, **changes: Any) -> None:
@@ -100,7 +116,7 @@ class Candidacy:
         with self._guard, suppress(OSError):
             self.own = self.own._replace(changed_at=time.time(), **changes)
             if not self._is_withdrawn:
-                earlier, self._lock = self._lock, _write(self._directory, self.own)
+                earlier, self._lock = self._lock, _write(self._storage, self.own)
                 if earlier is not None:
                     earlier.release()
 
@@ -109,119 +125,143 @@ class Candidacy:
         with self._guard:
             self._is_withdrawn = True
             if self._lock is not None:
-                with suppress(OSError):
-                    os.unlink(os.path.join(self._directory, self.own.token))
+                _remove(self._storage, self.own.token)
                 self._lock.release()
 
     def all(self) -> list[Candidate]:
         """Return the records of all running processes, and delete the others."""
-        return _read_all(self._directory)
+        return _read_all(self._storage)
 
     # While attached
 
     def should_defer(self) -> bool:
         """Whether to leave the lock of the store, which this process has just got, to a fitter process."""
         fitter = self._fitter_among([one for one in self.all() if not one.is_running])
-        if fitter is None:
-            return False
-        if self._deferred is None or self._deferred[0] != fitter:
-            self._deferred = fitter, monotonic() + DEFER_SECONDS
-        return monotonic() < self._deferred[1]
+        if fitter is not None:
+            if self._deferred is None or self._deferred[0] != fitter:
+                self._deferred = fitter, monotonic() + DEFER_SECONDS
+            if monotonic() < self._deferred[1]:
+                return True
+        self._deferred = None
+        return False
 
     def ask_for(self, is_enough: Callable[[Candidate], bool], timeout_seconds: float) -> None:
-        """Have the node handed over if its process is not enough and the fittest one is. Blocks until then.
-
-        Each process is asked once, so that no two processes hand the node back and forth.
-        """
+        """Have the node handed over if its process is not enough and the fittest one is. Blocks until then."""
         deadline, waits = monotonic() + timeout_seconds, False
         while monotonic() < deadline:
             candidates = self.all()
-            holder = max((one for one in candidates if one.is_running), key=lambda one: one.changed_at, default=None)
+            holder = max((one for one in candidates if one.is_running), key=lambda one: one.ran_at, default=None)
             if not waits if holder is None else is_enough(holder):
                 return
-            if holder is not None and holder.token not in self._asked and self.own.failure:
+            may_ask = holder is not None and _is_due(self._asked.get(holder.token))
+            if may_ask and self.own.failure:
                 self.update(failure="")  # the snapshot of a clean stop removes the cause of ClassEdited
                 continue
-            best = fittest(candidates)
-            if best is None or not is_enough(best):
+            if not any(map(is_enough, fittest(candidates))):
                 return
             if holder is not None:
-                if holder.token not in self._asked:
+                if may_ask:
                     self._asked[holder.token] = deadline
-                    with suppress(OSError):
-                        close_now(open_file(os.path.join(self._directory, REQUEST), os.O_WRONLY | os.O_CREAT))
+                    with suppress(OSError), _directory_of(self._storage) as directory:
+                        close_now(_create(self._storage, directory, REQUEST))
                 deadline = min(deadline, self._asked[holder.token])
             waits = True
             sleep(POLL_SECONDS)
 
     # While running the node
 
-    def take_request(self) -> bool:
-        """Whether a process has asked for the node since the last call."""
-        try:
-            os.unlink(os.path.join(self._directory, REQUEST))
-        except OSError:
-            return False
-        return True
+    def choose_successor(self, *, needs_newer_class: bool) -> Candidate | None:
+        """Return a fitter process to give the node to now, if there is a reason to.
 
-    def choose_successor(self) -> Candidate | None:
-        """Return a fitter process to give the node to, but none twice: it may be unable to take the node."""
-        fitter = self._fitter_among(self.all())
-        if fitter is None or fitter.token in self._given_to:
+        A request is always followed. Other reasons last, so a process that has not taken the node gets it again only
+        after a pause.
+        """
+        is_asked = _remove(self._storage, REQUEST)
+        if not is_asked and not needs_newer_class and self.own.owns_store:
             return None
-        self._given_to.add(fitter.token)
-        return fitter
+        fitter = self._fitter_among(self.all())
+        if fitter is None:
+            return None
+        if is_asked or ((needs_newer_class or fitter.owns_store) and _is_due(self._given_at.get(fitter.token))):
+            self._given_at[fitter.token] = monotonic()
+            return fitter
+        return None
 
     def _fitter_among(self, candidates: Sequence[Candidate]) -> Candidate | None:
-        best, own = fittest(candidates), self.own
-        return None if best is None or (best.owns_store, best.abilities) == (own.owns_store, own.abilities) else best
+        own = self.own
+        best = fittest([own, *(one for one in candidates if one.token != own.token)])
+        return best[0] if best and own not in best else None
 
 
-def _directory_of(storage: DiskStorage) -> str:
-    return f"{storage.lock_path.removesuffix('.lock')}.processes"
+def _is_due(last_time: float | None) -> bool:
+    return last_time is None or monotonic() > last_time + AGAIN_SECONDS
 
 
-def _write(directory: str, candidate: Candidate) -> FileLock:
-    """Replace the record atomically, and return its lock. Does not sync, as no record outlasts its process."""
-    with suppress(FileExistsError):
-        os.mkdir(directory, DIRECTORY_MODE)
-        pass_on(directory)
-    path = os.path.join(directory, candidate.token)
-    descriptor = open_file(f"{path}.new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
-    lock = release_in_children(FileLock(descriptor))
+@contextmanager
+def _directory_of(storage: DiskStorage, *, create: bool = False) -> Iterator[int]:
+    """Open the directory of the records. Raises OSError, also for a symbolic link, which may lead to files of root."""
+    path = f"{storage.lock_path.removesuffix('.lock')}.processes"
+    if create:
+        with suppress(FileExistsError):
+            os.mkdir(path, DIRECTORY_MODE)
+            pass_on(path)
+    descriptor = open_file(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        write_all(descriptor, [json.dumps(candidate._asdict(), default=sorted).encode()], 0)
-        os.replace(f"{path}.new", path)
-    except OSError:
-        lock.release()
-        os.unlink(f"{path}.new")
-        raise
+        yield descriptor
+    finally:
+        close_now(descriptor)
+
+
+def _create(storage: DiskStorage, directory: int, name: str) -> int:
+    descriptor = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, FILE_MODE, dir_fd=directory)
+    if owner := other_owner(storage.path):
+        give_to_owner(owner, name, directory)
+    return descriptor
+
+
+def _remove(storage: DiskStorage, name: str) -> bool:
+    with suppress(OSError), _directory_of(storage) as directory:
+        os.unlink(name, dir_fd=directory)
+        return True
+    return False
+
+
+def _write(storage: DiskStorage, candidate: Candidate) -> FileLock:
+    """Replace the record atomically, and return its lock. Does not sync, as no record outlasts its process."""
+    temporary = f"{candidate.token}.new"
+    with _directory_of(storage, create=True) as directory:
+        descriptor = _create(storage, directory, temporary)
+        lock = release_in_children(FileLock(descriptor))
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            write_all(descriptor, [json.dumps(candidate._asdict(), default=sorted).encode()], 0)
+            os.replace(temporary, candidate.token, src_dir_fd=directory, dst_dir_fd=directory)
+        except OSError:
+            lock.release()
+            os.unlink(temporary, dir_fd=directory)
+            raise
     return lock
 
 
-def _read_all(directory: str) -> list[Candidate]:
-    try:
-        names = [name for name in os.listdir(directory) if name != REQUEST and not name.endswith(".new")]
-    except OSError:
-        return []
+def _read_all(storage: DiskStorage) -> list[Candidate]:
     found = []
-    for name in names:
-        with suppress(OSError, ValueError, TypeError, KeyError):
-            fields = json.loads(_read_if_locked(os.path.join(directory, name)))
-            fields["abilities"] = frozenset(fields["abilities"])
-            found.append(Candidate(*(fields[field] for field in Candidate._fields)))  # a later release may add some
+    with suppress(OSError), _directory_of(storage) as directory:
+        for name in filter(TOKEN.fullmatch, os.listdir(directory)):
+            with suppress(OSError, ValueError, TypeError, KeyError):
+                fields = json.loads(_read_if_locked(directory, name))
+                fields["abilities"] = frozenset(map(str, fields["abilities"]))
+                found.append(Candidate(*(fields[field] for field in Candidate._fields)))  # later releases may add some
     return found
 
 
-def _read_if_locked(path: str) -> bytes:
+def _read_if_locked(directory: int, name: str) -> bytes:
     """Return the content of a record. Deletes one without a lock. Raises OSError."""
     while True:
-        descriptor = open_file(path, os.O_RDONLY)
+        descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            if os.path.samestat(os.fstat(descriptor), os.stat(path)):  # else its process has just replaced it
-                os.unlink(path)
+            if os.path.samestat(os.fstat(descriptor), os.stat(name, dir_fd=directory)):  # else it was just replaced
+                os.unlink(name, dir_fd=directory)
         except BlockingIOError:
             return os.pread(descriptor, os.fstat(descriptor).st_size, 0)
         finally:

@@ -536,7 +536,7 @@ class _NodeAccess:
         try:
             if may_give_up:
                 self.threads = self.threads if self._is_candidate else user_code_backend()
-                self.candidacy.update(is_running=True)  # before the node answers anyone
+                self.candidacy.update(is_running=True, ran_at=time.time())  # before the node answers anyone
             self._node, self._unstarted_node = self._unstarted_node or self._opened.make_node(), None
             if self._stopped:
                 raise NodeStopped(f"node {self._opened.id} was stopped while it started")
@@ -549,7 +549,7 @@ class _NodeAccess:
                 self.cluster = self._node.start(timeout_seconds)
         except BaseException as error:
             if self._is_candidate and not isinstance(error, AppUsed):
-                self.candidacy.update(is_running=False, failure=f"{type(error).__name__}: {error}")
+                self.candidacy.update(is_running=False, ran_at=0.0, failure=f"{type(error).__name__}: {error}")
             else:
                 self.candidacy.withdraw()
             raise
@@ -569,14 +569,13 @@ class _NodeAccess:
         candidacy = self.candidacy
         parts = node._runtime.parts
         app: Any = getattr(parts.app, "app", None)
-        is_asked = not candidacy.own.owns_store  # a process of the owner may have attached during the start
         while not self._watching.acquire(True, WATCH_SECONDS) and node.running:
             is_stuck = bool(candidacy.own.abilities and parts.applier.apply_error)
             if is_stuck != candidacy.own.is_stuck:
                 candidacy.update(is_stuck=is_stuck)
-            if getattr(app, "_geraft_lacked_a_method", False):  # for a caller on any machine
-                app._geraft_lacked_a_method, is_asked = False, True
-            if (candidacy.take_request() or is_asked or is_stuck) and (fitter := candidacy.choose_successor()):
+            if lacked_a_method := getattr(app, "_geraft_lacked_a_method", False):  # for a caller on any machine
+                app._geraft_lacked_a_method = False
+            if fitter := candidacy.choose_successor(needs_newer_class=is_stuck or lacked_a_method):
                 reason = (
                     "has a newer class" if fitter.owns_store == candidacy.own.owns_store else "is of the store's owner"
                 )
@@ -584,7 +583,6 @@ class _NodeAccess:
                 with suppress(NodeStopped):  # the interpreter is ending
                     self.threads.start(partial(self._give_up, node), name="geraft hand-over")
                 return
-            is_asked = False
 
     def _give_up(self, node: RaftNode) -> None:
         """Attach, and stop the node."""
@@ -596,6 +594,7 @@ class _NodeAccess:
             with suppress(NodeStopped):
                 node._runtime.life.post(setattr, raft, "is_leaving", True)
             sleep(GRACE_SECONDS)
+        self.candidacy.update(is_running=False)  # first, as the next process to get the lock ignores running ones
         node.stop()
         if self._stopped:
             client.close()

@@ -228,7 +228,7 @@ class DiskStorage(RaftStorage):
         self._release(self._lock)
 
     def _release(self, lock: FileLock | None) -> None:
-        for each in (lock, self._snapshots_lock):
+        for each in (self._snapshots_lock, lock):  # a process that waits for the second needs the first at once
             if each is not None:
                 each.release()
 

@@ -35,7 +35,9 @@ def copy_identity(store_path: str, identity: Identity | None) -> None:
         if identity == read_identity(store_path):
             return
         with contextlib.suppress(OSError):  # a full disk must not prevent the start of a node
-            descriptor = open_file(f"{path}-new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(f"{path}-new")  # left over from a crash, or a link to another file
+            descriptor = open_file(f"{path}-new", os.O_WRONLY | os.O_CREAT | os.O_EXCL)
             try:
                 os.write(descriptor, json.dumps(identity._asdict()).encode() + b"\n")
             finally:

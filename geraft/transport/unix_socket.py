@@ -39,8 +39,14 @@ def listen_unix(path: str) -> socket:
             last = os.path.basename(path)
             with suppress(FileNotFoundError):
                 os.unlink(f"{last}-new", dir_fd=directory)
-            listener.bind(temporary)
-            os.chmod(f"{last}-new", SOCKET_MODE, dir_fd=directory)  # before anything can connect
+            # The mode is set before anything can connect, and never through a link that has replaced the socket.
+            try:
+                os.fchmod(listener.fileno(), SOCKET_MODE)
+            except OSError:  # macOS has no mode before the bind, and Linux may lack follow_symlinks
+                listener.bind(temporary)
+                os.chmod(f"{last}-new", SOCKET_MODE, dir_fd=directory, follow_symlinks=False)
+            else:
+                listener.bind(temporary)
             pass_on(f"{path}-new")
             listener.listen(BACKLOG)
             os.rename(f"{last}-new", last, src_dir_fd=directory, dst_dir_fd=directory)

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
+import geraft
+from geraft.kv import KeyValueApp
+from geraft.node.opened_node import WATCH_SECONDS
+from geraft.storage.store_lock import FileLock, is_held, lock_directory
 from geraft.testing.cluster import free_addresses, wait_until
+from geraft.transport import unix_socket
 
 pytestmark = pytest.mark.slow
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can start processes of other users")
@@ -25,9 +32,9 @@ SITE, COLLEAGUE = 54321, 54322
 class Process:
     """A running programs/deployed.py. opened: its first line."""
 
-    def __init__(self, *arguments: object, patched: str = "") -> None:
+    def __init__(self, *arguments: object, patched: str = "", **options: object) -> None:
         command = [sys.executable, PROGRAM, *map(str, arguments)]
-        env = {**os.environ, "PATCHED": patched}
+        env = {**os.environ, "PATCHED": patched, "OPTIONS": json.dumps(options)}
         self.child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env)
         self.opened = self._answer()
 
@@ -66,8 +73,8 @@ def start(directory: Path) -> Iterator[Start]:
     (address,) = free_addresses(1)
     started: list[Process] = []
 
-    def start(*arguments: object, patched: str = "") -> Process:
-        started.append(Process(directory, address, *arguments, patched=patched))
+    def start(*arguments: object, patched: str = "", below: str = "", **options: object) -> Process:
+        started.append(Process(directory / below, address, *arguments, patched=patched, **options))
         return started[-1]
 
     yield start
@@ -137,12 +144,65 @@ def test_process_that_is_stuck_at_an_entry_is_named_and_gives_the_node_up(start:
     assert new.runs_node()
 
 
-def test_classes_that_lack_each_others_commands_do_not_hand_the_node_back_and_forth(start: Start) -> None:
-    older, newer = start("Other"), start("New")
-    for cents in (-1, -2):
-        assert newer("bank.withdraw(1)") == str(cents)
-        refusal = older("bank.close_account()")
-        assert refusal.startswith("Refused") and f"process {newer.child.pid} on " in refusal
+def test_renamed_command_is_refused_until_the_last_process_with_the_old_name_has_ended(start: Start) -> None:
+    older, newer = [start("Other"), start("Other")], start("New")
+    assert older[1]("bank.close_account()") == "None"
+    for holder in older:
+        wait_until("an older process runs the node", holder.runs_node)
+        refusal = newer("bank.withdraw(1)")
+        assert refusal.startswith("Refused") and f"process {holder.child.pid} on " in refusal
+        assert older[1]("bank.close_account()") == "None"
+        holder.stop()
+    assert newer("bank.with_options(timeout_seconds=30).withdraw(1)") == "-1"
+
+
+def test_script_that_only_attaches_is_refused_a_new_command_and_the_site_goes_on(start: Start) -> None:
+    worker, script = start("Old"), start("New", role="attach")
+    refusal = script("bank.withdraw(Cheque(1))")
+    assert refusal.startswith("Refused") and f"process {worker.child.pid} on " in refusal
+    script.kill()
+    assert worker("bank.deposit(5), bank.node.running") == "(5, True)"
+
+
+def test_more_registered_types_are_no_reason_for_a_hand_over(start: Start) -> None:
+    worker, _ = start("Old"), start("Importing")
+    worker("(first := bank.node.raft_node)")
+    assert worker("New.over(geraft.Client(address)).is_empty()").startswith("ReadFailed")
+    time.sleep(4 * WATCH_SECONDS)  # nothing signals that the process has looked for a fitter one
+    assert worker("bank.node.raft_node is first") == "True"
+
+
+@pytest.mark.parametrize("caller", ["of the directory", "elsewhere"])
+def test_hand_over_that_a_suspended_process_has_missed_is_repeated(start: Start, caller: str) -> None:
+    old, new = start("Old"), start("New")
+    old("(first := bank.node.raft_node), setattr(geraft.node.candidates, 'DEFER_SECONDS', 0.5)")
+    new.child.send_signal(signal.SIGSTOP)
+    remote_call = "New.over(geraft.Client(address)).is_empty()"
+    old(remote_call)
+    wait_until("the node is taken back", lambda: old("bank.node.raft_node not in (None, first)") == "True")
+    new.child.send_signal(signal.SIGCONT)
+    if caller == "elsewhere":
+        old("setattr(geraft.node.candidates, 'AGAIN_SECONDS', 0.0)")
+        old(remote_call)
+        wait_until("the node is handed over", new.runs_node)
+    assert new("bank.is_empty(), bank.node.running") == "(True, True)"
+
+
+def test_leader_of_three_is_handed_over_under_writes_and_applies_each_once(start: Start) -> None:
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    old = start("Old", below="n1", members=members)
+    others = [start("New", below=id, id=id, members=members) for id in ("n2", "n3")]
+    assert old("bank.with_options(timeout_seconds=30).deposit(0)") == "0"
+    new = start("New", below="n1", members=members)
+    old("bank.node.transfer_leadership('n1')")
+    assert old("bank.node.wait_for_leader()") == "n1"
+    writers = [old, new, others[0]]
+    for process in writers:
+        process("(depositor := Depositor())")
+    assert new("bank.with_options(timeout_seconds=30, exactly_once=True).withdraw(7)").lstrip("-").isdigit()
+    wait_until("the node is handed over", new.runs_node)
+    deposits = sum(int(process("depositor.end()")) for process in writers)
+    assert [process("bank.balance()") for process in (old, new, *others)] == [str(deposits - 7)] * 4
 
 
 def test_suspended_process_with_a_newer_class_only_delays_a_takeover(start: Start) -> None:
@@ -164,7 +224,53 @@ def test_callers_get_the_cause_of_a_refused_takeover(start: Start) -> None:
     assert edited("bank.with_options(timeout_seconds=30).balance()") == "5"
 
 
+def test_snapshots_are_free_as_soon_as_the_store_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def release_and_take_over(lock: FileLock) -> None:
+        release(lock)
+        if not is_held(str(tmp_path / "log.db.lock")):
+            release(taken := lock_directory(str(tmp_path / "snapshots")))
+            takeovers.append(taken)
+
+    release, takeovers = FileLock.release, list[FileLock]()
+    with geraft.open(tmp_path, KeyValueApp, id="n1", members={"n1": free_addresses(1)[0]}) as node:
+        node.wait_for_leader()
+        monkeypatch.setattr(FileLock, "release", release_and_take_over)
+    monkeypatch.undo()
+    assert takeovers
+
+
 # Users ---------------------------------------------------------------------------------------------------------------
+
+
+def test_links_beside_the_log_lead_to_no_change_of_other_files(start: Start, directory: Path, tmp_path: Path) -> None:
+    files = dict.fromkeys(("notes", "request", "1-0123abcd"), "kept")
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    (directory / "log.db.processes").symlink_to(tmp_path)
+    (directory / "notes").write_text("kept")
+    (directory / "log.db.identity-new").hardlink_to(directory / "notes")
+    first, second = start("Old"), start("Old")
+    assert second("bank.deposit(5)") == "5"
+    first.kill()
+    assert second("bank.with_options(timeout_seconds=30).balance()") == "5"
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == files
+    assert (directory / "notes").read_text() == "kept"
+
+
+def test_mode_of_the_socket_is_not_set_through_a_link(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Replaced(unix_socket.socket):  # type: ignore[name-defined,misc]
+        def bind(self, name: str) -> None:
+            super().bind(name)
+            assert os.stat(name).st_mode & 0o077 == 0 or sys.platform != "linux"
+            os.unlink(name)
+            os.symlink(other, name)
+
+    other = directory / "other"
+    other.touch()
+    other.chmod(0o644)
+    monkeypatch.setattr(unix_socket, "socket", Replaced)
+    unix_socket.listen_unix(str(directory / "socket")).close()
+    assert other.stat().st_mode & 0o777 == 0o644
 
 
 @as_root

@@ -2,11 +2,13 @@
 
 deployed.py DIRECTORY ADDRESS RELEASE [USER]
 
-Prints the result or the error of each line. The user has no other group than that of the directory.
+Prints the result or the error of each line. The user has no other group than that of the directory. The variable
+OPTIONS holds further arguments of geraft.open as JSON.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 from dataclasses import dataclass
@@ -70,7 +72,10 @@ class Cheque:
         return other + self.cents
 
 
-if release == "New":
+Importing = Old
+"""The old class in a process that has imported more types."""
+
+if release in ("New", "Importing"):
     geraft.register_type(Cheque)
 
 
@@ -103,7 +108,8 @@ if user:
     os.setuid(int(user[0]))
 names = dict(globals())
 try:
-    bank = geraft.open(directory, globals()[release], id="n1", members={"n1": address})
+    options = {"id": "n1", "members": {"n1": address}, **json.loads(os.environ["OPTIONS"])}
+    bank = geraft.open(directory, globals()[release], **options)
 except GeraftError as error:
     print(f"{type(error).__name__}: {error}", flush=True)
     sys.exit()
