@@ -152,6 +152,10 @@ def test_client_follows_restore_and_recovery_but_no_copy_beside_its_cluster(mach
     assert kv.decode_value(client.read(READ, "stale", address=machine.address)) == b"restored"
     assert recovered.status().identity == before.identity
 
+    stop_and_let_notice(recovered, client)
+    machine.run("original")
+    refused(lambda: client.apply(WRITE, SHORT))
+
 
 def test_cluster_gets_its_identity_with_feature_level_3_and_keeps_it_in_snapshots(machine: Machine) -> None:
     with machine.run("n1", config=geraft.Config(feature_level_max=2)) as held:
