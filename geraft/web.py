@@ -216,7 +216,7 @@ class SiteNames:
         owner = sites.get(plain) or sites.setdefault(plain, identity)
         if self._has_new_key and (owner != self._identity or self._lasting_identity != self._identity):
             self._has_new_key = False
-            self._warn_of_new_key(owner)
+            self._warn_of_new_key(sites)
         return name if owner == identity else f"{name} {identity}"
 
     def _identify(self, sites: Any) -> None:
@@ -239,16 +239,19 @@ class SiteNames:
         self._has_new_key = is_new and present.startswith("key ")
         self._lasting_identity, self._identity = lasting, identity
 
-    def _warn_of_new_key(self, owner: str) -> None:
+    def _warn_of_new_key(self, sites: Any) -> None:
         is_continued = self._lasting_identity != self._identity
+        others = [self._lasting_identity] if is_continued else sorted(set(sites.values()) - {self._identity, ""})
+        if len(others) == 1:
+            advice = f"set its SITE (GERAFT_SITE in Flask) to {others[0]!r}"
+        else:  # the identity of another site would give this one that site's data
+            advice = f"set its SITE (GERAFT_SITE in Flask) to its earlier identity, one of {others[:10]}"
         log.warning(
             "the SECRET_KEY of this site is new to the cluster, so the site shares no %s with processes that have"
-            " another key. If the key is drawn at each start, set a fixed one. If this is the site %s with a new key,"
-            " list the old key in SECRET_KEY_FALLBACKS, or set its SITE (GERAFT_SITE in Flask) to %r. If it is another"
-            " site, %s",
+            " another key. If the key is drawn at each start, set a fixed one. If this is a known site with a new key,"
+            " list the old key in SECRET_KEY_FALLBACKS, or %s. If it is another site, %s",
             "caches, sessions and rate limits" if is_continued else "caches, sessions, rate limits and tasks",
-            earlier := self._lasting_identity if is_continued else owner,
-            earlier,
+            advice,
             "set that to a name of its own, as both share their tasks until then" if is_continued else "ignore this",
         )
 
