@@ -189,7 +189,7 @@ def test_site_is_operated_by_its_commands(tmp_path: Path, run: Run) -> None:
     assert run(site, "replay", "--to", index, "--data") == "notes\tlist\t2\n"
     assert "n1" in run(site, "log", "dump")
     shutil.rmtree(site.directory)
-    assert run(site, "restore", backup).endswith("start the site\n")
+    assert run(site, "restore", backup).endswith("start the site, whose members are n1\n")
     assert "Start the site" in run(site, "recover", "--yes-i-accept-that-acknowledged-writes-may-be-lost")
     with site.open():
         assert run(site, "data", "notes") == "Grüße\\x1b[2J\\n\n5\n"
@@ -229,3 +229,12 @@ def test_new_key_continues_nothing_if_two_sites_have_its_program(caplog: pytest.
     found = [SiteNames(store, [key], program="shop").own("tasks", lasting=True) for key in "abc"]
     assert found[:2] == released and len(set(found)) == 3
     assert caplog.text.count("rate limits and tasks") == 1
+
+
+def test_warning_of_a_new_key_advises_no_single_identity_among_several(caplog: pytest.LogCaptureFixture) -> None:
+    store = MemoryCluster(Structures).object()
+    SiteNames(store, ["of the first site"]).own("cache")
+    earlier = SiteNames(store, ["of the second site"]).own("cache").split()[1]
+    caplog.clear()
+    SiteNames(store, ["new key of the second site"]).own("cache")
+    assert "to its earlier identity, one of" in caplog.text and earlier in caplog.text

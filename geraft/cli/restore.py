@@ -172,10 +172,9 @@ def restore(
             raise
     start = f"start it with geraft serve --id {node_id} --data-dir {data_dir}"
     start += ", and the same --app" if factory is not None else ""
-    click.echo(
-        f"{data_dir} holds node {node_id} with the state after entry {index};"
-        f" {'start the site' if current_site() is not None else start}"
-    )
+    if current_site() is not None:
+        start = f"start the site, whose members are {', '.join(sorted(voters))}"
+    click.echo(f"{data_dir} holds node {node_id} with the state after entry {index}; {start}")
 
 
 def last_until(batches: Iterable[EntryBatch], until_us: float) -> EntryId | None:

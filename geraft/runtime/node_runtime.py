@@ -169,6 +169,9 @@ class NodeRuntime:
         parts.snapshot_manager.start(self._threads)
         parts.readers.start(self._threads)
         self.transport.start()
+        # After the start of the transport, so that of two clusters that start together at least one finds the other.
+        if self._moved.new_addresses:
+            admission.check_cluster_at(self._moved.new_addresses, parts.identity)
         if parts.storage.socket_path:
             self.transport.listen_unix(parts.storage.socket_path)
         writer.queue.put(lambda: parts.storage.announce(life.reached_at))
@@ -206,8 +209,6 @@ class NodeRuntime:
         moved = self._moved = MovedMembers(spec, state)
         if moved.is_whole_cluster and state.identity is not None:
             admission.check_cluster_at(moved.addresses, state.identity)
-        if moved.new_addresses and state.identity is not None:
-            admission.check_cluster_at(moved.new_addresses, state.identity)
         if moved.left_address and state.identity is not None:
             admission.check_is_no_copy(moved.left_address, state.identity)
         admission.other_addresses = moved.addresses

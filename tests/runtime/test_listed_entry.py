@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import shutil
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +19,7 @@ from geraft.errors import BootstrapRefused, ConfigError, NoLeader
 from geraft.security.secret import new_secret
 from geraft.storage.base import Identity
 from geraft.testing.cluster import free_addresses
+from geraft.transport.transport import Transport
 
 pytestmark = pytest.mark.slow
 
@@ -240,3 +243,18 @@ def test_machine_with_another_cluster_name_does_not_join(make: Callable[[str], M
     machines.start("n1")
     machines.start("n2", "n3", cluster_name="other")
     machines.wait_for_reason("n2", "no list of its members has n2=")
+
+
+def test_two_machines_with_their_own_data_that_start_together_do_not_both_run(
+    make: Callable[[str], Machines], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machines = make("")
+    machines.run_alone()
+    machines.start("n2", bootstrap={"n2": machines.listed["n2"]})
+    machines.write("n2")
+    machines.stop("n2")
+    together, start = threading.Barrier(2, timeout=30), Transport.start
+    monkeypatch.setattr(Transport, "start", lambda transport: (together.wait(), start(transport)))
+    with ThreadPoolExecutor(2) as pool:
+        errors = [started.exception() for started in [pool.submit(machines.start, id) for id in ("n1", "n2")]]
+    assert BootstrapRefused in map(type, errors)
