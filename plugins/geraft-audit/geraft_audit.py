@@ -254,6 +254,8 @@ def connect() -> None:
         rows_max = from_environment("GERAFT_AUDIT_ROWS", int, 0, "a whole number, such as 100000")
         trail = Trail(os.path.abspath(database), days, rows_max)
     if path or trail is not None:
+        if _audit is not None:  # otherwise it records each event too, until the garbage collector has run
+            _audit.disconnect()
         _audit = Audit(path, trail)
         _audit.connect()
 

@@ -47,6 +47,8 @@ def test_a_released_plugin_passes_its_tests(released: Path, name: str) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GERAFT_")}
     plugins = [str(plugin) for plugin in (released / "plugins").iterdir()]
     environment["PYTHONPATH"] = os.pathsep.join([*plugins, str(ROOT)])
+    if name == "audit":  # its tests connect it, and a second connection lasts until the garbage collector runs
+        environment["GERAFT_PLUGINS_OFF"] = "all"
     module = f"import geraft, geraft_{name} as plugin; print(geraft.__file__, plugin.__file__)"
     found = subprocess.run(
         [sys.executable, "-c", module], cwd=released, env=environment, capture_output=True, text=True, check=False
