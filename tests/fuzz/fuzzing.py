@@ -309,6 +309,7 @@ class Fed(FrameReader):
 def take_frames(data: bytes) -> None:
     """Receive the bytes of a connection to a node's port, which ends with a reason at the first error."""
     node: Any = SimpleNamespace(cluster_id="cluster", node_id="n2", store_id="store2", group="a")
+    node.is_undecided = False
     node.admit = lambda sender, store: None
     node.is_member = lambda id: id == "n1"
     node.deliver = node.deliver_note = lambda message: None
@@ -340,7 +341,7 @@ def take_frames(data: bytes) -> None:
             connection.last = kind, encoded
     if connection.last is not None and connection.last[0] != pb.ITEM_KIND_CLUSTER_INFO_REP:
         failure = pb.Failure.FromString(connection.last[1])
-        assert failure.error == "Rejected" and failure.message
+        assert failure.error in ("Rejected", "WrongCluster") and failure.message
         raise wire.BadMessage(failure.message)
 
 
