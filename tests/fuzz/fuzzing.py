@@ -125,6 +125,7 @@ def decode_log_record(data: bytes) -> None:
         commands=batch.commands,
         configuration=batch.configuration,
         time=batch.time,
+        check=batch.check,
     )
     assert decode_batch(encode_batch(fresh)) == batch
 
