@@ -68,8 +68,8 @@ class Binding(ABC):
     """The cluster of one client. For one thread at a time; a forked child continues with its copy."""
 
     _known: Incarnation | None = None
-    _left_ids: frozenset[str] = frozenset()
-    """Cluster ids of the incarnations that the client has left. Their members may return, without its later writes."""
+    _left: tuple[Incarnation, ...] = ()
+    """The incarnations that the client has left. Their members may return, without its later writes."""
 
     @abstractmethod
     def check(self, address: str, answer: pb.ClusterInfoRep) -> None:
@@ -78,7 +78,7 @@ class Binding(ABC):
     def follow(self, answer: pb.ClusterInfoRep) -> None:
         """Go over to the incarnation of this answer, for which `check` has raised OtherIncarnation."""
         if self._known is not None:
-            self._left_ids |= {self._known.cluster_id} - {answer.cluster_id}
+            self._left += (self._known,)
         self._known = Incarnation.of(answer)
 
 
@@ -97,7 +97,7 @@ class FirstCluster(Binding):
         shares_store = known.shares_store_with(found)
         if found.cluster_id == known.cluster_id and (shares_store or not known.contradicts(found)):
             self._known = known.updated(found)
-        elif found.cluster_id in self._left_ids:
+        elif any(left.cluster_id == found.cluster_id and left.shares_store_with(found) for left in self._left):
             raise WrongCluster(f"{address} belongs to {found}, which this client has left for its copy, {known}")
         elif shares_store or (known.identity and known.identity == found.identity):
             error = OtherIncarnation(

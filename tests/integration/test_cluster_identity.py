@@ -153,8 +153,13 @@ def test_client_follows_restore_and_recovery_but_no_copy_beside_its_cluster(mach
     assert recovered.status().identity == before.identity
 
     stop_and_let_notice(recovered, client)
-    machine.run("original")
+    original = machine.run("original")
     refused(lambda: client.apply(WRITE, SHORT))
+
+    stop_and_let_notice(original, client)
+    machine.restore(backup, "again", machine.address)  # has the cluster id of the first restore, with a new store
+    machine.run("again")
+    client.apply(WRITE)
 
 
 def test_cluster_gets_its_identity_with_feature_level_3_and_keeps_it_in_snapshots(machine: Machine) -> None:
