@@ -6,6 +6,8 @@ import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+import gevent
+
 from geraft.calls.requests import MembershipRequest
 from geraft.common.logs import Logger
 from geraft.core.effects import Role
@@ -48,6 +50,7 @@ SETTLE_SECONDS = 300.0
 """How long catching up may take until the request to become a voter is repeated."""
 SETTLE_PAUSE_SECONDS = 2.0
 CATCH_UP_POLL_SECONDS = 0.05
+RIVAL_PAUSE_SECONDS = 1.0
 UNSETTLED_SECONDS = 15.0
 """How long a pending membership goes unlogged: an election or another change may be under way."""
 
@@ -142,11 +145,24 @@ class ClusterJoin:
     def check_cluster_at(self, addresses: Sequence[str], identity: Identity) -> None:
         """Raise BootstrapRefused if a member of another cluster answers at one of the addresses."""
         for cluster_id in sorted({one.cluster_id for one in self._members_at(addresses)} - {identity.cluster_id}):
-            raise BootstrapRefused(
-                f"the store holds the state of cluster {identity.cluster_id}, but a member of cluster {cluster_id}"
-                " answers at the addresses of the list: correct the list, or the directory; or stop the members of that"
-                " cluster and empty their directories, if it was founded by mistake"
-            )
+            raise _rival(identity, cluster_id)
+
+    def watch_for_rival(self) -> None:
+        """Stop the node if listed servers that are no members form another cluster with this list, and elect a leader.
+
+        Runs in its own greenlet, as long as such servers are half of the list.
+        """
+        listed, parts = self._spec.bootstrap or {}, self._parts
+        while True:
+            gevent.sleep(RIVAL_PAUSE_SECONDS)
+            others = [address for id, address in listed.items() if id not in parts.raft.configuration.members]
+            if 2 * len(others) < len(listed):
+                return
+            for answer in self._members_at(others):
+                is_listed = any((each.id, each.address) == (self._id, listed[self._id]) for each in answer.listed)
+                if is_listed and answer.leader_id and answer.cluster_id != parts.identity.cluster_id:
+                    self._life.failed(_rival(parts.identity, answer.cluster_id))
+                    return
 
     def check_is_no_copy(self, left_address: str, identity: Identity) -> None:
         """Raise BootstrapRefused if the cluster still answers at the address that this node has left.
@@ -261,6 +277,14 @@ class ClusterJoin:
                     sleep(0.1)  # until the leader has sent the entry with the new address
                 return
         raise error
+
+
+def _rival(identity: Identity, cluster_id: str) -> BootstrapRefused:
+    return BootstrapRefused(
+        f"the store holds the state of cluster {identity.cluster_id}, but a member of cluster {cluster_id} answers at"
+        " the addresses of the list: correct the list, or the directory; or stop the members of that cluster and empty"
+        " their directories, if it was founded by mistake"
+    )
 
 
 def _foreign(identity: Identity, cluster_id: str) -> JoinRefused:

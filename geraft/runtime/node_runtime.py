@@ -318,6 +318,8 @@ class NodeRuntime:
         if self.spec.bootstrap is not None:
             entry = ListedEntry(self.spec, parts, self._mark, self._seeds(), self._set_addresses)
             workers.append(partial(self._enter, entry))
+        if self._moved.new_addresses:
+            workers.append(self._admission.watch_for_rival)
         if self._moved.addresses:
             workers.append(self._seek_moved)
         for run in workers:

@@ -67,7 +67,8 @@ def refusal_sentence(refusal: PeerRefusal, header: pb.Header, services: Services
             return (
                 f"node {header.sender} answers from another store than the one this cluster knows (its log and vote"
                 " were lost): it can't come back under its old id; start it with the data directory that it had"
-                " when it stopped, or else with an empty one, after geraft remove-server if there is no secret"
+                " last, or else with an empty one, after geraft remove-server if there is no secret. A replacement"
+                " makes the earlier directory outdated; if no quorum is left, see geraft recover"
             )
     raise AssertionError(f"no text for {refusal!r}")
 

@@ -15,7 +15,7 @@ from runtime_parts import QUICK, wait_until
 
 from geraft import FileRepository, MemoryStorage, RaftNode, RaftStorage, SqliteStorage, kv, to_raft_app
 from geraft.core.entries import Ballot
-from geraft.errors import BootstrapRefused, ConfigError, NoLeader
+from geraft.errors import BootstrapRefused, ConfigError, NodeStopped, NoLeader
 from geraft.security.secret import new_secret
 from geraft.storage.base import Identity
 from geraft.testing.cluster import free_addresses
@@ -123,6 +123,11 @@ def test_machine_with_data_does_not_run_beside_a_cluster_founded_without_it(make
     machines.write("n2")
     with pytest.raises(BootstrapRefused, match="empty their directories"):
         machines.start("n1")
+    machines.stop("n2", "n3")
+    machines.start("n1", "n2", "n3")
+    wait_until(lambda: not machines.nodes["n1"].running)
+    with pytest.raises(NodeStopped, match="empty their directories"):
+        machines.write("n1")
 
 
 def test_rule_21_empty_machines_replace_every_member_in_turn(make: Callable[[str], Machines]) -> None:
