@@ -380,7 +380,9 @@ def run_script(machine: Machine, source: str, calls: str) -> str:
 @pytest.mark.parametrize(("ending", "last_line"), [("pass", "{'bob': 0}"), ("os._exit(0)", "ClassEdited")])
 def test_script_that_never_stops_its_node(machine: Machine, ending: str, last_line: str) -> None:
     wrong = "+ cents", "+ cents - fee"
-    assert "NameError" in run_script(machine, source_with(wrong), f"try: bank.deposit('bob', 5)\nfinally: {ending}")
+    # The caller prints the error, as os._exit does not wait for the node's queued log records.
+    calls = f"try: bank.deposit('bob', 5)\nexcept geraft.errors.CommandFailed as error: print(error)\n{ending}"
+    assert "NameError" in run_script(machine, source_with(wrong), calls)
     assert last_line in run_script(machine, source_with(wrong, ("LIMIT =", "fee = 1\nLIMIT =")), "print(bank.all())")
 
 
