@@ -19,9 +19,9 @@ FAILURE_KEY = "geraft-failure-bin"
 
 SENTENCE_CHARACTERS_MAX = 2000
 """Limit for the text of a pb.Failure."""
-METADATA_BYTES_MAX = 4000
+METADATA_BYTES_MAX = 3500
 """Limit for the details of a gRPC status. The text travels twice, in the details and in the pb.Failure, and a client
-takes 8 KiB of metadata."""
+takes 8 KiB of metadata, including names and the other headers. It rejects slightly more at random."""
 
 TAKEN_KEY = "geraft-taken"
 """Trailing metadata key of a Call stream that the server ends: how many of its calls the server received."""

@@ -164,6 +164,8 @@ def test_a_long_error_text_in_any_script_fits_into_grpc_metadata(node: Peer, let
     failed: Any = caught.value
     assert failed.code() is status_from_error(node.call_error)
     there = error_from_failure(pb.Failure.FromString(dict(failed.trailing_metadata())[FAILURE_KEY]))
+    # gRPC rejects metadata just above 8 KiB only now and then. Its own headers and the names take about 250 bytes.
+    assert len(failed.details()) + len(dict(failed.trailing_metadata())[FAILURE_KEY]) + 250 < 8192
     shown = printable(letter * 20)
     assert type(there) is errors.Refused and str(there).startswith(shown)
     assert printable(failed.details()).startswith(shown)
