@@ -152,7 +152,7 @@ logging.basicConfig()
 class Hangs(logging.Handler):
     def emit(self, record):
         if record.name == "geraft.site":
-            time.sleep(1000)
+            time.sleep(1000)  # the handler hangs
 logging.getLogger().addHandler(Hangs())
 """,
 }
@@ -174,7 +174,7 @@ def test_last_records_are_written_once_at_a_stop_and_at_the_exit_also_after_a_fo
 class Slow(logging.Handler):
     def emit(self, record):
         if record.name == "geraft.site" and record.args:
-            time.sleep(0.05)
+            time.sleep(0.05)  # the handler is slow
             os.write(1, f"{record.getMessage()}\\n".encode())
 logging.getLogger().addHandler(Slow())
 log_queue.STUCK_SECONDS = 20
