@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import shutil
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -101,6 +102,18 @@ def test_rule_21_empty_machines_wait_for_the_one_with_data_and_join_it(make: Cal
     machines.start("n1")
     machines.wait_until_whole()
     assert {member.id: member.address for member in machines.nodes["n3"].cluster_info().members} == machines.listed
+
+
+def test_rule_21_undecided_node_takes_no_message_of_a_member(make: Callable[[str], Machines]) -> None:
+    """The leader reaches n3, whose own questions get no answer. Its list has the id of the leader's cluster."""
+    machines = make("")
+    machines.start("n1", "n2")
+    machines.write("n1")
+    (closed,) = free_addresses(1)
+    machines.start("n3", dial={machines.listed[id]: closed for id in ("n1", "n2")})
+    time.sleep(1.5)  # no event shows a rejected message; the leader connects several times in this time
+    status = machines.nodes["n3"].status()
+    assert (status.term, status.last_log_index, status.leader_id) == (0, 0, "")
 
 
 def test_machines_join_once_a_member_has_the_longer_list(make: Callable[[str], Machines]) -> None:
