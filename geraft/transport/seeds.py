@@ -73,7 +73,8 @@ class SeedClient:
             def answered(answer: pb.ClusterInfoRep | None, error: GeraftError | None, waiter: Waiter = waiter) -> None:
                 finish([waiter], [error if answer is None else answer])
 
-            ask_who_leads(self._hub, self._dialer, address, self._group, timeout_seconds, answered)
+            reached_at = self._dialer.reached_at(address)
+            ask_who_leads(self._hub, self._dialer, reached_at, self._group, timeout_seconds, answered)
         found: dict[str, pb.ClusterInfoRep | GeraftError] = {}
         for address, waiter in waiters.items():
             try:

@@ -116,6 +116,15 @@ def test_rule_21_undecided_node_takes_no_message_of_a_member(make: Callable[[str
     assert (status.term, status.last_log_index, status.leader_id) == (0, 0, "")
 
 
+def test_machines_that_reach_each_other_only_by_dial_found_a_cluster(make: Callable[[str], Machines]) -> None:
+    machines = make(SECRET)
+    dial = dict(zip(machines.listed.values(), free_addresses(3), strict=True))
+    for id, address in machines.listed.items():
+        machines.start(id, listen=dial[address], dial=dial)
+    machines.write("n1")
+    machines.wait_until_whole()
+
+
 def test_machines_join_once_a_member_has_the_longer_list(make: Callable[[str], Machines]) -> None:
     machines = make("")
     machines.start("n1", bootstrap={"n1": machines.listed["n1"]})
