@@ -321,6 +321,24 @@ def context_switches() -> int:
     return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
 
 
+def cpu_seconds_of_thread(id: int) -> float | None:
+    """Return the CPU time of the thread of this process that has this id of the operating system.
+
+    Does not release the interpreter lock. Returns None if the thread has ended, and on macOS.
+    """
+    if _ON_MACOS:
+        return None
+    try:
+        # Linux derives the clock from the id. time.pthread_getcpuclockid may crash if the thread has just ended.
+        return time.clock_gettime(~id << 3 | _CLOCK_OF_THREAD)
+    except OSError:
+        return None
+
+
+_CLOCK_OF_THREAD = 6
+"""CPUCLOCK_PERTHREAD_MASK | CPUCLOCK_SCHED of Linux."""
+
+
 def cpu_seconds_of(process: int) -> float:
     """Return the CPU time of a running process since its start. Raises OSError and ValueError if it has ended."""
     if _HAS_PROC:

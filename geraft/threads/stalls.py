@@ -18,7 +18,7 @@ from gevent import monkey
 from gevent.hub import Hub
 
 from geraft.common.logs import Logger
-from geraft.common.platform import context_switches
+from geraft.common.platform import context_switches, cpu_seconds_of_thread
 from geraft.errors import NodeStopped
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.native import (
@@ -45,7 +45,6 @@ SENTENCES = {
     "interpreter": "the interpreter",
     "process": "this process",
 }
-TICK_SECONDS = 1 / os.sysconf("SC_CLK_TCK") if hasattr(os, "sysconf") else 0.01
 
 _sleep = monkey.get_original("time", "sleep")
 
@@ -61,6 +60,13 @@ class Stall(NamedTuple):
     what: str
     seconds: float
     stack: str
+
+
+class CpuTime(NamedTuple):
+    """CPU seconds since the start: of the process, and of its threads by operating system id."""
+
+    of_process: float
+    of_threads: dict[int, float]
 
 
 class WatchedHub:
@@ -125,16 +131,16 @@ class StallDetector:
             self._hubs = [other for other in self._hubs if other is not hub]
 
     def _run(self) -> None:
-        # Empty at first: reading the CPU times takes a while, during which stalls must be noticed already.
-        counted_at, used_by_thread = 0.0, dict[int, float]()
+        counted = CpuTime(0.0, {})  # not counted yet: another thread may begin a stall during the count
         hubs_had_cpu_time = True
         now, switches = monotonic(), context_switches()
+        hubs = self._hubs
         while True:
             due = now + CHECK_SECONDS  # counted from the last check: a stall during a report counts as well
-            if time.process_time() - counted_at > CHECK_SECONDS:  # an idle process skips the reading
-                used = _seconds_by_thread()
+            if time.process_time() - counted.of_process > CHECK_SECONDS:  # an idle process skips the count
+                newer = _count_cpu_time(_main_thread(hubs))
                 if monotonic() < due:  # else a stall has begun: keep the older figures, which show its cause
-                    counted_at, used_by_thread = time.process_time(), used
+                    counted = newer
             _sleep(CHECK_SECONDS)
             now, switches_before, switches = monotonic(), switches, context_switches()
             with self._lock:
@@ -143,21 +149,22 @@ class StallDetector:
                     self._running = False
                     return
             late_seconds = now - due
+            found: list[tuple[Stall, list[WatchedHub]]] = []
             if late_seconds >= STALL_SECONDS:
-                main = next((hub.app_threads.ident for hub in hubs), 0)
-                stall = _find_cause(late_seconds, switches - switches_before, used_by_thread, main)
-                affected = [hub for hub in hubs if late_seconds >= hub.stall_seconds]
-                if affected:
-                    _log(stall)
-                for hub in affected:
-                    _report(hub, stall)
+                stall = _find_cause(late_seconds, switches - switches_before, counted, _main_thread(hubs))
+                found = [(stall, [hub for hub in hubs if late_seconds >= hub.stall_seconds])]
             elif hubs_had_cpu_time:
-                for hub in hubs:
-                    _check(hub, now)
+                found = [(stall, [hub]) for hub in hubs for stall in _new_stalls(hub, now)]
             hubs_had_cpu_time = late_seconds < STALL_SECONDS  # after a stall of the process, give the hubs time to run
+            if found:  # the source files of a stack take long to read beside a thread that computes; that is no stall
+                now, switches = monotonic(), context_switches()
+            for stall, affected in found:
+                _report(stall, affected)
 
 
-def _check(hub: WatchedHub, now: float) -> None:
+def _new_stalls(hub: WatchedHub, now: float) -> list[Stall]:
+    """Return the stalls of the hub and of its app that have begun since the last call."""
+    stalls = []
     for what, seconds, thread in (
         ("hub", hub.silent_seconds(now), hub.thread),
         ("app", hub.app_threads.silent_seconds, hub.app_threads.ident),
@@ -166,48 +173,67 @@ def _check(hub: WatchedHub, now: float) -> None:
             hub.reported.discard(what)
         elif what not in hub.reported:
             hub.reported.add(what)
-            stall = Stall(what, seconds, _stack_of(thread))
-            _log(stall)
-            _report(hub, stall)
+            stalls.append(Stall(what, seconds, _stack_of(thread)))
+    return stalls
 
 
-def _log(stall: Stall) -> None:
-    # Without a stack the machine was most likely short of CPU time.
-    level = logging.WARNING if stall.stack else logging.INFO
-    because = UserString(f", held by\n{stall.stack}" if stall.stack else "")  # the line breaks of a str are escaped
-    log.log(level, "%s stalled for %.1f s%s", SENTENCES[stall.what], stall.seconds, because)
+def _report(stall: Stall, affected: list[WatchedHub]) -> None:
+    if affected:
+        # Without a stack the machine was most likely short of CPU time.
+        level = logging.WARNING if stall.stack else logging.INFO
+        because = UserString(f", held by\n{stall.stack}" if stall.stack else "")  # the line breaks of a str are escaped
+        log.log(level, "%s stalled for %.1f s%s", SENTENCES[stall.what], stall.seconds, because)
+    for hub in affected:
+        try:
+            hub.stalled(stall)
+        except Exception:
+            log.exception("a receiver of stalls failed")
 
 
-def _report(hub: WatchedHub, stall: Stall) -> None:
-    try:
-        hub.stalled(stall)
-    except Exception:
-        log.exception("a receiver of stalls failed")
-
-
-def _find_cause(seconds: float, switches: int, used_before: dict[int, float], main_thread: int) -> Stall:
+def _find_cause(seconds: float, switches: int, before: CpuTime, main_thread: int) -> Stall:
     """Find out why the detector's thread itself ran late, after `seconds` without progress.
 
     A thread that waits for the interpreter lock wakes up again and again; a process that gets no CPU time does not. The
     thread that held the lock is the one that used the CPU, and is still near the place where it did.
 
-    switches: context switches of this thread during the stall. used_before: CPU seconds by thread before it.
-    main_thread: ident of the main thread, in a monkey-patched process.
+    switches: context switches of this thread during the stall. before: CPU time before it. main_thread: ident of the
+    main thread, in a monkey-patched process.
     """
     if switches < SWITCHES_MIN:
         return Stall("process", seconds, "")
-    used = {
-        id: seconds - used_before.get(id, 0.0)
-        for id, seconds in _seconds_by_thread().items()
-        if id != native_thread_id()
-    }
+    after = _count_cpu_time(main_thread)
+    used = {id: total - before.of_threads.get(id, 0.0) for id, total in after.of_threads.items()}
+    if before.of_threads:  # threads that Python does not list count as one, which has no stack
+        used[0] = after.of_process - before.of_process - sum(used.values())
+    used.pop(native_thread_id(), None)
     busiest = max(used, key=lambda id: used[id], default=0)
+    return Stall("interpreter", seconds, _stack_of(_threads(main_thread).get(busiest, 0)))
+
+
+def _count_cpu_time(main_thread: int) -> CpuTime:
+    """Return the CPU time of the process and its threads.
+
+    No call in here releases the interpreter lock. Beside a thread that computes, each such call would wait for
+    sys.getswitchinterval(), and the detector would report its own delay as a stall.
+    """
+    used = {id: cpu_seconds_of_thread(id) for id in _threads(main_thread)}
+    return CpuTime(time.process_time(), {id: seconds for id, seconds in used.items() if seconds is not None})
+
+
+def _threads(main_thread: int) -> dict[int, int]:
+    """Return the threads of geraft and of `threading`: operating system id -> ident."""
     # Not threading.enumerate(), which takes a lock.
-    threads = dict(getattr(sys.modules.get("threading"), "_active", {}))
-    known = own_threads() | {getattr(thread, "native_id", None): ident for ident, thread in threads.items()}
-    if main_thread:  # in an unpatched process the entry from `threads` is right
-        known[os.getpid()] = main_thread
-    return Stall("interpreter", seconds, _stack_of(known.get(busiest) or 0))
+    active = dict(getattr(sys.modules.get("threading"), "_active", {}))
+    threads = {id: ident for ident, thread in active.items() if (id := getattr(thread, "native_id", None))}
+    threads |= own_threads()
+    if main_thread:  # in an unpatched process the entry from `threading` is right
+        threads[os.getpid()] = main_thread
+    return threads
+
+
+def _main_thread(hubs: list[WatchedHub]) -> int:
+    """Return the ident of the main thread in a monkey-patched process, else 0."""
+    return hubs[0].app_threads.ident if hubs else 0
 
 
 def _stack_of(thread: int) -> str:
@@ -216,23 +242,6 @@ def _stack_of(thread: int) -> str:
     if frame is None or frame.f_code is Hub.run.__code__:
         return ""
     return "".join(traceback.format_stack(frame, FRAMES_MAX))
-
-
-def _seconds_by_thread() -> dict[int, float]:
-    """Return the CPU seconds of each thread of this process by operating system id; empty without /proc."""
-    used: dict[int, float] = {}
-    try:
-        ids = os.listdir("/proc/self/task")
-    except OSError:
-        return used
-    for id in ids:
-        try:
-            with open(f"/proc/self/task/{id}/stat", "rb") as file:
-                values = file.read().rpartition(b")")[2].split()
-        except OSError:
-            continue  # the thread has ended
-        used[int(id)] = (int(values[11]) + int(values[12])) * TICK_SECONDS
-    return used
 
 
 stall_detector = StallDetector()

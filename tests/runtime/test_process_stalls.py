@@ -59,16 +59,13 @@ def test_leader_whose_process_stalls_repeatedly_transfers_leadership() -> None:
 
 
 def test_acceptable_pause_does_not_count_as_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
-    told: list[Stall] = []
     now = 100.0
     monkeypatch.setattr(watching, "monotonic", lambda: now)
-    pulse = WatchedHub(0, told.append, pause_seconds=Config(acceptable_pause_seconds=2.0).acceptable_pause_seconds)
+    pulse = WatchedHub(0, print, pause_seconds=Config(acceptable_pause_seconds=2.0).acceptable_pause_seconds)
     pulse.beat(0.1)
-    for passed, count in ((2.0, 0), (2.2, 1), (9.0, 1)):  # once for each stall
-        watching._check(pulse, now + passed)
-        assert len(told) == count
+    for passed, count in ((2.0, 0), (2.2, 1), (9.0, 0)):  # once for each stall
+        assert len(watching._new_stalls(pulse, now + passed)) == count
     now += 10.0
     pulse.beat(0.1)
-    watching._check(pulse, now)
-    watching._check(pulse, now + 3.0)
-    assert [stall.what for stall in told] == ["hub", "hub"]
+    assert watching._new_stalls(pulse, now) == []
+    assert [stall.what for stall in watching._new_stalls(pulse, now + 3.0)] == ["hub"]

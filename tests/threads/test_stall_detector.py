@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import math
 import re
 import subprocess
@@ -10,6 +11,7 @@ import textwrap
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import gevent
 import pytest
@@ -18,7 +20,7 @@ from geraft.testing.cluster import wait_until
 from geraft.threads import stalls as stall_module
 from geraft.threads.hub import HubThread
 from geraft.threads.native import native_ident
-from geraft.threads.stalls import Stall, StallDetector, WatchedHub
+from geraft.threads.stalls import CpuTime, Stall, StallDetector, WatchedHub
 
 pytestmark = pytest.mark.interpreter
 
@@ -60,9 +62,8 @@ def test_blocked_hub_is_reported_once_with_its_cause(hub: HubThread, caplog: pyt
 
 def test_hub_without_cpu_time_is_reported_without_a_cause(hub: HubThread) -> None:
     """On a busy machine, or after it was suspended, the hub waits in its event loop. Its stack would say nothing."""
-    stalls: list[Stall] = []
     hub.call(lambda: None)
-    stall_module._check(WatchedHub(hub.call(native_ident), stalls.append), stall_module.monotonic() + 60)
+    stalls = stall_module._new_stalls(WatchedHub(hub.call(native_ident), print), stall_module.monotonic() + 60)
     assert [(stall.what, stall.stack) for stall in stalls] == [("hub", "")]
 
 
@@ -88,19 +89,19 @@ def test_stall_is_reported_if_it_begins_while_cpu_times_are_read(
     hub: HubThread, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     length = length_that_keeps_it(3 * stall_module.STALL_SECONDS)
-    counts, count = threading.Event(), stall_module._seconds_by_thread
+    counts, count = threading.Event(), stall_module._count_cpu_time
 
-    def count_slowly() -> dict[int, float]:
+    def count_slowly(main_thread: int) -> CpuTime:
         counts.set()
-        time.sleep(0.05)  # releases the interpreter lock, as reading files does
-        return count()
+        time.sleep(0.05)  # another thread may take the interpreter lock at any time
+        return count(main_thread)
 
     stalls: list[Stall] = []
     detector, watched = StallDetector(), WatchedHub(hub.call(native_ident), stalls.append)
     hub.spawn(beat, watched)
     detector.add(watched)
     time.sleep(stall_module.CHECK_SECONDS)  # the detector has begun to check
-    monkeypatch.setattr(stall_module, "_seconds_by_thread", count_slowly)
+    monkeypatch.setattr(stall_module, "_count_cpu_time", count_slowly)
     try:
         while not counts.is_set():
             sum(range(1000))  # the detector reads CPU times only if the process uses CPU time
@@ -115,14 +116,14 @@ def test_stall_is_reported_if_it_begins_while_cpu_times_are_read(
 @pytest.mark.slow
 def test_stall_is_reported_if_it_begins_with_the_detector(hub: HubThread, monkeypatch: pytest.MonkeyPatch) -> None:
     length = length_that_keeps_it(3 * stall_module.STALL_SECONDS)
-    count, begins = stall_module._seconds_by_thread, threading.Event()
+    count, begins = stall_module._count_cpu_time, threading.Event()
 
-    def count_slowly() -> dict[int, float]:
+    def count_slowly(main_thread: int) -> CpuTime:
         begins.set()
         time.sleep(0.05)
-        return count()
+        return count(main_thread)
 
-    monkeypatch.setattr(stall_module, "_seconds_by_thread", count_slowly)
+    monkeypatch.setattr(stall_module, "_count_cpu_time", count_slowly)
     stalls: list[Stall] = []
     detector, watched = StallDetector(), WatchedHub(hub.call(native_ident), stalls.append)
     hub.spawn(beat, watched)
@@ -156,6 +157,64 @@ def test_stall_is_reported_if_it_begins_during_another_report(hub: HubThread) ->
         detector.discard(watched)
 
 
+@pytest.mark.slow
+def test_cpu_time_is_counted_without_releasing_the_interpreter_lock() -> None:
+    """Beside a thread that computes, each release would delay the detector, which would report the delay as a stall."""
+    program = """
+        import sys, threading, time
+        from geraft.threads.stalls import _count_cpu_time
+
+        def take_turns():
+            while True:
+                turns.append(None)
+                time.sleep(0.001)
+
+        turns = []
+        sys.setswitchinterval(600)  # the other thread runs only if this one releases the lock
+        threading.Thread(target=take_turns, daemon=True).start()
+        before, end = len(turns), time.thread_time() + 0.2
+        while time.thread_time() < end:
+            counted = _count_cpu_time(0)
+        assert len(turns) == before
+        assert len(counted.of_threads) == (2 if sys.platform == "linux" else 0), counted
+    """
+    subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=120)
+
+
+@pytest.mark.slow
+def test_reading_the_sources_of_a_stack_is_no_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+    def read_slowly(thread: int) -> str:
+        time.sleep(reading_seconds)  # as the files of a deep stack take beside a computing thread
+        return "stack"
+
+    reading_seconds = 3 * stall_module.STALL_SECONDS  # longer than the stalls of a busy machine
+    monkeypatch.setattr(stall_module, "_stack_of", read_slowly)
+    stalls: list[Stall] = []
+    detector, watched = StallDetector(), WatchedHub(0, stalls.append)  # a hub that never beats
+    detector.add(watched)
+    try:
+        wait_until("the hub is reported", lambda: any(stall.what == "hub" for stall in stalls))
+        time.sleep(2 * stall_module.CHECK_SECONDS)  # time for the next check
+    finally:
+        detector.discard(watched)
+    assert [stall for stall in stalls if stall.what != "hub" and stall.seconds >= reading_seconds] == []
+
+
+@pytest.mark.slow
+def test_no_stack_is_reported_if_a_thread_unknown_to_threading_was_busiest() -> None:
+    def compute() -> None:
+        while time.thread_time() < 0.3:
+            pass
+        computed.set()
+
+    computed = threading.Event()
+    before = stall_module._count_cpu_time(0)
+    _thread.start_new_thread(compute, ())
+    assert computed.wait(60)
+    with ThreadPoolExecutor(1) as detector:
+        assert detector.submit(stall_module._find_cause, 2.0, 300, before, 0).result() == Stall("interpreter", 2.0, "")
+
+
 def length_that_keeps_it(at_least_seconds: float) -> int:
     """Return an input that takes that long on this machine: the shortest time of several runs counts."""
     length, seconds = 18, 0.0
@@ -178,8 +237,8 @@ def keep_the_interpreter(length: int) -> None:
 
 
 def test_stopped_process_is_distinguished_from_a_held_interpreter_lock() -> None:
-    assert stall_module._find_cause(2.0, 1, {}, 0) == Stall("process", 2.0, "")
-    assert stall_module._find_cause(2.0, 300, {}, 0).what == "interpreter"
+    assert stall_module._find_cause(2.0, 1, CpuTime(0.0, {}), 0) == Stall("process", 2.0, "")
+    assert stall_module._find_cause(2.0, 300, CpuTime(0.0, {}), 0).what == "interpreter"
 
 
 @pytest.mark.slow
@@ -200,8 +259,8 @@ def test_user_hub_of_a_monkey_patched_process_is_watched() -> None:
 
             def view():
                 node.commit(put("a", b"2"), 30)
-                end = time.monotonic() + 1.5
-                while time.monotonic() < end:
+                end = time.thread_time() + 1.5  # time in which the machine does not run this process does not count
+                while time.thread_time() < end:
                     pass
 
             gevent.spawn(view).join()
