@@ -47,6 +47,10 @@ class Incarnation(NamedTuple):
             return True
         return any(other.stores.get(id, store) != store for id, store in self.stores.items())
 
+    def may_be(self, other: Incarnation) -> bool:
+        """Whether the two are one incarnation, as far as is known. Members may be replaced, or not be known yet."""
+        return self.cluster_id == other.cluster_id and (self.shares_store_with(other) or not self.contradicts(other))
+
     def updated(self, newer: Incarnation) -> Incarnation:
         return Incarnation(self.cluster_id, newer.identity or self.identity, {**self.stores, **newer.stores})
 
@@ -94,12 +98,11 @@ class FirstCluster(Binding):
             return
         if answer.undecided:
             raise WrongCluster(f"{address} is empty, and not yet a member of {known}, which this client uses")
-        shares_store = known.shares_store_with(found)
-        if found.cluster_id == known.cluster_id and (shares_store or not known.contradicts(found)):
+        if known.may_be(found):
             self._known = known.updated(found)
-        elif any(left.cluster_id == found.cluster_id and left.shares_store_with(found) for left in self._left):
+        elif any(left.may_be(found) for left in self._left):
             raise WrongCluster(f"{address} belongs to {found}, which this client has left for its copy, {known}")
-        elif shares_store or (known.identity and known.identity == found.identity):
+        elif known.shares_store_with(found) or (known.identity and known.identity == found.identity):
             error = OtherIncarnation(
                 f"{address} belongs to {found}, a restored or recovered copy of {known}, which this client uses as long"
                 " as a member of it answers"
