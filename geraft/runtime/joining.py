@@ -6,8 +6,6 @@ import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-import gevent
-
 from geraft.calls.requests import MembershipRequest
 from geraft.common.logs import Logger
 from geraft.core.effects import Role
@@ -29,6 +27,7 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import decode_configuration
 from geraft.runtime.lifecycle import Lifecycle, Phase
 from geraft.runtime.node_components import NodeComponents
+from geraft.runtime.rivals import rival_error
 from geraft.runtime.settings import NodeSpec
 from geraft.storage.base import Identity, StoredState
 from geraft.storage.newcomer_mark import NewcomerMark
@@ -50,7 +49,6 @@ SETTLE_SECONDS = 300.0
 """How long catching up may take until the request to become a voter is repeated."""
 SETTLE_PAUSE_SECONDS = 2.0
 CATCH_UP_POLL_SECONDS = 0.05
-RIVAL_PAUSE_SECONDS = 1.0
 UNSETTLED_SECONDS = 15.0
 """How long a pending membership goes unlogged: an election or another change may be under way."""
 
@@ -144,32 +142,15 @@ class ClusterJoin:
 
     def check_cluster_at(self, addresses: Sequence[str], identity: Identity) -> None:
         """Raise BootstrapRefused if a member of another cluster answers at one of the addresses."""
-        for cluster_id in sorted({one.cluster_id for one in self._members_at(addresses)} - {identity.cluster_id}):
-            raise _rival(identity, cluster_id)
-
-    def watch_for_rival(self) -> None:
-        """Stop the node if listed servers that are no members form another cluster with this list, and elect a leader.
-
-        Runs in its own greenlet, as long as such servers are half of the list.
-        """
-        listed, parts = self._spec.bootstrap or {}, self._parts
-        while True:
-            gevent.sleep(RIVAL_PAUSE_SECONDS)
-            others = [address for id, address in listed.items() if id not in parts.raft.configuration.members]
-            if 2 * len(others) < len(listed):
-                return
-            for answer in self._members_at(others):
-                is_listed = any((each.id, each.address) == (self._id, listed[self._id]) for each in answer.listed)
-                if is_listed and answer.leader_id and answer.cluster_id != parts.identity.cluster_id:
-                    self._life.failed(_rival(parts.identity, answer.cluster_id))
-                    return
+        for cluster_id in sorted({one.cluster_id for one in self.members_at(addresses)} - {identity.cluster_id}):
+            raise rival_error(identity, cluster_id)
 
     def check_is_no_copy(self, left_address: str, identity: Identity) -> None:
         """Raise BootstrapRefused if the cluster still answers at the address that this node has left.
 
         Then the store is a copy: two nodes with one identity would vote and acknowledge entries twice.
         """
-        answers = self._members_at([left_address])
+        answers = self.members_at([left_address])
         if any(one.cluster_id == identity.cluster_id and one.store_id in ("", identity.store_id) for one in answers):
             raise BootstrapRefused(
                 f"node {identity.node_id!r} of cluster {identity.cluster_id} still runs at {left_address}, so this"
@@ -177,7 +158,7 @@ class ClusterJoin:
                 " backup and geraft restore"
             )
 
-    def _members_at(self, addresses: Sequence[str]) -> list[pb.ClusterInfoRep]:
+    def members_at(self, addresses: Sequence[str]) -> list[pb.ClusterInfoRep]:
         """The answers of those servers at the addresses that belong to a cluster."""
         answers = self._seeds().ask(addresses, MEMBER_PROBE_SECONDS).values()
         return [answer for answer in answers if not isinstance(answer, GeraftError) and not answer.undecided]
@@ -277,14 +258,6 @@ class ClusterJoin:
                     sleep(0.1)  # until the leader has sent the entry with the new address
                 return
         raise error
-
-
-def _rival(identity: Identity, cluster_id: str) -> BootstrapRefused:
-    return BootstrapRefused(
-        f"the store holds the state of cluster {identity.cluster_id}, but a member of cluster {cluster_id} answers at"
-        " the addresses of the list: correct the list, or the directory; or stop the members of that cluster and empty"
-        " their directories, if it was founded by mistake"
-    )
 
 
 def _foreign(identity: Identity, cluster_id: str) -> JoinRefused:

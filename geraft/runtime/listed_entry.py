@@ -155,7 +155,7 @@ class ListedEntry:
 
     def _is_at_listed_address(self) -> bool:
         """Whether the own address in the list leads to this store. If not, the real member may be restarting."""
-        (reply,) = self._seeds.ask([self._own.listed[self._own.id]]).values()
+        (reply,) = self._seeds.ask([self._own.listed[self._own.id]], use_dial=False).values()
         return not isinstance(reply, GeraftError) and reply.store_id == self._own.store_id
 
     def _enter(self, enter: Enter) -> None:

@@ -187,9 +187,6 @@ class MovedMembers:
             self.left_address = ""
         self._places = {id: (known[id].address, at) for id, at in moved.items()}
         self._elsewhere = set(self._places) if is_newer else set()
-        new = [at for id, at in listed.items() if is_newer and known and id not in known]
-        self.new_addresses = new if 2 * len(new) >= len(listed) else []
-        """Addresses of listed servers that are no members, if they are half of the list: they may be a cluster."""
         self.is_whole_cluster = bool(self._places) and is_newer and len(moved) == len(listed.keys() - {spec.id})
         """Whether the list has another address for every other member: all have moved, or it names another cluster."""
 

@@ -23,6 +23,7 @@ from geraft.runtime.listed_entry import ListedEntry
 from geraft.runtime.member_list import MovedMembers, check_member_list, is_undecided, prepare_store
 from geraft.runtime.node_components import NodeComponents
 from geraft.runtime.report import StatusReporter, explain_lost
+from geraft.runtime.rivals import RivalWatch
 from geraft.runtime.services import NodeServices
 from geraft.runtime.settings import NodeSpec, SettingsTuner, component_settings
 from geraft.runtime.shared_runtime import SharedRuntime
@@ -170,14 +171,14 @@ class NodeRuntime:
         parts.readers.start(self._threads)
         self.transport.start()
         # After the start of the transport, so that of two clusters that start together at least one finds the other.
-        if self._moved.new_addresses:
-            admission.check_cluster_at(self._moved.new_addresses, parts.identity)
+        rivals = RivalWatch(self.spec, parts, admission.members_at)
+        rivals.check()
         if parts.storage.socket_path:
             self.transport.listen_unix(parts.storage.socket_path)
         writer.queue.put(lambda: parts.storage.announce(life.reached_at))
         start.left()
         life.runs()
-        hub.call(self._run, timeout_seconds=start.left())
+        hub.call(self._run, rivals, timeout_seconds=start.left())
         self.transport.health.set_running(parts.listening)
         if admission.must_request_admission:
             admission.request_membership(start.deadline)
@@ -308,7 +309,7 @@ class NodeRuntime:
         raft, transport = self.parts.raft, self.transport
         self._moved.seek(lambda: raft.addresses, transport.connected_peers, lambda: transport.set_peers(raft.addresses))
 
-    def _run(self) -> None:
+    def _run(self, rivals: RivalWatch) -> None:
         """Start the greenlets. On the hub."""
         parts, life, transport = self.parts, self.life, self.transport
         transport.set_peers(parts.raft.addresses)
@@ -318,8 +319,8 @@ class NodeRuntime:
         if self.spec.bootstrap is not None:
             entry = ListedEntry(self.spec, parts, self._mark, self._seeds(), self._set_addresses)
             workers.append(partial(self._enter, entry))
-        if self._moved.new_addresses:
-            workers.append(self._admission.watch_for_rival)
+        if len(self.spec.bootstrap or ()) > 1 and not self.spec.group:  # thousands of groups would each ask
+            workers.append(partial(rivals.run, life.failed))
         if self._moved.addresses:
             workers.append(self._seek_moved)
         for run in workers:

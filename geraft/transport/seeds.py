@@ -64,16 +64,19 @@ class SeedClient:
         return answers, reasons
 
     def ask(
-        self, addresses: Iterable[str], timeout_seconds: float = PROBE_SECONDS
+        self, addresses: Iterable[str], timeout_seconds: float = PROBE_SECONDS, *, use_dial: bool = True
     ) -> dict[str, pb.ClusterInfoRep | GeraftError]:
-        """The cluster information or the error of each server. Tries frames first, as gRPC takes long to load."""
+        """The cluster information or the error of each server. Tries frames first, as gRPC takes long to load.
+
+        use_dial: False connects to the addresses themselves, as other servers do.
+        """
         waiters = {address: Waiter() for address in addresses}
         for address, waiter in waiters.items():
 
             def answered(answer: pb.ClusterInfoRep | None, error: GeraftError | None, waiter: Waiter = waiter) -> None:
                 finish([waiter], [error if answer is None else answer])
 
-            reached_at = self._dialer.reached_at(address)
+            reached_at = self._dialer.reached_at(address) if use_dial else address
             ask_who_leads(self._hub, self._dialer, reached_at, self._group, timeout_seconds, answered)
         found: dict[str, pb.ClusterInfoRep | GeraftError] = {}
         for address, waiter in waiters.items():

@@ -152,6 +152,23 @@ def test_machine_with_data_does_not_run_beside_a_cluster_founded_without_it(make
         machines.write("n1")
 
 
+def test_rule_21_last_voter_does_not_run_beside_a_second_founding_with_its_id(make: Callable[[str], Machines]) -> None:
+    machines = make("")
+    machines.start("n1", "n2", "n3")
+    machines.write("n1")
+    machines.wait_until_whole()
+    machines.nodes["n1"].transfer_leadership("n1", 20)
+    for id in ("n3", "n2"):
+        machines.nodes["n1"].remove_server(id, timeout_seconds=20)
+    machines.stop("n1")
+    machines.empty("n2", "n3")
+    machines.start("n2", "n3")
+    machines.write("n2")
+    with pytest.raises(BootstrapRefused, match="a second cluster with that id"):
+        machines.start("n1")
+    machines.write("n3")
+
+
 def test_rule_21_empty_machines_replace_every_member_in_turn(make: Callable[[str], Machines]) -> None:
     """The log then begins with a configuration in which the lost n1 is the only voter."""
     machines = make(SECRET)
@@ -185,7 +202,8 @@ def test_rule_21_second_machine_with_the_same_id_does_not_replace_a_restarting_m
     machines.wait_until_whole()
     machines.stop("n3")
     twin.directory, twin.listed = tmp_path / "twin", machines.listed
-    twin.start("n3", listen=free_addresses(1)[0])
+    (elsewhere,) = free_addresses(1)
+    twin.start("n3", listen=elsewhere, dial={machines.listed["n3"]: elsewhere})
     twin.wait_for_reason("n3", "so it does not replace the member n3")
     machines.start("n3")
     machines.wait_until_whole()
