@@ -1,6 +1,9 @@
 """Stall detection: a native thread reports hubs that make no progress, and threads that hold the interpreter lock.
 
 It checks four times a second. A watched hub only notes when it will run next.
+
+The detector reads no files, not even the source lines of a stack. Each read releases the interpreter lock, and beside a
+thread that computes it then waits for sys.getswitchinterval(). The detector would report that delay as a stall.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import time
 import traceback
 from collections import UserString
 from collections.abc import Callable
+from itertools import islice
 from typing import Any, NamedTuple
 
 from gevent import monkey
@@ -54,7 +58,7 @@ class Stall(NamedTuple):
 
     what: "hub" (the node's own, which sends its heartbeats), "app" (the user hub of a monkey-patched process, where the
     app runs), "interpreter" (a thread held the interpreter lock) or "process" (it was stopped, or got no CPU time).
-    stack: of the thread that caused it, as Python prints it; "" if unknown.
+    stack: of the thread that caused it, as Python prints it but without source lines; "" if unknown.
     """
 
     what: str
@@ -149,17 +153,14 @@ class StallDetector:
                     self._running = False
                     return
             late_seconds = now - due
-            found: list[tuple[Stall, list[WatchedHub]]] = []
             if late_seconds >= STALL_SECONDS:
                 stall = _find_cause(late_seconds, switches - switches_before, counted, _main_thread(hubs))
-                found = [(stall, [hub for hub in hubs if late_seconds >= hub.stall_seconds])]
+                _report(stall, [hub for hub in hubs if late_seconds >= hub.stall_seconds])
             elif hubs_had_cpu_time:
-                found = [(stall, [hub]) for hub in hubs for stall in _new_stalls(hub, now)]
+                for hub in hubs:
+                    for stall in _new_stalls(hub, now):
+                        _report(stall, [hub])
             hubs_had_cpu_time = late_seconds < STALL_SECONDS  # after a stall of the process, give the hubs time to run
-            if found:  # the source files of a stack take long to read beside a thread that computes; that is no stall
-                now, switches = monotonic(), context_switches()
-            for stall, affected in found:
-                _report(stall, affected)
 
 
 def _new_stalls(hub: WatchedHub, now: float) -> list[Stall]:
@@ -203,19 +204,15 @@ def _find_cause(seconds: float, switches: int, before: CpuTime, main_thread: int
         return Stall("process", seconds, "")
     after = _count_cpu_time(main_thread)
     used = {id: total - before.of_threads.get(id, 0.0) for id, total in after.of_threads.items()}
-    if before.of_threads:  # threads that Python does not list count as one, which has no stack
-        used[0] = after.of_process - before.of_process - sum(used.values())
+    # Threads that Python does not list count as one, which has no stack.
+    used[0] = after.of_process - before.of_process - sum(used.values())
     used.pop(native_thread_id(), None)
-    busiest = max(used, key=lambda id: used[id], default=0)
+    busiest = max(used, key=lambda id: used[id])
     return Stall("interpreter", seconds, _stack_of(_threads(main_thread).get(busiest, 0)))
 
 
 def _count_cpu_time(main_thread: int) -> CpuTime:
-    """Return the CPU time of the process and its threads.
-
-    No call in here releases the interpreter lock. Beside a thread that computes, each such call would wait for
-    sys.getswitchinterval(), and the detector would report its own delay as a stall.
-    """
+    """Return the CPU time of the process and its threads."""
     used = {id: cpu_seconds_of_thread(id) for id in _threads(main_thread)}
     return CpuTime(time.process_time(), {id: seconds for id, seconds in used.items() if seconds is not None})
 
@@ -241,7 +238,8 @@ def _stack_of(thread: int) -> str:
     frame: Any = sys._current_frames().get(thread)
     if frame is None or frame.f_code is Hub.run.__code__:
         return ""
-    return "".join(traceback.format_stack(frame, FRAMES_MAX))
+    calls = reversed(list(islice(traceback.walk_stack(frame), FRAMES_MAX)))
+    return "".join(f'  File "{at.f_code.co_filename}", line {line}, in {at.f_code.co_name}\n' for at, line in calls)
 
 
 stall_detector = StallDetector()

@@ -158,11 +158,11 @@ def test_stall_is_reported_if_it_begins_during_another_report(hub: HubThread) ->
 
 
 @pytest.mark.slow
-def test_cpu_time_is_counted_without_releasing_the_interpreter_lock() -> None:
+def test_cpu_times_and_stacks_are_read_without_releasing_the_interpreter_lock() -> None:
     """Beside a thread that computes, each release would delay the detector, which would report the delay as a stall."""
     program = """
         import sys, threading, time
-        from geraft.threads.stalls import _count_cpu_time
+        from geraft.threads.stalls import _count_cpu_time, _stack_of
 
         def take_turns():
             while True:
@@ -174,30 +174,12 @@ def test_cpu_time_is_counted_without_releasing_the_interpreter_lock() -> None:
         threading.Thread(target=take_turns, daemon=True).start()
         before, end = len(turns), time.thread_time() + 0.2
         while time.thread_time() < end:
-            counted = _count_cpu_time(0)
+            counted, stack = _count_cpu_time(0), _stack_of(threading.get_ident())
         assert len(turns) == before
+        assert stack.startswith('  File "<string>", line 15, in <module>'), stack
         assert len(counted.of_threads) == (2 if sys.platform == "linux" else 0), counted
     """
     subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=120)
-
-
-@pytest.mark.slow
-def test_reading_the_sources_of_a_stack_is_no_stall(monkeypatch: pytest.MonkeyPatch) -> None:
-    def read_slowly(thread: int) -> str:
-        time.sleep(reading_seconds)  # as the files of a deep stack take beside a computing thread
-        return "stack"
-
-    reading_seconds = 3 * stall_module.STALL_SECONDS  # longer than the stalls of a busy machine
-    monkeypatch.setattr(stall_module, "_stack_of", read_slowly)
-    stalls: list[Stall] = []
-    detector, watched = StallDetector(), WatchedHub(0, stalls.append)  # a hub that never beats
-    detector.add(watched)
-    try:
-        wait_until("the hub is reported", lambda: any(stall.what == "hub" for stall in stalls))
-        time.sleep(2 * stall_module.CHECK_SECONDS)  # time for the next check
-    finally:
-        detector.discard(watched)
-    assert [stall for stall in stalls if stall.what != "hub" and stall.seconds >= reading_seconds] == []
 
 
 @pytest.mark.slow
