@@ -98,9 +98,10 @@ class FirstCluster(Binding):
             return
         if answer.undecided:
             raise WrongCluster(f"{address} is empty, and not yet a member of {known}, which this client uses")
-        if known.may_be(found):
+        may_have_left = any(left.may_be(found) for left in self._left)
+        if known.may_be(found) and (known.shares_store_with(found) or not may_have_left):
             self._known = known.updated(found)
-        elif any(left.may_be(found) for left in self._left):
+        elif may_have_left:
             raise WrongCluster(f"{address} belongs to {found}, which this client has left for its copy, {known}")
         elif known.shares_store_with(found) or (known.identity and known.identity == found.identity):
             error = OtherIncarnation(
