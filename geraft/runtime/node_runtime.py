@@ -319,7 +319,7 @@ class NodeRuntime:
         if self.spec.bootstrap is not None:
             entry = ListedEntry(self.spec, parts, self._mark, self._seeds(), self._set_addresses)
             workers.append(partial(self._enter, entry))
-        if len(self.spec.bootstrap or ()) > 1 and not self.spec.group:  # thousands of groups would each ask
+        if len(self.spec.bootstrap or ()) > 1:
             workers.append(partial(rivals.run, life.failed))
         if self._moved.addresses:
             workers.append(self._seek_moved)

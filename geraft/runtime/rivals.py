@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 import gevent
 
-from geraft.core.membership import Configuration
+from geraft.core.membership import Configuration, is_founded_by
 from geraft.errors import BootstrapRefused
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.node_components import NodeComponents
@@ -33,12 +33,14 @@ class RivalWatch:
 
     def check(self) -> None:
         """Raise BootstrapRefused if a rival answers. For the start of the node."""
+        needs_leader = not self._outside(self._parts.raft.configuration.members)  # own learners elect no rival
         for answer in self._rivals():
-            raise rival_error(self._parts.identity, answer.cluster_id)
+            if answer.leader_id or not needs_leader:
+                raise rival_error(self._parts.identity, answer.cluster_id)
 
     def run(self, stop: Callable[[BootstrapRefused], None]) -> None:
-        """Block until a rival has a leader, then call `stop`. Runs in its own greenlet."""
-        while True:
+        """Call `stop` once a rival has a leader. Runs in its own greenlet; a group's ends if there is none to ask."""
+        while not self._spec.group or self._addresses(self._parts.raft.configuration):
             gevent.sleep(PAUSE_SECONDS)
             for answer in self._rivals():
                 if answer.leader_id:
@@ -46,11 +48,21 @@ class RivalWatch:
                     return
 
     def _rivals(self) -> list[pb.ClusterInfoRep]:
-        id, configuration = self._spec.id, self._parts.raft.configuration
-        others = [at for other, at in self._listed.items() if other != id and other not in configuration.voter_ids]
-        if not others or 2 * len(others) < len(self._listed) or id not in configuration.members:
+        configuration = self._parts.raft.configuration
+        addresses = self._addresses(configuration)
+        return [one for one in self._members_at(addresses) if self._is_rival(one, configuration)] if addresses else []
+
+    def _addresses(self, configuration: Configuration) -> list[str]:
+        """Return the addresses to ask. Thousands of groups may keep the list of their founders, so those ask none."""
+        spec = self._spec
+        if spec.group and is_founded_by(self._parts.identity.cluster_id, self._listed, spec.cluster_name):
             return []
-        return [answer for answer in self._members_at(others) if self._is_rival(answer, configuration)]
+        return self._outside(configuration.voter_ids) if spec.id in configuration.members else []
+
+    def _outside(self, ids: Container[str]) -> list[str]:
+        """Return the addresses of the other listed servers that are not among these, if they are half of the list."""
+        addresses = [at for id, at in self._listed.items() if id != self._spec.id and id not in ids]
+        return addresses if 2 * len(addresses) >= len(self._listed) else []
 
     def _is_rival(self, answer: pb.ClusterInfoRep, configuration: Configuration) -> bool:
         """Whether the answer is of another cluster that expects this node, and is not smaller than this node's.

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from geraft.core.membership import Configuration, Member
+from geraft.core.membership import Configuration, Member, initial_cluster_id
 from geraft.errors import BootstrapRefused
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.rivals import RivalWatch
@@ -38,9 +38,9 @@ def answer(voters: str = "n1 n2 n3 n4 n5", own_store: str = "", **changes: Any) 
     return pb.ClusterInfoRep(**fields | changes)
 
 
-def is_refused(own: Configuration, of_n5: pb.ClusterInfoRep) -> bool:
-    spec: Any = SimpleNamespace(id="n1", bootstrap=LISTED, cluster_name="")
-    parts: Any = SimpleNamespace(identity=OWN, raft=SimpleNamespace(configuration=own))
+def is_refused(own: Configuration, of_n5: pb.ClusterInfoRep, group: str = "", identity: Identity = OWN) -> bool:
+    spec: Any = SimpleNamespace(id="n1", bootstrap=LISTED, cluster_name="", group=group)
+    parts: Any = SimpleNamespace(identity=identity, raft=SimpleNamespace(configuration=own))
     try:
         RivalWatch(spec, parts, lambda addresses: [of_n5] if LISTED["n5"] in addresses else []).check()
     except BootstrapRefused:
@@ -57,6 +57,7 @@ RIVALS = {
     "with the same id": (configuration("n1"), answer(cluster_id="own")),
 }
 OTHERS = {
+    "an old member that can't be elected": (configuration("n1", "n2 n3"), answer(leader_id="")),
     "a stray node": (configuration("n1 n2"), answer("n5")),
     "a minority of the list": (configuration("n1 n2 n3"), answer()),
     "a cluster with another name": (configuration("n1"), answer(store_id=new_store_id("blog"))),
@@ -77,3 +78,10 @@ def test_rule_21_node_does_not_start_beside_a_cluster(case: str) -> None:
 @pytest.mark.parametrize("case", OTHERS)
 def test_node_starts_beside(case: str) -> None:
     assert not is_refused(*OTHERS[case])
+
+
+def test_group_asks_only_if_its_list_is_not_that_of_its_founders() -> None:
+    founder = OWN._replace(cluster_id=initial_cluster_id(LISTED))
+    assert is_refused(configuration("n1"), answer(), "", founder)
+    assert is_refused(configuration("n1"), answer(), "carts")
+    assert not is_refused(configuration("n1"), answer(), "carts", founder)
