@@ -33,3 +33,12 @@ def test_rule_22_member_of_either_of_two_restores_is_refused_until_it_names_a_kn
         binding.check("n3", of_n3)
     of_n3.configuration.voters.add(id="n1", store_id="second")
     binding.check("n3", of_n3)
+
+
+def test_client_stays_with_a_second_restore_of_which_it_knows_other_members() -> None:
+    binding = FirstCluster()
+    binding.check("n1", answer("restored", "n1", "first"))
+    binding.follow(answer("restored", "n2", "second"))
+    binding.check("n2", answer("restored", "n2", "second"))
+    with pytest.raises(WrongCluster):
+        binding.check("n3", answer("restored", "n3", "never seen"))
