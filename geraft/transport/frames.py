@@ -379,6 +379,8 @@ class FrameReader(ABC):
         """Receive a piece of this size, of which `begun` has arrived."""
         if len(self._parts) + size > self.bytes_max:
             raise self._too_large(len(self._parts) + size)
+        if self.arriving is not None:
+            self.arriving(len(begun))
         if self.share is not None:
             self._wait_for_share(self.share, len(begun))
         self._parts += begun

@@ -53,6 +53,15 @@ def test_pieces_are_joined_from_any_split_of_the_bytes() -> None:
         assert budget.held_bytes == 0
 
 
+@pytest.mark.parametrize("split", [HEAD.size, 300, HEAD.size + 600])
+def test_every_byte_of_a_piece_counts_as_progress_wherever_a_read_ends(split: int) -> None:
+    sent = [piece(1, bytes(600)), piece(1, bytes(600), is_last=True)]
+    reader, sizes = Pieces([part for each in sent for part in (each[:split], each[split:])]), list[int]()
+    reader.takes_pieces, reader.arriving = True, sizes.append
+    assert taken(reader) == [(1, bytes(1200))]
+    assert sum(sizes) == 1200
+
+
 def test_pieces_are_rejected_when_too_large_or_unsupported() -> None:
     reader = Pieces([piece(1, bytes(600)), piece(1, bytes(600))], bytes_max=1000)
     reader.takes_pieces = True
