@@ -16,18 +16,15 @@ from geraft.core.membership import (
 from geraft.core.raft import Raft
 from geraft.errors import (
     AccessDenied,
-    BootstrapRefused,
     GeraftError,
     JoinRefused,
     MembershipRefused,
     OutcomeUnknown,
     Unreachable,
 )
-from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import decode_configuration
 from geraft.runtime.lifecycle import Lifecycle, Phase
 from geraft.runtime.node_components import NodeComponents
-from geraft.runtime.rivals import rival_error
 from geraft.runtime.settings import NodeSpec
 from geraft.storage.base import Identity, StoredState
 from geraft.storage.newcomer_mark import NewcomerMark
@@ -139,29 +136,6 @@ class ClusterJoin:
     def moved(self, address: str) -> None:
         """Note that this node has a new address; complete_membership tells the cluster."""
         self._spec = replace(self._spec, advertise=address)
-
-    def check_cluster_at(self, addresses: Sequence[str], identity: Identity) -> None:
-        """Raise BootstrapRefused if a member of another cluster answers at one of the addresses."""
-        for cluster_id in sorted({one.cluster_id for one in self.members_at(addresses)} - {identity.cluster_id}):
-            raise rival_error(identity, cluster_id)
-
-    def check_is_no_copy(self, left_address: str, identity: Identity) -> None:
-        """Raise BootstrapRefused if the cluster still answers at the address that this node has left.
-
-        Then the store is a copy: two nodes with one identity would vote and acknowledge entries twice.
-        """
-        answers = self.members_at([left_address])
-        if any(one.cluster_id == identity.cluster_id and one.store_id in ("", identity.store_id) for one in answers):
-            raise BootstrapRefused(
-                f"node {identity.node_id!r} of cluster {identity.cluster_id} still runs at {left_address}, so this"
-                " store is a copy of its store: stop that node before it moves; or make another cluster with geraft"
-                " backup and geraft restore"
-            )
-
-    def members_at(self, addresses: Sequence[str]) -> list[pb.ClusterInfoRep]:
-        """The answers of those servers at the addresses that belong to a cluster."""
-        answers = self._seeds().ask(addresses, MEMBER_PROBE_SECONDS).values()
-        return [answer for answer in answers if not isinstance(answer, GeraftError) and not answer.undecided]
 
     def request_membership(self, deadline: float) -> None:
         """Become a learner: block until the leader has added and reached this node. Raises JoinRefused."""

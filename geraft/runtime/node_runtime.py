@@ -23,7 +23,7 @@ from geraft.runtime.listed_entry import ListedEntry
 from geraft.runtime.member_list import MovedMembers, check_member_list, is_undecided, prepare_store
 from geraft.runtime.node_components import NodeComponents
 from geraft.runtime.report import StatusReporter, explain_lost
-from geraft.runtime.rivals import RivalWatch
+from geraft.runtime.rivals import RivalWatch, check_cluster_at, check_is_no_copy, members_at
 from geraft.runtime.services import NodeServices
 from geraft.runtime.settings import NodeSpec, SettingsTuner, component_settings
 from geraft.runtime.shared_runtime import SharedRuntime
@@ -171,7 +171,7 @@ class NodeRuntime:
         parts.readers.start(self._threads)
         self.transport.start()
         # After the start of the transport, so that of two clusters that start together at least one finds the other.
-        rivals = RivalWatch(self.spec, parts, admission.members_at)
+        rivals = RivalWatch(self.spec, parts, lambda addresses: members_at(self._seeds(), addresses))
         rivals.check()
         if parts.storage.socket_path:
             self.transport.listen_unix(parts.storage.socket_path)
@@ -209,9 +209,9 @@ class NodeRuntime:
         spec, admission = self.spec, self._admission
         moved = self._moved = MovedMembers(spec, state)
         if moved.is_whole_cluster and state.identity is not None:
-            admission.check_cluster_at(moved.addresses, state.identity)
+            check_cluster_at(self._seeds(), moved.addresses, state.identity)
         if moved.left_address and state.identity is not None:
-            admission.check_is_no_copy(moved.left_address, state.identity)
+            check_is_no_copy(self._seeds(), moved.left_address, state.identity)
         admission.other_addresses = moved.addresses
         if moved.own_address and not spec.advertise:
             self.spec = replace(spec, advertise=moved.own_address)

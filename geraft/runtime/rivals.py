@@ -1,4 +1,4 @@
-"""RivalWatch: keeps a node with data from running beside another cluster of its list (docs/hazards.md, rule 21)."""
+"""Checks that keep a node with data from running beside another cluster of its list, or beside a copy of itself."""
 
 from __future__ import annotations
 
@@ -7,20 +7,49 @@ from collections.abc import Callable, Container
 import gevent
 
 from geraft.core.membership import Configuration, is_founded_by
-from geraft.errors import BootstrapRefused
+from geraft.errors import BootstrapRefused, GeraftError
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.node_components import NodeComponents
 from geraft.runtime.settings import NodeSpec
 from geraft.storage.base import Identity, is_store_of
+from geraft.transport.seeds import SeedClient
 
 PAUSE_SECONDS = 1.0
 """Pause between two rounds of questions."""
+ANSWER_SECONDS = 0.5
+"""Time limit for an answer. The start of a node waits for it."""
+
+
+def members_at(seeds: SeedClient, addresses: list[str]) -> list[pb.ClusterInfoRep]:
+    """Return the answers of those servers at the addresses that belong to a cluster."""
+    answers = seeds.ask(addresses, ANSWER_SECONDS).values()
+    return [answer for answer in answers if not isinstance(answer, GeraftError) and not answer.undecided]
+
+
+def check_cluster_at(seeds: SeedClient, addresses: list[str], identity: Identity) -> None:
+    """Raise BootstrapRefused if a member of another cluster answers at one of the addresses."""
+    for cluster_id in sorted({one.cluster_id for one in members_at(seeds, addresses)} - {identity.cluster_id}):
+        raise _rival_error(identity, cluster_id)
+
+
+def check_is_no_copy(seeds: SeedClient, left_address: str, identity: Identity) -> None:
+    """Raise BootstrapRefused if the cluster still answers at the address that this node has left.
+
+    Then the store is a copy: two nodes with one identity would vote and acknowledge entries twice.
+    """
+    answers = members_at(seeds, [left_address])
+    if any(one.cluster_id == identity.cluster_id and one.store_id in ("", identity.store_id) for one in answers):
+        raise BootstrapRefused(
+            f"node {identity.node_id!r} of cluster {identity.cluster_id} still runs at {left_address}, so this"
+            " store is a copy of its store: stop that node before it moves; or make another cluster with geraft"
+            " backup and geraft restore"
+        )
 
 
 class RivalWatch:
     """Asks the listed servers that are no voters, if they are half of the list: they may be a cluster of their own.
 
-    members_at: returns the answers of those servers at the addresses that belong to a cluster.
+    See docs/hazards.md, rule 21. members_at: as the function of that name, without its first argument.
     """
 
     def __init__(
@@ -36,7 +65,7 @@ class RivalWatch:
         needs_leader = not self._outside(self._parts.raft.configuration.members)  # own learners elect no rival
         for answer in self._rivals():
             if answer.leader_id or not needs_leader:
-                raise rival_error(self._parts.identity, answer.cluster_id)
+                raise _rival_error(self._parts.identity, answer.cluster_id)
 
     def run(self, stop: Callable[[BootstrapRefused], None]) -> None:
         """Call `stop` once a rival has a leader. Runs in its own greenlet; a group's ends if there is none to ask."""
@@ -44,7 +73,7 @@ class RivalWatch:
             gevent.sleep(PAUSE_SECONDS)
             for answer in self._rivals():
                 if answer.leader_id:
-                    stop(rival_error(self._parts.identity, answer.cluster_id))
+                    stop(_rival_error(self._parts.identity, answer.cluster_id))
                     return
 
     def _rivals(self) -> list[pb.ClusterInfoRep]:
@@ -85,7 +114,7 @@ class RivalWatch:
         return is_recorded and is_leader and any(each.id == id and not each.store_id for each in voters)
 
 
-def rival_error(identity: Identity, cluster_id: str) -> BootstrapRefused:
+def _rival_error(identity: Identity, cluster_id: str) -> BootstrapRefused:
     """Return the error for a node that finds a member of the cluster with this id at the addresses of its list."""
     other = f"cluster {cluster_id}" if cluster_id != identity.cluster_id else "a second cluster with that id"
     return BootstrapRefused(

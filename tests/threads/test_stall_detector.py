@@ -167,7 +167,7 @@ def test_cpu_times_and_stacks_are_read_without_releasing_the_interpreter_lock() 
         def take_turns():
             while True:
                 turns.append(None)
-                time.sleep(0.001)
+                time.sleep(0.001)  # hands the interpreter lock back
 
         turns = []
         sys.setswitchinterval(600)  # the other thread runs only if this one releases the lock
