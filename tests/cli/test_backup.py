@@ -125,7 +125,8 @@ def test_restore_rejects_damaged_files_and_existing_nodes(geraft: Command, tmp_p
         assert not (tmp_path / "new").exists()
     assert f"file://{tmp_path} for the newest" in geraft("restore", str(tmp_path), *one).stderr
     os.mkfifo(tmp_path / "pipe")
-    writer = threading.Thread(target=(tmp_path / "pipe").write_bytes, args=(whole,), daemon=True)
+    # The writer only opens the pipe: a write would fail whenever the command has closed its end first.
+    writer = threading.Thread(target=(tmp_path / "pipe").write_bytes, args=(b"",), daemon=True)
     writer.start()
     assert "write it to a file first" in geraft("restore", str(tmp_path / "pipe"), *one).stderr
     done = geraft("restore", str(file), "--id", "n1", "--data-dir", str(tmp_path / "n1"), "--bootstrap", "n1=h:1")
