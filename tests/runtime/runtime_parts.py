@@ -36,6 +36,21 @@ def wait_until(condition: Callable[[], Any], timeout_seconds: float = 30.0) -> A
     return cluster.wait_until("the condition", condition, timeout_seconds)
 
 
+def wait_until_log_is_idle(leader: RaftNode) -> None:
+    """Wait until the leader has applied the entries that it appends by itself: store identities and feature level.
+
+    They may follow the first write. After this call, the next entry in the log is one of the test.
+    """
+
+    def is_idle() -> bool:
+        knows_stores = all(member.store_id for member in leader.cluster_info().members)
+        status = leader.status()
+        is_applied = status.last_applied == status.last_log_index
+        return knows_stores and is_applied and max(status.feature_level, 1) >= status.feature_level_allowed
+
+    wait_until(is_idle)
+
+
 def wait_until_stopped(call: Callable[[], Any]) -> NodeStopped:
     """Repeat a call to a node until it fails because the node has stopped; return that error."""
 

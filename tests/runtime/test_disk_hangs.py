@@ -8,7 +8,15 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from runtime_parts import PATIENT, Journal, TamedStorage, in_thread, wait_until, wait_until_stopped
+from runtime_parts import (
+    PATIENT,
+    Journal,
+    TamedStorage,
+    in_thread,
+    wait_until,
+    wait_until_log_is_idle,
+    wait_until_stopped,
+)
 
 from geraft import FileStorage, RaftNode, RaftStorage, SqliteStorage
 from geraft.errors import GeraftError, StorageFailed
@@ -43,6 +51,7 @@ def test_leader_with_a_hanging_disk_stops_and_another_node_leads(
         others = [id for id in ids if id != leader]
         acknowledged = [b"before"]
         nodes[leader].apply(b"before", 30)
+        wait_until_log_is_idle(nodes[leader])
         nodes[leader].tune(storage_stall_seconds=STALL_SECONDS)  # not on the others: their disks may be slow
 
         hung_since = time.monotonic()

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Callable, Iterator
 
 import pytest
-from runtime_parts import ALONE, QUICK, Journal, TamedStorage, wait_until
+from runtime_parts import ALONE, QUICK, Journal, TamedStorage, wait_until, wait_until_log_is_idle
 
 from geraft import MakeSnapshot, RaftNode
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
@@ -188,6 +188,7 @@ def test_read_waits_for_the_entry_with_which_the_leader_raises_the_level() -> No
     config = dataclasses.replace(ALONE, feature_level_max=1)
     with RaftNode(app, storage, id="n1", bootstrap={"n1": free_addresses(1)[0]}, config=config) as node:
         node.apply(b"a", 30)
+        wait_until_log_is_idle(node)
         storage.write_gate.close()
         try:
             node.tune(feature_level_max=2)

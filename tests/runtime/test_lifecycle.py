@@ -20,6 +20,7 @@ from runtime_parts import (
     lone_node,
     threads,
     wait_until,
+    wait_until_log_is_idle,
     wait_until_stopped,
 )
 
@@ -329,7 +330,7 @@ def test_failing_store_stops_the_node_and_is_released(tmp_path: Path, caplog: py
 
     signals.node_stopped.connect(ended, sender=node)
     node.apply(b"x", 30)
-    wait_until(lambda: node.cluster_info().members[0].store_id and "waiting" not in node.status().explanation)
+    wait_until_log_is_idle(node)
     storage.fail_writes = OSError(28, "No space left on device")
     with caplog.at_level(logging.CRITICAL), pytest.raises(OutcomeUnknown, match="No space left on device"):
         node.apply(b"y", 30)
@@ -348,6 +349,7 @@ def test_store_that_fails_during_stop_is_closed() -> None:
     storage = TamedStorage()
     node = lone_node(storage=storage).start()
     node.apply(b"x", 30)
+    wait_until_log_is_idle(node)
     storage.write_gate.close()
     storage.fail_writes = OSError("broken")
     _, outcome = in_thread(lambda: node.apply(b"y", 30))
@@ -367,6 +369,7 @@ def test_hanging_store_stops_the_node_in_time(caplog: pytest.LogCaptureFixture) 
     storage = TamedStorage()
     node = lone_node(storage=storage, config=type(QUICK)(stop_timeout_seconds=2.0)).start()
     node.apply(b"x", 30)
+    wait_until_log_is_idle(node)
     node.tune(storage_stall_seconds=0.5)
     storage.write_gate.close()
     with caplog.at_level(logging.CRITICAL):
@@ -384,6 +387,7 @@ def test_stop_returns_in_time_although_everything_hangs() -> None:
     app.reads_in_callers = False
     node = lone_node(app, storage).start()
     node.apply(b"x", 30)
+    wait_until_log_is_idle(node)
     gate.close()
     app.on_write = lambda command, index: gate()
     reading = []

@@ -8,10 +8,9 @@ import re
 from collections.abc import Iterator
 
 import pytest
-from runtime_parts import PATIENT, Gate, in_thread, wait_until
+from runtime_parts import PATIENT, Gate, in_thread, wait_until, wait_until_log_is_idle
 from test_runtime_rules import Servers
 
-from geraft.common.versions import FEATURE_LEVEL
 from geraft.core.entries import VOTING_DISABLED, Ballot
 from geraft.core.messages import Heartbeat
 from geraft.core.settings import Settings
@@ -89,9 +88,7 @@ def test_status_shows_what_waits_for_the_app_and_for_a_quorum(three: Servers) ->
     number = three.leader()
     leader, gate = three.nodes[number], Gate()
     leader.apply(b"x", timeout_seconds=20)
-    # A store identity that arrives later would add an entry, and so would a feature level that is raised later.
-    wait_until(lambda: all(member.store_id for member in leader.cluster_info().members), 20)
-    wait_until(lambda: leader.status().feature_level == FEATURE_LEVEL, 20)
+    wait_until_log_is_idle(leader)
     wait_until(lambda: leader.status().explanation == "leads, all members are up to date", 20)
     gate.close()
     three.apps[number].on_write = lambda command, index: gate()

@@ -18,6 +18,7 @@ from runtime_parts import (
     in_thread,
     lone_node,
     wait_until,
+    wait_until_log_is_idle,
     wait_until_stopped,
 )
 
@@ -133,6 +134,7 @@ def test_rule_05_entries_are_acknowledged_once_they_are_durable(two: Servers) ->
         node.start()
     leader = two.leader()
     two.nodes[leader].apply(b"x", 30)
+    wait_until_log_is_idle(two.nodes[leader])
     for number in (1 - leader, leader):
         two.stores[number].write_gate.close()
         _, outcome = in_thread(lambda: two.nodes[leader].commit(b"y", 30))
@@ -225,6 +227,7 @@ def test_rule_10_write_that_waits_when_leadership_is_lost_has_an_unknown_outcome
         node.start()
     leader = two.leader()
     two.nodes[leader].apply(b"x", 30)
+    wait_until_log_is_idle(two.nodes[leader])
     two.stores[1 - leader].write_gate.close()
     _, outcome = in_thread(lambda: two.nodes[leader].apply(b"y", 60))
     assert two.stores[1 - leader].write_gate.held.wait(20)
