@@ -196,6 +196,7 @@ class Watched:
         self.resize(70, 20)
         self.mode = termios.tcgetattr(self.terminal)
         self.printed = b""
+        self._has_matched = False
         self.process = subprocess.Popen(
             [sys.executable, "-c", program] if program else geraft_command("monitor", *arguments),
             stdin=self.terminal,
@@ -218,11 +219,16 @@ class Watched:
         return re.sub(r"\x1b\[[0-?]*[ -/]*[@-~]", "", self.printed.decode(errors="replace"))
 
     def see(self, pattern: str, *, keys: str = "") -> str:
-        """Press the keys, and block until new output matches the pattern. Return the match."""
-        self.read()
-        self.printed = b""
+        """Press the keys, and block until new output matches the pattern. Return the match.
+
+        The first call searches all output since the start, as the program may print before the test looks.
+        """
+        if self._has_matched:
+            self.read()
+            self.printed = b""
         self.press(keys)
         found = wait_until(f"the screen to show {pattern!r}", lambda: re.search(pattern, self.read()), 60)
+        self._has_matched = True
         return str(found and found[0])
 
     def end(self) -> int:
