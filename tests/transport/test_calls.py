@@ -318,6 +318,7 @@ def test_an_interruption_between_two_messages_loses_no_call(node: Peer, monkeypa
         result(first)
         monkeypatch.setattr(call_client, "PACK_COUNT", 2)
         calls = [call(b"%d" % number) for number in range(5)]
+        stream._sending.acquire()  # as the sending thread does; otherwise the hub's periodic check sends the queue
         for each in calls[1:]:
             stream._waiting.put(each)
         assert next(stream._messages(calls[0]))

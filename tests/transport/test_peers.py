@@ -422,9 +422,9 @@ def test_a_message_beyond_the_limit_ends_only_its_stream(monkeypatch: pytest.Mon
             return streams._heartbeats._rpc
 
         before = heartbeats()
+        n1.events.clear()  # later, this could remove the event of the new connection
         n1.transport.send("n2", n1.append(batch(size=4 * 1024 * 1024)))
         wait_until(lambda: n1.has_event("disconnected", "n2"))
-        n1.events.clear()
         connect(n1, "n2")
         small = n1.append(batch())
         wait_until(lambda: n1.transport.send("n2", small) or n2.got(AppendEntries))
