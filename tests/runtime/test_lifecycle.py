@@ -492,20 +492,27 @@ def test_calls_during_the_end_of_the_node_all_get_a_true_answer(ending: str) -> 
     assert stored.issuperset(replies)
 
 
+def stop_before_next_put(node: RaftNode) -> None:
+    """Stop the node when the calling thread next puts something into its inbox. The hub puts its ticks there, too."""
+    inbox, caller = node._runtime.parts.inbox, threading.get_ident()
+    put = inbox.put
+
+    def stop_and_put(*items: object) -> None:
+        if threading.get_ident() == caller:
+            inbox.put = put  # type: ignore[method-assign]
+            thread, outcome = in_thread(node.stop)
+            thread.join(20)
+            assert outcome == [None]
+        put(*items)
+
+    inbox.put = stop_and_put  # type: ignore[method-assign]
+
+
 def test_call_between_the_check_and_the_closed_inbox_gets_an_error() -> None:
     """The node ends after the check and before the call is in the inbox: the calling thread raises the error."""
     node = lone_node().start()
     node.apply(b"x", 30)
-    inbox = node._runtime.parts.inbox
-    put = inbox.put
-
-    def slow_put(item: object) -> None:
-        inbox.put = put  # type: ignore[method-assign]
-        thread, _ = in_thread(node.stop)
-        thread.join(20)
-        put(item)
-
-    inbox.put = slow_put  # type: ignore[method-assign]
+    stop_before_next_put(node)
     with pytest.raises(NodeStopped):
         node.apply(b"y", 5)
 
@@ -515,13 +522,7 @@ def test_remote_calls_between_the_check_and_the_closed_inbox_get_an_error() -> N
     node.start()
     life = node._runtime.life
     calls = [Call(CallKind.APPLY, b"x", deadline=time.monotonic() + 20) for _ in range(2)]
-    put = life.parts.inbox.put
-
-    def ended_meanwhile(*items: object) -> None:
-        node.stop()
-        put(*items)
-
-    life.parts.inbox.put = ended_meanwhile
+    stop_before_next_put(node)
     life.put_all(calls)
     for call in calls:
         with pytest.raises(NodeStopped):
