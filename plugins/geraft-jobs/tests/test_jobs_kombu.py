@@ -245,6 +245,9 @@ def test_results_groups_and_chords(cluster: OneCluster, app: Celery) -> None:
         app.AsyncResult("no such task").get(timeout=0.01)
     result = add.delay(1, 1)
     result.get(timeout=30)
+    sent = cluster.object().queue("kombu queue celery")
+    # Otherwise the lease of the task could run out, and its second run would store the result again.
+    wait_until("all tasks are acknowledged", lambda: sent.sizes() == (0, 0, 0, 0))
     cluster.pass_time(app.conf.result_expires.total_seconds() + 1)
     assert app.backend.get_task_meta(result.id, cache=False)["status"] == "PENDING"
 
