@@ -171,7 +171,8 @@ def test_snapshot_transfer_survives_kills_of_both_nodes_and_a_broken_stream(tmp_
                 wait_until_applied(cluster, node, 20)
                 client.take_snapshot(cluster.address(node))
                 wait_until_cut(cluster, node, first[node])
-            with cluster.links.slow([(node, "n3") for node in ("n1", "n2")], 0.02, 0.02):
+            # A link holds 1 MiB, so the transfer takes three seconds: each step below must come before its end.
+            with cluster.links.slow([(node, "n3") for node in ("n1", "n2")], 0.15, 0.15):
                 cluster.start("n3")
 
                 def source_of_some() -> str:
