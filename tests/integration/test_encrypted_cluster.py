@@ -72,7 +72,10 @@ def writing(nodes: Nodes, key: str, tls: Tls | str | None = None) -> Iterator[Wr
             assert client.read(commands.get(f"{key}-{number}"))
 
 
-def test_all_certificates_and_the_authority_are_replaced_under_load(tmp_path: Path) -> None:
+def test_all_certificates_and_the_authority_are_replaced_under_load(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("geraft.security.tls.WATCH_SECONDS", 1e6)  # no background thread reloads the files
     old, new = CertificateAuthority.new("bank"), CertificateAuthority.new("bank")
     owners = {id: TlsIdentity("bank", SecurityRole.MEMBER, id) for id in ("n1", "n2", "n3")}
     owners["ann"] = TlsIdentity("bank", SecurityRole.WRITE, "ann")

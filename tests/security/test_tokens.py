@@ -117,7 +117,8 @@ def test_the_authorization_scheme_is_case_insensitive() -> None:
 
 
 @pytest.mark.slow
-def test_a_token_has_its_role_until_it_is_withdrawn(tmp_path: Path) -> None:
+def test_a_token_has_its_role_until_it_is_withdrawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("geraft.security.tls.WATCH_SECONDS", 1e6)  # no background thread reloads the files
     certs(tmp_path, "ca")
     certs(tmp_path, "member", "n1")
     tls = Tls(tmp_path / "n1")
