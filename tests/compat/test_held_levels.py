@@ -208,7 +208,7 @@ def test_caller_keeps_to_level_1_with_a_leader_of_an_earlier_release(
     with ExitStack() as stack:
         stack.enter_context(released_node(export(commit, "geraft"), tmp_path / "n1", address, level_max))
         if through == "client":
-            store = Structures.over(stack.enter_context(Client(address)))
+            store = Structures.over(stack.enter_context(Client(address, 30.0)))
         else:
             store = stack.enter_context(geraft.open(tmp_path / "n1", Structures, id="n1"))
         jobs = store.queue("jobs")
@@ -221,7 +221,7 @@ def test_caller_keeps_to_level_1_with_a_leader_of_an_earlier_release(
 
 def test_caller_uses_level_2_with_a_leader_of_0_2_0(export: Export, tmp_path: Path) -> None:
     (address,) = free_addresses(1)
-    with released_node(export(COMMITS[2], "geraft"), tmp_path / "n1", address, 0), Client(address) as client:
+    with released_node(export(COMMITS[2], "geraft"), tmp_path / "n1", address, 0), Client(address, 30.0) as client:
         jobs = Structures.over(client).queue("jobs")
         jobs.put_many(["a", "b"])
         assert jobs.clear() == 2
