@@ -143,10 +143,15 @@ class Raft(RaftState):
         Those of members are accepted. A server outside our configuration may lead under a later one, so we follow it
         once we hear no other leader. A server that was down during a change of all members thus finds the cluster
         again, and a stranger disturbs nobody.
+
+        The only voter follows no such server: it appends every later configuration itself, so that server leads a
+        second cluster with the same id, or has been removed (docs/hazards.md, rule 21).
         """
         if not members or message.sender in members or message.sender == self.leader_id:
             return True
         if isinstance(message, AppendEntries | Heartbeat | OfferSnapshot):
+            if self.configuration.voter_ids == {self.id} and election.may_campaign(self):
+                return False
             has_leader = bool(self.leader_id) or message.term > self.term
             return not (has_leader and election.hears_leader(self))
         return message.term == self.term  # from a removed member that still receives the log

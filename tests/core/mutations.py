@@ -1532,4 +1532,18 @@ MUTATIONS = (
         "        if False:",
         ("test_rule_21_newcomer_follows_a_leader_that_has_replaced_a_member_of_its_first_entries",),
     ),
+    Mutation(
+        "the only voter follows the leader of a second cluster",
+        "raft.py",
+        "self.configuration.voter_ids == {self.id} and ",
+        "False and ",
+        ("test_rule_21_only_voter_keeps_its_log_against_the_leader_of_a_second_cluster",),
+    ),
+    Mutation(
+        "a newcomer takes itself for the only voter",
+        "raft.py",
+        " == {self.id} and election.may_campaign(self):",
+        " == {self.id}:",
+        ("test_rule_21_newcomer_follows_a_leader_although_its_first_entry_names_it_the_only_voter",),
+    ),
 )

@@ -2503,3 +2503,19 @@ def test_rule_21_newcomer_follows_a_leader_that_has_replaced_a_member_of_its_fir
         raft = newcomer(*own, Member("2", "2.test:1", "lost"))
         step(raft, from_peer(Heartbeat, term=3, commit_index=0, round=1))
         assert raft.leader_id == leader_id
+
+
+def test_rule_21_only_voter_keeps_its_log_against_the_leader_of_a_second_cluster() -> None:
+    for term in (2, 5):
+        log = log_of([2])
+        log.append(configuration_batch(2, 3, configuration("1")))
+        raft = make_raft(log=log)
+        append = from_peer(AppendEntries, term=term, prev=EntryId(1, 1), batches=(batch(term, 2),), commit_index=2)
+        assert step(raft, append) == []
+        assert (raft.term, raft.leader_id, raft.log.last_entry) == (2, "", EntryId(2, 3))
+
+
+def test_rule_21_newcomer_follows_a_leader_although_its_first_entry_names_it_the_only_voter() -> None:
+    raft = newcomer(Member("1", "1.test:1", "lost"))
+    step(raft, from_peer(Heartbeat, term=3, commit_index=0, round=1))
+    assert raft.leader_id == "2"
