@@ -402,11 +402,15 @@ class Gateway:
     def _follow_restored(self, probe: LeaderProbe) -> None:
         """Go over to a restored or recovered copy of the cluster, if no server of the probe belongs to the cluster
         itself. The caller holds the lock.
+
+        The copy must have a leader: a lone member of an earlier cluster may answer while the client's own restarts.
         """
         copies = {at: error.answer for at, error in probe.errors.items() if isinstance(error, OtherIncarnation)}
         if not copies or len(probe.errors) < len(probe.asked):
             return
         chosen = max(copies.values(), key=lambda answer: bool(answer.leader_id))
+        if not chosen.leader_id:
+            return
         self._binding.follow(chosen)
         self._leader, self._leader_term, self._members_term = "", 0, 0  # the copy has terms of its own
         probe.answers.update((at, answer) for at, answer in copies.items() if answer.cluster_id == chosen.cluster_id)

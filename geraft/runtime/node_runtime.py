@@ -23,7 +23,7 @@ from geraft.runtime.listed_entry import ListedEntry
 from geraft.runtime.member_list import MovedMembers, check_member_list, is_undecided, prepare_store
 from geraft.runtime.node_components import NodeComponents
 from geraft.runtime.report import StatusReporter, explain_lost
-from geraft.runtime.rivals import RivalWatch, check_cluster_at, check_is_no_copy, members_at
+from geraft.runtime.rivals import RivalWatch, check_cluster_at, check_is_no_copy, check_is_no_second_restore, members_at
 from geraft.runtime.services import NodeServices
 from geraft.runtime.settings import NodeSpec, SettingsTuner, component_settings
 from geraft.runtime.shared_runtime import SharedRuntime
@@ -161,6 +161,8 @@ class NodeRuntime:
         state: StoredState = writer.run(parts.open_store, start.left(), start.too_long("opening the log store"))
         state = self._prepare_store(state, start)
         self._look_for_moved(state)
+        if not self._is_newcomer:  # a newcomer may have received just the snapshot of the restore
+            check_is_no_second_restore(lambda addresses: members_at(self._seeds(), addresses), state)
         parts.dispatcher.start(self._threads)  # before the applier, which may report damaged snapshots
         parts.applier.start(self._threads)
         snapshot = parts.applier.run(

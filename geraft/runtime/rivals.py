@@ -11,13 +11,16 @@ from geraft.errors import BootstrapRefused, GeraftError
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.node_components import NodeComponents
 from geraft.runtime.settings import NodeSpec
-from geraft.storage.base import Identity, is_store_of
+from geraft.storage.base import Identity, StoredState, is_store_of
 from geraft.transport.seeds import SeedClient
 
 PAUSE_SECONDS = 1.0
 """Pause between two rounds of questions."""
 ANSWER_SECONDS = 0.5
 """Time limit for an answer. The start of a node waits for it."""
+
+MembersAt = Callable[[list[str]], list[pb.ClusterInfoRep]]
+"""The function `members_at` without its first argument."""
 
 
 def members_at(seeds: SeedClient, addresses: list[str]) -> list[pb.ClusterInfoRep]:
@@ -46,15 +49,36 @@ def check_is_no_copy(seeds: SeedClient, left_address: str, identity: Identity) -
         )
 
 
+def check_is_no_second_restore(members_at: MembersAt, state: StoredState) -> None:
+    """Raise BootstrapRefused if the store is freshly restored, and the cluster of that restore has removed this node.
+
+    Two restores of one backup to one list have the same cluster id. Removed machines that repeat the restore would be
+    a second cluster, whose leader the members of the first might follow.
+    """
+    identity = state.identity
+    if identity is None or not state.snapshots or state.last_entry.term != 1:  # the first leader has term 2
+        return
+    others = {member.id: member.address for member in state.snapshots[-1].configuration.voters}
+    if others.pop(identity.node_id, None) is None or not others:
+        return
+    for answer in members_at(list(others.values())):
+        known = answer.configuration
+        ids = {member.id for member in (*known.voters, *known.learners, *known.outgoing)}
+        if answer.cluster_id == identity.cluster_id and ids and identity.node_id not in ids:
+            raise BootstrapRefused(
+                f"the cluster that was restored from this backup, {identity.cluster_id}, still runs, and has removed"
+                f" {identity.node_id!r}: empty this directory and start without the restore, to join that cluster; or"
+                " stop its members, to go back to the backup"
+            )
+
+
 class RivalWatch:
     """Asks the listed servers that are no voters, if they are half of the list: they may be a cluster of their own.
 
-    See docs/hazards.md, rule 21. members_at: as the function of that name, without its first argument.
+    See docs/hazards.md, rule 21.
     """
 
-    def __init__(
-        self, spec: NodeSpec, parts: NodeComponents, members_at: Callable[[list[str]], list[pb.ClusterInfoRep]]
-    ) -> None:
+    def __init__(self, spec: NodeSpec, parts: NodeComponents, members_at: MembersAt) -> None:
         self._spec = spec
         self._listed = spec.bootstrap or {}
         self._parts = parts
@@ -64,7 +88,7 @@ class RivalWatch:
         """Raise BootstrapRefused if a rival answers. For the start of the node."""
         needs_leader = not self._outside(self._parts.raft.configuration.members)  # own learners elect no rival
         for answer in self._rivals():
-            if answer.leader_id or not needs_leader:
+            if _is_leader(answer) or not needs_leader:
                 raise _rival_error(self._parts.identity, answer.cluster_id)
 
     def run(self, stop: Callable[[BootstrapRefused], None]) -> None:
@@ -72,7 +96,7 @@ class RivalWatch:
         while not self._spec.group or self._addresses(self._parts.raft.configuration):
             gevent.sleep(PAUSE_SECONDS)
             for answer in self._rivals():
-                if answer.leader_id:
+                if _is_leader(answer):
                     stop(_rival_error(self._parts.identity, answer.cluster_id))
                     return
 
@@ -112,6 +136,14 @@ class RivalWatch:
         is_recorded = configuration.members[id].store_id == identity.store_id
         is_leader = answer.leader_id == answer.node_id != ""
         return is_recorded and is_leader and any(each.id == id and not each.store_id for each in voters)
+
+
+def _is_leader(answer: pb.ClusterInfoRep) -> bool:
+    """Whether the answer shows a running leader. A learner still names its last leader when all voters are gone.
+
+    Releases before 0.3.0 do not name the answering node, so any leader in their answers counts.
+    """
+    return bool(answer.leader_id) and answer.node_id in ("", answer.leader_id)
 
 
 def _rival_error(identity: Identity, cluster_id: str) -> BootstrapRefused:

@@ -16,7 +16,7 @@ from geraft import kv, recovery
 from geraft.calls.requests import Call, CallKind
 from geraft.cli.restore import restore
 from geraft.client import Client, gateway
-from geraft.errors import WrongCluster
+from geraft.errors import BootstrapRefused, WrongCluster
 from geraft.node.opened_node import OpenedNode
 from geraft.opening import storage_in
 from geraft.pb import geraft_pb2 as pb
@@ -57,9 +57,10 @@ class Machine:
     def client(self, *seeds: str) -> Client:
         return self._stack.enter_context(Client(seeds or self.address, 20.0))
 
-    def restore(self, backup: bytes, name: str, address: str) -> None:
+    def restore(self, backup: bytes, name: str, address: str, id: str = "n1", others: str = "") -> None:
         (self.path / "backup").write_bytes(backup)
-        arguments = [self.path / "backup", "--id", "n1", "--data-dir", self.path / name, "--bootstrap", f"n1={address}"]
+        listed = f"n1={address}{others}"
+        arguments = [self.path / "backup", "--id", id, "--data-dir", self.path / name, "--bootstrap", listed]
         assert CliRunner().invoke(restore, [*map(str, arguments)], catch_exceptions=False).exit_code == 0
 
 
@@ -160,6 +161,47 @@ def test_client_follows_restore_and_recovery_but_no_copy_beside_its_cluster(mach
     machine.restore(backup, "again", machine.address)  # has the cluster id of the first restore, with a new store
     machine.run("again")
     client.apply(WRITE)
+
+
+def test_rule_22_client_does_not_follow_a_lone_old_member_while_its_cluster_restarts(machine: Machine) -> None:
+    both = {"n1": machine.address, "n2": machine.other_address}
+    old = [machine.open(id, both, id) for id in both]
+    old[0].apply(WRITE, 20)
+    wait_until("both have the identity", lambda: all(node.status().identity for node in old))
+    for node in old:
+        node.stop()
+    recovery.recover(storage_in(machine.path / "n1"))
+    recovered = machine.run("n1")
+    client = machine.client(*both.values())
+    client.apply(kv.put("key", b"recovered"))
+
+    stop_and_let_notice(recovered, client)
+    lone = machine.open("n2", both, "n2")
+    refused(lambda: client.read(READ, timeout_seconds=SHORT))
+    lone.stop()
+    machine.run("n1")
+    assert kv.decode_value(client.read(READ)) == b"recovered"
+
+
+def test_rule_21_removed_machine_does_not_start_from_the_same_restore_again(machine: Machine) -> None:
+    original = machine.run("original")
+    backup = b"".join(machine.client().backup().pieces)
+    original.stop()
+    both = {"n1": machine.address, "n2": machine.other_address}
+
+    def restore_and_open(name: str, id: str) -> OpenedNode:
+        machine.restore(backup, name, machine.address, id, f",n2={machine.other_address}")
+        return machine.open(name, both, id)
+
+    n1, n2 = (restore_and_open(id, id) for id in both)
+    n1.apply(WRITE, 20)
+    admin = machine.client()
+    admin.transfer_leadership("n1")
+    admin.remove_server("n2")
+    n2.stop()
+    with pytest.raises(BootstrapRefused, match="still runs, and has removed 'n2'"):
+        restore_and_open("again", "n2")
+    assert value_in(n1) == b"of the caller"
 
 
 def test_cluster_gets_its_identity_with_feature_level_3_and_keeps_it_in_snapshots(machine: Machine) -> None:
