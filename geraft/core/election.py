@@ -74,7 +74,21 @@ def may_campaign(raft: RaftState) -> bool:
         return False
     if not raft.was_member:
         return False  # a voter with our id in this log is a lost server
+    if _has_log_of_lost_only_voter(raft):
+        return False
     return bool(log.configuration.voters) and log.votes_since(raft.commit_index, raft.id)
+
+
+def _has_log_of_lost_only_voter(raft: RaftState) -> bool:
+    """Return whether the only voter in this log has our id, but is an earlier server (docs/hazards.md, rule 21).
+
+    A server that joins into a place without a store id is no newcomer, and receives the first entries like one. An only
+    voter starts every term after the first itself, so a term without our own vote came from the leader of later voters.
+    """
+    configuration = raft.configuration
+    if configuration.voter_ids != {raft.id} or configuration.members[raft.id].store_id == raft.store_id:
+        return False
+    return raft.term > 1 and raft.voted_for != raft.id
 
 
 def start_pre_vote(raft: RaftState) -> None:

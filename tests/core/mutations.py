@@ -1546,4 +1546,11 @@ MUTATIONS = (
         " == {self.id}:",
         ("test_rule_21_newcomer_follows_a_leader_although_its_first_entry_names_it_the_only_voter",),
     ),
+    Mutation(
+        "a joiner leads as the only voter of the first entries",
+        "election.py",
+        "    if _has_log_of_lost_only_voter(raft):",
+        "    if False:",
+        ("test_rule_21_joiner_that_is_no_newcomer_does_not_lead_as_the_founder_that_it_replaces",),
+    ),
 )

@@ -2478,7 +2478,7 @@ def test_rule_21_repeated_replacement_does_not_remove_the_new_member() -> None:
 
 def newcomer(*voters: Member) -> Raft:
     """A new server that has received only the first entry."""
-    raft = make_raft(log=log_of(first=Configuration(voters=voters)))
+    raft = make_raft(ballot=Ballot(1), log=log_of(first=Configuration(voters=voters)))
     raft.is_newcomer = True
     return raft
 
@@ -2519,3 +2519,23 @@ def test_rule_21_newcomer_follows_a_leader_although_its_first_entry_names_it_the
     raft = newcomer(Member("1", "1.test:1", "lost"))
     step(raft, from_peer(Heartbeat, term=3, commit_index=0, round=1))
     assert raft.leader_id == "2"
+
+
+def test_rule_21_joiner_that_is_no_newcomer_does_not_lead_as_the_founder_that_it_replaces() -> None:
+    for store_id in ("", "lost"):
+        log = log_of([2], first=Configuration(voters=(Member("1", "1.test:1"),)))
+        log.append(configuration_batch(2, 3, Configuration(voters=(Member("1", "1.test:1", store_id),))))
+        raft = make_raft(ballot=Ballot(5), log=log)
+        raft.campaign_at_seconds = raft.now
+        pass_time(raft, 0.1)
+        assert raft.role is Role.FOLLOWER
+        step(raft, from_peer(Heartbeat, term=5, commit_index=0, round=1))
+        assert raft.leader_id == "2"
+
+
+def test_only_voter_campaigns_before_and_after_its_store_is_recorded() -> None:
+    for store_id, ballot in (("", Ballot(1)), ("", Ballot(2, "1")), ("s1", Ballot(5))):
+        raft = make_raft(ballot=ballot, log=log_of(first=Configuration(voters=(Member("1", "1.test:1", store_id),))))
+        raft.campaign_at_seconds = raft.now
+        pass_time(raft, 0.1)
+        assert raft.role is Role.CANDIDATE
