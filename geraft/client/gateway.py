@@ -55,6 +55,7 @@ from geraft.transport.groups import group_metadata
 from geraft.transport.grpc_mode import GrpcMode, interpreter_is_ending, mode_for, sleep
 from geraft.transport.lazy_grpc import grpc
 from geraft.transport.rpcs import STORE_KEY, store_name
+from geraft.transport.seeds import shows_leader
 from geraft.transport.wire import BadMessage
 
 log = Logger(__name__)
@@ -408,8 +409,8 @@ class Gateway:
         copies = {at: error.answer for at, error in probe.errors.items() if isinstance(error, OtherIncarnation)}
         if not copies or len(probe.errors) < len(probe.asked):
             return
-        chosen = max(copies.values(), key=lambda answer: bool(answer.leader_id))
-        if not chosen.leader_id:
+        chosen = max(copies.values(), key=shows_leader)
+        if not shows_leader(chosen):
             return
         self._binding.follow(chosen)
         self._leader, self._leader_term, self._members_term = "", 0, 0  # the copy has terms of its own

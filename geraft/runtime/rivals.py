@@ -12,7 +12,7 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.node_components import NodeComponents
 from geraft.runtime.settings import NodeSpec
 from geraft.storage.base import Identity, StoredState, is_store_of
-from geraft.transport.seeds import SeedClient
+from geraft.transport.seeds import SeedClient, shows_leader
 
 PAUSE_SECONDS = 1.0
 """Pause between two rounds of questions."""
@@ -88,7 +88,7 @@ class RivalWatch:
         """Raise BootstrapRefused if a rival answers. For the start of the node."""
         needs_leader = not self._outside(self._parts.raft.configuration.members)  # own learners elect no rival
         for answer in self._rivals():
-            if _is_leader(answer) or not needs_leader:
+            if shows_leader(answer) or not needs_leader:
                 raise _rival_error(self._parts.identity, answer.cluster_id)
 
     def run(self, stop: Callable[[BootstrapRefused], None]) -> None:
@@ -96,7 +96,7 @@ class RivalWatch:
         while not self._spec.group or self._addresses(self._parts.raft.configuration):
             gevent.sleep(PAUSE_SECONDS)
             for answer in self._rivals():
-                if _is_leader(answer):
+                if shows_leader(answer):
                     stop(_rival_error(self._parts.identity, answer.cluster_id))
                     return
 
@@ -136,14 +136,6 @@ class RivalWatch:
         is_recorded = configuration.members[id].store_id == identity.store_id
         is_leader = answer.leader_id == answer.node_id != ""
         return is_recorded and is_leader and any(each.id == id and not each.store_id for each in voters)
-
-
-def _is_leader(answer: pb.ClusterInfoRep) -> bool:
-    """Whether the answer shows a running leader. A learner still names its last leader when all voters are gone.
-
-    Releases before 0.3.0 do not name the answering node, so any leader in their answers counts.
-    """
-    return bool(answer.leader_id) and answer.node_id in ("", answer.leader_id)
 
 
 def _rival_error(identity: Identity, cluster_id: str) -> BootstrapRefused:

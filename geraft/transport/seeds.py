@@ -128,3 +128,13 @@ class SeedClient:
         seconds = timeout_seconds + self._dialer.handshake_seconds + 2 * ANSWER_GRACE_SECONDS
         future = rpc.future(record.SerializeToString(), timeout=seconds, metadata=self._metadata)
         future.add_done_callback(done)
+
+
+def shows_leader(answer: pb.ClusterInfoRep) -> bool:
+    """Return whether the answer shows that its cluster has a leader.
+
+    A voter drops a silent leader when it campaigns, but a learner names its last one for ever. Releases before 0.3.0
+    do not name the answering node, so any leader in their answers counts.
+    """
+    voter_ids = [voter.id for voter in answer.configuration.voters]
+    return bool(answer.leader_id) and answer.node_id in ("", answer.leader_id, *voter_ids)

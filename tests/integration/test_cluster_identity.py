@@ -163,22 +163,32 @@ def test_client_follows_restore_and_recovery_but_no_copy_beside_its_cluster(mach
     client.apply(WRITE)
 
 
-def test_rule_22_client_does_not_follow_a_lone_old_member_while_its_cluster_restarts(machine: Machine) -> None:
+@pytest.mark.parametrize("lone", ["voter", "learner"])
+def test_rule_22_client_does_not_follow_a_lone_old_member_during_a_restart(machine: Machine, lone: str) -> None:
+    """The learner keeps running, so it still names its dead leader."""
     both = {"n1": machine.address, "n2": machine.other_address}
     old = [machine.open(id, both, id) for id in both]
     old[0].apply(WRITE, 20)
     wait_until("both have the identity", lambda: all(node.status().identity for node in old))
-    for node in old:
-        node.stop()
+    if lone == "learner":
+        admin = machine.client()
+        admin.transfer_leadership("n1")
+        admin.demote("n2")
+        committed = old[0].status().commit_index
+        wait_until("n2 to know that it may not campaign", lambda: old[1].status().commit_index >= committed)
+    else:
+        old[1].stop()
+    old[0].stop()
     recovery.recover(storage_in(machine.path / "n1"))
     recovered = machine.run("n1")
     client = machine.client(*both.values())
+    client._gateway.who_leads(machine.address, monotonic() + 20)  # the first answer decides the client's cluster
     client.apply(kv.put("key", b"recovered"))
 
     stop_and_let_notice(recovered, client)
-    lone = machine.open("n2", both, "n2")
+    n2 = old[1] if lone == "learner" else machine.open("n2", both, "n2")
     refused(lambda: client.read(READ, timeout_seconds=SHORT))
-    lone.stop()
+    n2.stop()
     machine.run("n1")
     assert kv.decode_value(client.read(READ)) == b"recovered"
 

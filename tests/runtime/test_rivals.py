@@ -55,11 +55,12 @@ RIVALS = {
     "of this node's learners": (configuration("n1", "n2 n3 n4 n5"), answer()),
     "of an earlier release": (configuration("n1"), answer(listed=[], node_id="", store_id="")),
     "of an earlier release's learners": (configuration("n1", "n2 n3"), answer(node_id="", leader_id="n4")),
+    "whose leader is not listed": (configuration("n1", "n2 n3"), answer(leader_id="n6")),
     "with the same id": (configuration("n1"), answer(cluster_id="own")),
 }
 OTHERS = {
     "an old member that can't be elected": (configuration("n1", "n2 n3"), answer(leader_id="")),
-    "an old learner that names a dead leader": (configuration("n1", "n2 n3"), answer(leader_id="n4")),
+    "an old learner that names a dead leader": (configuration("n1", "n2 n3"), answer("n1 n4", leader_id="n4")),
     "a stray node": (configuration("n1 n2"), answer("n5")),
     "a minority of the list": (configuration("n1 n2 n3"), answer()),
     "a cluster with another name": (configuration("n1"), answer(store_id=new_store_id("blog"))),
