@@ -83,12 +83,12 @@ def _has_log_of_lost_only_voter(raft: RaftState) -> bool:
     """Return whether the only voter in this log has our id, but is an earlier server (docs/hazards.md, rule 21).
 
     A server that joins into a place without a store id is no newcomer, and receives the first entries like one. An only
-    voter starts every term after the first itself, so a term without our own vote came from the leader of later voters.
+    voter starts each new term itself, so a term beyond the log without our own vote came from a leader of later voters.
     """
     configuration = raft.configuration
     if configuration.voter_ids != {raft.id} or configuration.members[raft.id].store_id == raft.store_id:
         return False
-    return raft.term > 1 and raft.voted_for != raft.id
+    return raft.term > raft.log.last_entry.term and raft.voted_for != raft.id
 
 
 def start_pre_vote(raft: RaftState) -> None:

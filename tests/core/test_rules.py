@@ -2539,3 +2539,11 @@ def test_only_voter_campaigns_before_and_after_its_store_is_recorded() -> None:
         raft.campaign_at_seconds = raft.now
         pass_time(raft, 0.1)
         assert raft.role is Role.CANDIDATE
+
+
+def test_only_voter_campaigns_after_a_restore_that_kept_the_term_of_its_backup() -> None:
+    """The first release restores a store that way."""
+    raft = make_raft(ballot=Ballot(7), log=log_of([7], first=Configuration(voters=(Member("1", "1.test:1"),))))
+    raft.campaign_at_seconds = raft.now
+    pass_time(raft, 0.1)
+    assert raft.role is Role.CANDIDATE
