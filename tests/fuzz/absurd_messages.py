@@ -124,8 +124,9 @@ class Patient:
 
     def _write_log(self, first: EntryBatch, *, cut_to: int) -> None:
         """Write entries 2 to 7, of terms 2 and 3. Those up to cut_to exist only in a snapshot."""
+        assert first.configuration is not None
         self.server.write(
-            Ballot(4),
+            Ballot(4, "1" if len(first.configuration.voters) == 1 else ""),  # an only voter starts each term itself
             [
                 EntryBatch(term=2, first_index=2, kind=EntryKind.COMMAND, commands=(b"x", b"x")),
                 EntryBatch(term=3, first_index=4, kind=EntryKind.NOOP, commands=(b"",)),
@@ -134,7 +135,6 @@ class Patient:
             ],
         )
         if cut_to:
-            assert first.configuration is not None
             storage = self.server.storage
             storage.open()
             storage.record_snapshot(
