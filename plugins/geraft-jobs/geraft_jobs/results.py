@@ -21,8 +21,9 @@ from kombu.utils.encoding import bytes_to_str
 
 from geraft.errors import FeatureLevelTooLow, NothingHappened
 from geraft.structures import Dict, Structures
+from geraft_jobs.outbox import Outbox, outbox
 from geraft_jobs.places import Place, place_of, store_at
-from geraft_jobs.transport import Outbox, outbox, place_of_client
+from geraft_jobs.transport import place_of_client
 from geraft_jobs.waiting import found_in
 
 log = get_logger(__name__)

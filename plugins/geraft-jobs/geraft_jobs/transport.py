@@ -10,11 +10,10 @@ again. Short-lived queues, such as those for remote control and events, also rec
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextvars import ContextVar
 from math import inf
 from queue import Empty
 from time import monotonic, time
-from typing import Any, NamedTuple
+from typing import Any
 
 from kombu.log import get_logger
 from kombu.transport import virtual
@@ -23,6 +22,7 @@ from kombu.utils.json import dumps, loads
 from geraft.errors import GeraftError, LeaseLost, NothingHappened, OutcomeUnknown
 from geraft.structures import Message, Queue, QueueGroup, Structures
 from geraft_jobs.mail import Mailboxes
+from geraft_jobs.outbox import outbox
 from geraft_jobs.places import SCHEME, Place, place_of, store_at
 from geraft_jobs.receiving import Receiver
 
@@ -38,18 +38,6 @@ SLICE_SECONDS = 0.1
 """Interval at which a connection checks whether its consumers have room again."""
 
 Payload = dict[str, Any]
-
-
-class Outbox(NamedTuple):
-    """Messages that wait to be put: for each the queue's name in the cluster, the text and the priority."""
-
-    store: Structures
-    puts: list[tuple[str, str, float]]
-
-
-outbox: ContextVar[Outbox | None] = ContextVar("outbox", default=None)
-"""While it is set, messages to its store are collected in it. The caller then puts them in one transaction with other
-changes."""
 
 
 class Channel(virtual.Channel):  # type: ignore[misc]
