@@ -24,7 +24,40 @@ PAUSE_SECONDS_FAR = 5.0
 process.
 """
 
-_waiting: dict[Hashable, list[Waiter]] = {}
+_waiting: dict[Hashable, set[_Wait]] = {}
+"""The waits by topic. It has no lock, as signal handlers notify: a thread that removes a set wakes all its waits."""
+
+
+class _Wait:
+    """One pause of a caller, which the first notification of any of its topics ends."""
+
+    __slots__ = ("_unanswered", "topics")
+
+    def __init__(self, topics: frozenset[Hashable], waiter: Waiter) -> None:
+        self.topics = topics
+        self._unanswered = [waiter]
+
+    def register(self) -> None:
+        for topic in self.topics:
+            waits = None
+            while waits is None or _waiting.get(topic) is not waits:  # another thread may remove the set meanwhile
+                waits = _waiting.setdefault(topic, set())
+                waits.add(self)
+
+    def unregister(self) -> None:
+        for topic in self.topics:
+            waits = _waiting.get(topic)
+            if waits is not None:
+                waits.discard(self)
+                if not waits:
+                    notify(topic)  # removes the set, which another thread may have joined by now
+
+    def take_waiter(self) -> Waiter | None:
+        """Return the waiter to the first caller only, as it may be answered only once."""
+        try:
+            return self._unanswered.pop()
+        except IndexError:
+            return None
 
 
 def notify(what: Hashable) -> None:
@@ -32,10 +65,11 @@ def notify(what: Hashable) -> None:
     waiters.
     """
     if what in _waiting:
-        waiters = _waiting.pop(what, [])
-        from geraft.threads.waiters import finish
+        waiters = [waiter for wait in list(_waiting.pop(what, ())) if (waiter := wait.take_waiter())]
+        if waiters:
+            from geraft.threads.waiters import finish
 
-        finish(waiters, [None] * len(waiters))
+            finish(waiters, [None] * len(waiters))
 
 
 def notify_all() -> None:
@@ -55,9 +89,9 @@ def wait_for(
     """Call look() until it returns something other than None, and return that; None after the deadline (None: no
     limit).
 
-    what: the topic of notify that announces changes. store: the object that look() queries, whose node may run in
-    another process. answered: False for callers that have to know whether the cluster was reached: if it never was,
-    this raises the last error.
+    what: the topic of notify that announces changes, or a frozenset of such topics. store: the object that look()
+    queries, whose node may run in another process. answered: False for callers that have to know whether the cluster
+    was reached: if it never was, this raises the last error.
 
     Blocks the calling thread or greenlet. Continues while the cluster can't be reached; other errors of look() are
     raised.
@@ -65,11 +99,13 @@ def wait_for(
     from geraft.threads.native import monotonic
     from geraft.threads.waiters import Waiter
 
+    topics = what if isinstance(what, frozenset) else frozenset((what,))
     pause_seconds = PAUSE_SECONDS
     while True:
         waiter = Waiter()
-        _waiting.setdefault(what, []).append(waiter)  # before look(), or a change right after it would be missed
+        wait = _Wait(topics, waiter)
         try:
+            wait.register()  # before look(), or a change right after it would be missed
             is_notified = store is not None and store._geraft_listen()
             if is_notified:
                 pause_seconds = max(pause_seconds, PAUSE_SECONDS_MAX)
@@ -92,9 +128,5 @@ def wait_for(
                 pause_seconds = min(pause_seconds, left_seconds)
             waiter.wait(pause_seconds)
         finally:
-            others = _waiting.get(what)
-            if others is not None and waiter in others:
-                others.remove(waiter)
-                if not others:
-                    _waiting.pop(what, None)
+            wait.unregister()
         pause_seconds = min(pause_seconds * 1.5, pause_seconds_max)
