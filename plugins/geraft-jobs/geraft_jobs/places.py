@@ -1,9 +1,13 @@
-"""The cluster that a URL names: geraft:///srv/shop/n1 for a directory, geraft://host:port for members."""
+"""The cluster that a URL names, geraft:///srv/shop/n1 for a directory or geraft://host:port for members, and the checks
+of the options beside it."""
 
 from __future__ import annotations
 
+import logging
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from difflib import get_close_matches
+from functools import cache
 from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
@@ -14,11 +18,32 @@ from geraft.sites import Site
 from geraft.structures import Structures
 from geraft_jobs.stores import for_schedulers, store_of
 
+log = logging.getLogger(__name__)
+
 SCHEME = "geraft"
 OPEN_SECONDS = 10.0
 """Time limit for opening a directory whose node does not run."""
 CALL_SECONDS = 30.0
 """Time limit of a call, long enough for an election."""
+
+COMMON_OPTIONS = ("store", "id", "members", "tls", "name", "global_keyprefix")
+"""Options of both the broker and the result backend."""
+IDLE_OPTIONS = {
+    "visibility_timeout": "a worker keeps its messages while it lives, and for lease_seconds after its death",
+    "priority_steps": "there are ten priorities, and 9 comes first, while 0 comes first with Redis",
+    **dict.fromkeys(
+        """ack_emulation additional_connection_errors client_name confirm_publish confirm_timeout fanout_patterns
+        fanout_prefix health_check_interval master_name max_connections min_other_sentinels reauth_check_interval
+        result_chord_ordered retry_on_timeout retry_policy sentinel_fanout_compat sentinel_kwargs sep
+        socket_connect_timeout socket_keepalive socket_keepalive_options socket_timeout unacked_index_key unacked_key
+        unacked_mutex_expire unacked_mutex_key unacked_restore_interval unacked_restore_limit unacked_restore_throttle
+        queue_order_strategy max_retries interval_start interval_step interval_max polling_interval lease_seconds
+        attempts_max""".split(),  # noqa: SIM905
+        "",
+    ),
+}
+"""Options that are harmless where they are not read, each with what applies instead. Sites keep those of Redis and
+RabbitMQ when they move, and give the broker's options to the result backend too."""
 
 
 class Place(NamedTuple):
@@ -66,15 +91,22 @@ def store_at(place: Place) -> Structures:
 def place_of(urls: Sequence[str], options: Mapping[str, Any]) -> Place:
     """Return the place named by the URLs: one directory, or several members. Raises ConfigError.
 
-    options: store, id, members and tls, see docs/jobs.md. Defaults come from GERAFT_MEMBERS and GERAFT_TLS_DIR, as for
-    geraft-flask.
+    options: store, id, members and tls, see docs/celery.md. Defaults come from GERAFT_MEMBERS and GERAFT_TLS_DIR, as
+    for geraft-flask. A number after a member, as in the URLs of Redis, is ignored.
     """
     if options.get("store") is not None:
         return Place(store=options["store"])
     tls = str(options.get("tls") or os.environ.get("GERAFT_TLS_DIR") or "")
-    parts = [urlsplit(url) for url in urls]
-    addresses = tuple(part.netloc.rpartition("@")[2] for part in parts if part.netloc)
-    directories = {unquote(part.path) for part in parts if not part.netloc}
+    addresses: tuple[str, ...] = ()
+    directories = set()
+    for part in map(urlsplit, urls):
+        is_bare = not part.path.strip("/") or part.path.strip("/").isdecimal()
+        if not part.netloc or (part.netloc == "localhost" and not is_bare):
+            directories.add(unquote(part.path))
+            continue
+        addresses += (part.netloc.rpartition("@")[2],)
+        if not is_bare:
+            directories.add(part.path)  # both at once, which is refused below
     if addresses and not directories:
         return Place(seeds=addresses, tls=tls)
     if addresses or len(directories) != 1 or directories <= {"", "/"}:
@@ -91,7 +123,45 @@ def members_of(given: Mapping[str, str] | str) -> tuple[tuple[str, str], ...]:
     """Return id and address of each founder from a dict or "n1=host:port,n2=host:port". Raises ConfigError."""
     if isinstance(given, Mapping):
         return tuple(given.items())
+    if not isinstance(given, str):
+        raise ConfigError(f"members must be a dict or id=host:port,id=host:port, not {given!r}")
     pairs = [part.strip().partition("=") for part in given.split(",") if part.strip()]
     if not all(id and equals for id, equals, _ in pairs) or len({id for id, _, _ in pairs}) < len(pairs):
         raise ConfigError(f"members must be id=host:port,id=host:port with different ids, not {given!r}")
     return tuple((id.strip(), address.strip()) for id, _, address in pairs)
+
+
+def name_of(options: Mapping[str, Any], default: str) -> str:
+    """Return the prefix of the names of an application's structures: global_keyprefix, then name. Raises ConfigError.
+
+    Celery's KeyValueStoreBackend puts global_keyprefix before its keys itself, so stored results have it there and not
+    in the name of their dict.
+    """
+    prefix, name = options.get("global_keyprefix") or "", options.get("name", default)
+    if not isinstance(prefix, str):
+        raise ConfigError(f'global_keyprefix must be text, such as "shop:", not {prefix!r}')
+    if not isinstance(name, str | int):
+        raise ConfigError(f'name must be text, such as "shop", not {name!r}')
+    return f"{prefix}{name}"
+
+
+def check_options(options: Mapping[str, Any], known: Collection[str] = ()) -> None:
+    """Raise ConfigError for an option that is not known, and log once each one that is harmless but has no effect.
+
+    known: the options that the caller reads, besides COMMON_OPTIONS.
+    """
+    for option in options:
+        if option in known or option in COMMON_OPTIONS:
+            continue
+        if option in IDLE_OPTIONS:
+            _log_idle(option)
+            continue
+        close = get_close_matches(str(option).lower(), [*COMMON_OPTIONS, *known, *IDLE_OPTIONS], n=1)
+        remedy = f"did you mean {close[0]!r}?" if close else "remove it; docs/celery.md lists the options"
+        raise ConfigError(f"geraft has no transport option {option!r}: {remedy}")
+
+
+@cache
+def _log_idle(option: str) -> None:
+    instead = IDLE_OPTIONS[option]
+    log.warning("the transport option %r has no effect here, and can be removed%s", option, instead and f": {instead}")
