@@ -1,8 +1,10 @@
-"""GeraftScheduler: runs several beats of Celery, of which one is active. If it dies, another one takes over.
+"""Importing this module registers the transport, and lets Celery send tasks as sending.py describes.
 
-app.conf.geraft_store = "mysite.cluster:store"
+GeraftScheduler runs several beats of Celery, of which one is active. If it dies, another one takes over.
 
-celery -A mysite beat -S geraft
+    app.conf.geraft_store = "mysite.cluster:store"
+
+    celery -A mysite beat -S geraft
 """
 
 from __future__ import annotations
@@ -17,11 +19,13 @@ from kombu.transport import TRANSPORT_ALIASES
 
 from geraft.errors import ConfigError, Conflict, NothingHappened, OutcomeUnknown
 from geraft.structures import Dict, Election
+from geraft_jobs import sending
 from geraft_jobs.stores import store_of
 
 log = get_logger(__name__)
 
 TRANSPORT_ALIASES["geraft"] = "geraft_jobs.transport:Transport"
+sending.install()
 
 NAME = "celery beat"
 LEASE_SECONDS = 1.0

@@ -2,19 +2,98 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import NamedTuple
+from itertools import groupby
+from typing import Any, NamedTuple
 
+from geraft.errors import CommandTooLarge, FeatureLevelTooLow
 from geraft.structures import Structures
 
 
-class Outbox(NamedTuple):
-    """Messages that wait to be put: for each the queue's name in the cluster, the text and the priority."""
+class Put(NamedTuple):
+    """A message that waits to be put. queue: its name in the cluster."""
 
-    store: Structures
-    puts: list[tuple[str, str, float]]
+    queue: str
+    text: str
+    priority: float
+
+
+class Outbox:
+    """Messages that wait to be put by the owner of this object.
+
+    store: messages to other stores are not collected; None: that of the first message. count: of all messages so far.
+    """
+
+    def __init__(self, store: Structures | None = None) -> None:
+        self.store = store
+        self.puts: list[Put] = []
+        self.count = 0
+
+    def accepts(self, store: Structures) -> bool:
+        if self.store is None:
+            self.store = store
+        return self.store is store
+
+    def add(self, put: Put) -> None:
+        self.puts.append(put)
+        self.count += 1
 
 
 outbox: ContextVar[Outbox | None] = ContextVar("outbox", default=None)
-"""While it is set, messages to its store are collected in it. The caller then puts them in one transaction with other
-changes."""
+"""The outbox of this thread or greenlet, if it has one."""
+
+
+@contextmanager
+def collecting(box: Outbox) -> Iterator[None]:
+    """Collect the messages that this thread or greenlet publishes in the block."""
+    token = outbox.set(box)
+    try:
+        yield
+    finally:
+        outbox.reset(token)
+
+
+def collect(store: Structures, queue: str, text: str, priority: float) -> bool:
+    """Add the message to the caller's outbox; False if there is none for this store, so that the caller must put it."""
+    box = outbox.get()
+    if box is None or not box.accepts(store):
+        return False
+    box.add(Put(queue, text, priority))
+    return True
+
+
+def put_all(store: Structures, puts: list[Put]) -> None:
+    """Put the messages in order: in one entry, or in several if they are too large or the feature level is 1.
+
+    Removes from the list what was put, so after NothingHappened another call continues. Raises the errors of a write.
+    """
+    count = len(puts)
+    while puts:
+        some = puts[:count]
+        try:
+            del puts[: _put_first(store, some)]
+        except CommandTooLarge:
+            if len(some) == 1:
+                raise
+            count = len(some) // 2
+
+
+def _put_first(store: Structures, puts: list[Put]) -> int:
+    """Put as many of the messages as one entry allows at the cluster's feature level; return their number."""
+    (queue, priority), alike = next(groupby(puts, lambda put: (put.queue, put.priority)))
+    texts = [put.text for put in alike]
+    if len(texts) < len(puts):
+        try:
+            store.transact(lambda transaction: add_to(transaction, puts))
+            return len(puts)
+        except FeatureLevelTooLow:
+            pass
+    store.queue(queue).put_many(texts, priority=priority)
+    return len(texts)
+
+
+def add_to(transaction: Any, puts: list[Put]) -> None:
+    for queue, text, priority in puts:
+        transaction.put(queue, text, priority=priority)

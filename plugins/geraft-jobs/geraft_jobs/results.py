@@ -7,37 +7,57 @@ app = Celery("shop", broker="geraft:///srv/shop/n1", backend="geraft:///srv/shop
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from time import monotonic
-from typing import Any
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import cached_property, partial, wraps
+from math import inf
+from time import monotonic, sleep
+from typing import Any, TypeVar
 
 from celery import states
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
-from celery.exceptions import ChordError, TimeoutError
+from celery.exceptions import BackendError, BackendGetMetaError, BackendStoreError, ChordError, Reject, TimeoutError
 from celery.result import GroupResult, allow_join_result
 from celery.utils.functional import _regen
 from celery.utils.log import get_logger
 from kombu.utils.encoding import bytes_to_str
 
-from geraft.errors import FeatureLevelTooLow, NothingHappened
+from geraft.errors import CommandTooLarge, ConfigError, FeatureLevelTooLow, NothingHappened, OutcomeUnknown
 from geraft.structures import Dict, Structures
-from geraft_jobs.outbox import Outbox, outbox
-from geraft_jobs.places import Place, place_of, store_at
+from geraft.structures.dict_state import DictChange, DictGuard
+from geraft.structures.handle import call_store, checked_ttl
+from geraft.structures.state import SECONDS_MAX
+from geraft_jobs import outages
+from geraft_jobs.outbox import Outbox, add_to, collecting, put_all
+from geraft_jobs.places import OPEN_SECONDS, SCHEME, Place, check_options, name_of, place_of, store_at
 from geraft_jobs.transport import place_of_client
-from geraft_jobs.waiting import found_in
+from geraft_jobs.waiting import CALL_SECONDS_MIN, found_in
 
 log = get_logger(__name__)
+
+R = TypeVar("R")
 
 NAME = "celery"
 INTERVAL_SECONDS = 0.5
 """Default interval at which on_interval is called while a caller waits for a result."""
+CALL_SECONDS = 10.0
+"""Default time limit of a call, long enough for an election."""
+CAUSE_CHARACTERS = 500
+"""So much is stored of an error that is too large."""
+
+_get_deadline: ContextVar[float | None] = ContextVar("get_deadline", default=None)
+"""The end of the running get(), inf without a timeout. Celery reads the results of earlier tasks there as well."""
 
 
 class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     """Stores results in a dict of the cluster, where they expire. Waiting callers watch the dict.
 
-    result_backend_transport_options: name, the prefix of the names of the structures in the cluster, and the options of
-    place_of.
+    result_backend_transport_options: name, the prefix of the names of the structures in the cluster; global_keyprefix,
+    that of the keys; retry_policy, whose timeout is the time limit of a call; and the options of place_of.
+
+    While the cluster is away, a worker waits as outages.py describes, and get() waits until its timeout. Other calls
+    raise BackendGetMetaError or BackendStoreError.
     """
 
     supports_autoexpire = True
@@ -49,15 +69,28 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         self.url = url
         self.expires = self.prepare_expires(expires, type=int)
         self._options: Mapping[str, Any] = app.conf.get("result_backend_transport_options") or {}
-        self._name = str(self._options.get("name", NAME))
+        check_options(self._options, ["retry_policy"])
+        name_of(self._options, NAME)
+        self._name = name_of({**self._options, "global_keyprefix": ""}, NAME)  # Celery puts that before the keys
+        self._call_seconds = call_seconds_of(self._options)
+        self._limited: tuple[Structures, Structures] | None = None
+        """The store of this process, and the same with the time limit."""
+        self._last_state: tuple[bytes, Any] = b"", None
+        """Key and value of the last stored state of a running task, which its next state probably replaces."""
+        self._chord_size: tuple[str, int] = "", 0
+        """Id and size of the chord of the last part."""
+        limit_get(app.AsyncResult)
 
-    @property
+    @cached_property
     def place(self) -> Place:
         return place_of((self.url or "").split(";"), self._options)
 
     @property
     def store(self) -> Structures:
-        return store_at(self.place)
+        store, limited = store_at(self.place), self._limited
+        if limited is None or limited[0] is not store:
+            limited = self._limited = store, store.with_options(timeout_seconds=self._call_seconds)
+        return limited[1]
 
     @property
     def _results(self) -> Dict[bytes, Any]:
@@ -67,35 +100,143 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
-        return isinstance(exc, NothingHappened)
+        return isinstance(exc, BackendError) and isinstance(exc.__cause__, NothingHappened)
+
+    # Calls
+
+    def _read(self, query: Callable[[Dict[bytes, Any]], R]) -> R:
+        """Return query(results). Raises BackendGetMetaError, or TimeoutError within get()."""
+        deadline = _get_deadline.get()
+        with raising(BackendGetMetaError):
+            if deadline is None:
+                return outages.read(lambda: query(self._results))
+
+            def attempt() -> R:
+                seconds = min(max(deadline - monotonic(), CALL_SECONDS_MIN), self._call_seconds)
+                return query(self.store.with_options(timeout_seconds=seconds).dict(self._results.name))
+
+            return until(deadline, attempt)
+
+    def _write(self, step: Callable[[], object], *, wait: bool = True) -> None:
+        """Call step(), whose writes may be repeated. Raises BackendStoreError."""
+        with raising(BackendStoreError):
+            outages.complete(step, OPEN_SECONDS + self._call_seconds, wait=wait)
+
+    def _write_once(self, step: Callable[[Structures], object]) -> None:
+        """Call step(store), whose write must not be repeated. Raises BackendStoreError."""
+        seconds = outages.UNLIMITED_SECONDS if outages.is_worker() else None
+        with raising(BackendStoreError):
+            outages.complete(lambda: step(self.store.with_options(timeout_seconds=seconds)))
 
     # Keys and values
 
     def get(self, key: bytes) -> Any:
-        return self._results.get(self.key_t(key))
+        return self._read(lambda results: results.get(self.key_t(key)))
 
     def mget(self, keys: Iterable[bytes]) -> list[Any]:
         wanted = [self.key_t(key) for key in keys]
-        found = self._results.get_many(wanted)
+        found = self._read(lambda results: results.get_many(wanted))
         return [found.get(key) for key in wanted]
 
     def set(self, key: bytes, value: Any) -> None:
-        self._results.set(self.key_t(key), value, ttl_seconds=self.expires or None)
+        self._write(lambda: self._results.set(self.key_t(key), value, ttl_seconds=self.expires or None))
 
     def delete(self, key: bytes) -> None:
-        self._results.pop(self.key_t(key), None)
+        self._write(lambda: self._results.pop(self.key_t(key), None))
 
     def incr(self, key: bytes) -> int:
-        return int(self._results.incr(self.key_t(key)))
+        with raising(BackendStoreError):
+            return int(self._results.incr(self.key_t(key)))
 
     def expire(self, key: bytes, value: float) -> bool:
         try:
-            self._results.expire(self.key_t(key), value or None)
+            with raising(BackendStoreError):
+                self._results.expire(self.key_t(key), value or None)
         except KeyError:
             return False
         return True
 
+    # States of tasks
+
+    def mark_as_done(
+        self, task_id: str, result: Any, request: Any = None, store_result: bool = True, state: str = states.SUCCESS
+    ) -> None:
+        """Store the result. That of a chord's part shares an entry with the part."""
+        is_part = request and request.chord and request.group and request.id == task_id
+        if is_part and store_result and not getattr(request, "ignore_result", False):
+            self.store_result(task_id, result, state, request=request, is_chord_part=True)
+        else:
+            super().mark_as_done(task_id, result, request, store_result, state)
+
+    def _store_result(
+        self,
+        task_id: str,
+        result: Any,
+        state: str,
+        traceback: str | None = None,
+        request: Any = None,
+        *,
+        is_chord_part: bool = False,
+        **kwargs: Any,
+    ) -> Any:
+        """Store the state unless the task has succeeded before. result: from encode_result."""
+        key = self.get_key_for_task(task_id)
+        meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
+        meta["task_id"] = bytes_to_str(task_id)
+        value = self.encode(meta)
+
+        def store() -> None:
+            try:
+                self._replace_state(key, value, state)
+            except CommandTooLarge as error:
+                cause = self._cause_instead(result, state, error)
+                end = traceback and traceback[-CAUSE_CHARACTERS:]
+                small = {**self._get_result_meta(cause, state, end, None), "children": [], "task_id": meta["task_id"]}
+                self._replace_state(key, self.encode(small), state)
+
+        if is_chord_part:
+            self._write(self._chord_step(request, state, result, (key, value, store)))
+        else:
+            # A task does not wait for its progress to be stored, as that would use up its time limit.
+            self._write(store, wait=state in states.READY_STATES or state in states.EXCEPTION_STATES)
+        return result
+
+    def _replace_state(self, key: bytes, value: Any, state: str) -> None:
+        """Set the key unless it holds a success: with one call if this backend has stored the state before, or none."""
+        results, expected = self._results, self._expected_at(key)
+        while not results.compare_and_set(key, expected, value, ttl_seconds=self.expires or None):
+            expected = results.get(key, Dict.ABSENT)
+            if expected and expected is not Dict.ABSENT and self.decode(expected)["status"] == states.SUCCESS:
+                return
+        self._last_state = (b"", None) if state in states.READY_STATES else (key, value)
+
+    def _expected_at(self, key: bytes) -> Any:
+        last_key, value = self._last_state
+        return value if last_key == key else Dict.ABSENT
+
+    def _cause_instead(self, result: Any, state: str, error: CommandTooLarge) -> Any:
+        """Return what is stored for an error that is too large. Raises BackendStoreError for other results."""
+        if state not in states.EXCEPTION_STATES:
+            raise BackendStoreError(f"the result is too large to be stored: {error}", state=state) from error
+        cause = f"the error is too large to be stored: {error}. It begins with {repr(result)[:CAUSE_CHARACTERS]}"
+        return self.prepare_exception(BackendStoreError(cause))
+
     # Waiting
+
+    def wait_for_pending(
+        self,
+        result: Any,
+        timeout: float | None = None,
+        interval: float = INTERVAL_SECONDS,
+        no_ack: bool = True,
+        on_message: Callable[[Any], Any] | None = None,
+        on_interval: Callable[[], Any] | None = None,
+        callback: Callable[[str, Any], Any] | None = None,
+        propagate: bool = True,
+    ) -> Any:
+        """AsyncResult.get: return the value of the task, or raise its error."""
+        result._maybe_set_cache(self.wait_for(result.id, timeout, interval, no_ack, on_interval, on_message))
+        return result.maybe_throw(propagate=propagate, callback=callback)
 
     def wait_for(
         self,
@@ -104,10 +245,11 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         interval: float = INTERVAL_SECONDS,
         no_ack: bool = True,
         on_interval: Callable[[], Any] | None = None,
+        on_message: Callable[[Any], Any] | None = None,
     ) -> Any:
         """Return the result of the task once it has ended. Raises celery.exceptions.TimeoutError."""
         self._ensure_not_eager()
-        for _, meta in self.get_many([task_id], timeout, interval, no_ack, on_interval=on_interval):
+        for _, meta in self.get_many([task_id], timeout, interval, no_ack, on_message, on_interval):
             return meta
         raise AssertionError("get_many gives a result or raises")
 
@@ -122,47 +264,61 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         max_iterations: int | None = None,
         READY_STATES: frozenset[str] = states.READY_STATES,
     ) -> Iterator[tuple[str, Any]]:
-        """Yield id and result of each task when it ends. Raises celery.exceptions.TimeoutError."""
+        """Yield id and result of each task when it ends. Raises celery.exceptions.TimeoutError.
+
+        on_message: gets each new state of the tasks. Of states in quick succession it may get only the last.
+        """
         left = {self.get_key_for_task(id): bytes_to_str(id) for id in task_ids}
-        deadline = None if timeout is None else monotonic() + timeout
+        deadline = deadline_after(timeout)
         pause = interval or INTERVAL_SECONDS
+        seen: dict[bytes, Any] = {}
         iterations = 0
 
-        def ended(found: Iterable[tuple[bytes, Any]]) -> Iterator[tuple[str, Any]]:
-            for key, value in found:
-                meta = self.decode_result(value) if value is not None and key in left else None
-                if meta is not None and meta["status"] in READY_STATES:
+        def look_around() -> None:
+            if on_interval is not None:
+                with ending_at(deadline):
+                    on_interval()
+
+        def ended(found: dict[bytes, Any]) -> Iterator[tuple[str, Any]]:
+            for key, value in found.items():
+                if not value or key not in left or seen.pop(key, None) == value:
+                    continue
+                meta = self.decode_result(value)
+                if meta["status"] in states.PROPAGATE_STATES:
+                    look_around()  # Celery passes a function that raises the error of a failed parent
+                if on_message is not None:
+                    on_message(meta)
+                if meta["status"] in READY_STATES:
                     id = left.pop(key)
                     if meta["status"] == states.SUCCESS:
                         self._cache[id] = meta
-                    if on_interval is not None and meta["status"] in states.PROPAGATE_STATES:
-                        on_interval()  # Celery passes a function here that raises the error of a failed parent
-                    if on_message is not None:
-                        on_message(meta)
                     yield id, meta
+            seen.update({key: value for key, value in found.items() if key in left})
 
         for key, id in list(left.items()):
             if id in self._cache and self._cache[id]["status"] in READY_STATES:
+                if on_message is not None:
+                    on_message(self._cache[id])
                 yield left.pop(key), self._cache[id]
         if not left:
             return
-        yield from ended(self._results.get_many(left).items())
-        if not left:
-            return
         prefix = next(iter(left)) if len(left) == 1 else self.task_keyprefix
-        seconds = pause if timeout is None else max(min(pause, timeout), 0.001)
+        with raising(BackendGetMetaError):
+            store = until(deadline, lambda: self.store)
+        changes = found_in(store, self._results, left, prefix, pause, deadline)
         looked_at = monotonic()
-        for found in found_in(self.store, self._results, left, prefix, seconds):
-            yield from ended(found.items())
+        while True:
+            with raising(BackendGetMetaError):
+                found = next(changes)
+            yield from ended(found)
             if not left:
                 return
-            if deadline is not None and monotonic() >= deadline:
-                raise TimeoutError(f"The operation timed out after {timeout} s.")
+            if monotonic() >= deadline:
+                raise TimeoutError("The operation timed out.")
             if monotonic() - looked_at >= pause:
                 looked_at = monotonic()
                 iterations += 1
-                if on_interval is not None:
-                    on_interval()
+                look_around()
                 if max_iterations and iterations >= max_iterations:
                     return
 
@@ -194,13 +350,17 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return self.store.dict(f"{self._name} chords")
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        chords = self._chords
-        chords.pop(f"{group_id} sent", None)  # the same chord may be applied again
-        chords.set(f"{group_id} size", chord_size, ttl_seconds=self.chord_expires or None)
+        def step() -> None:
+            name = self._chords.name
+            forget_sent: DictChange = name, f"{group_id} sent", [], 0  # the same chord may be applied again
+            size: DictChange = name, f"{group_id} size", [chord_size], checked_ttl(self.chord_expires or None)
+            call_store(self.store.dicts_change, [], [forget_sent, size])
+
+        self._write(step)
 
     def add_to_chord(self, group_id: str, result: Any) -> None:
-        self._chords.incr(f"{group_id} added")
-        self._chords.expire(f"{group_id} added", self.chord_expires or None)
+        self._write_once(lambda store: store.dict(self._chords.name).incr(f"{group_id} added"))
+        self._write(lambda: self._chords.expire(f"{group_id} added", self.chord_expires or None))
 
     def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
         """Store the structure of the header's results if they contain groups."""
@@ -210,31 +370,88 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
                 header.save(backend=self)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **kwargs: Any) -> None:
-        id, group = request.id, request.group
-        if not id or not group:
-            return
-        place = float("inf") if request.group_index is None else request.group_index
-        parts: Dict[Any, Any] = self.store.dict(f"{self._name} chord {group}")
-        part = [state, self.encode(self.encode_result(result, state))]
-        parts.compare_and_set((place, id), Dict.ABSENT, part, ttl_seconds=self.chord_expires or None)
-        about = self._about_chord(group)
-        if about.get("sent"):  # the task of this part ran again after the body was sent
-            self.store.delete(parts.name)
-            return
-        if "size" not in about or len(parts) < about["size"] + about.get("added", 0):
-            return
+        if request.id and request.group:
+            self._write(self._chord_step(request, state, self.encode_result(result, state)))
+
+    def _chord_step(
+        self, request: Any, state: str, result: Any, with_state: tuple[bytes, Any, Callable[[], None]] | None = None
+    ) -> Callable[[], None]:
+        """Return a function that stores the part, and ends the chord after the last one. It may be repeated.
+
+        result: from encode_result. with_state: key and value of the task's state, and a function that stores it alone.
+        """
+        group, encoded = request.group, self.encode(result)
+        place = float("inf") if request.group_index is None else request.group_index, request.id
         callback = maybe_signature(request.chord, app=self.app)
+        was_sent: list[bool] = []
+
+        def add_alone(parts: Dict[Any, Any]) -> None:
+            if with_state is not None:
+                with_state[2]()
+            add = partial(parts.compare_and_set, place, Dict.ABSENT, ttl_seconds=self.chord_expires or None)
+            try:
+                add([state, encoded])
+            except CommandTooLarge as error:
+                add([state, self.encode(self._cause_instead(result, state, error))])
+
+        def step() -> None:
+            parts: Dict[Any, Any] = self.store.dict(f"{self._name} chord {group}")
+            size = self._add_part_of_known_chord(group, parts, place, [state, encoded], with_state and with_state[:2])
+            if size is None:
+                add_alone(parts)
+            count = len(parts)
+            if size is not None and count < size:
+                return
+            about = self._about_chord(group)
+            if "size" in about:
+                self._chord_size = group, about["size"]
+            if not about.get("sent"):  # else the task of this part ran again after the body was sent
+                if "size" not in about or count < about["size"] + about.get("added", 0):
+                    return
+                self._end_chord(group, parts, callback, was_sent)
+            self.store.delete(parts.name)
+
+        return step
+
+    def _add_part_of_known_chord(
+        self, group: str, parts: Dict[Any, Any], place: Any, part: Any, state: tuple[bytes, Any] | None
+    ) -> int | None:
+        """Store a new part and the state of its task with one call, and return the size of the chord.
+
+        Returns None and stores nothing unless the last part had the same chord, and its body has not been sent.
+        """
+        known, size = self._chord_size
+        if known != group:
+            return None
+        chords, results = self._chords.name, self._results.name
+        guards: list[DictGuard] = [(chords, f"{group} sent", []), (chords, f"{group} size", [size])]
+        guards.append((parts.name, place, []))
+        changes: list[DictChange] = [(parts.name, place, [part], checked_ttl(self.chord_expires or None))]
+        if state is not None:
+            key, value = state
+            expected = self._expected_at(key)
+            guards.append((results, key, [] if expected is Dict.ABSENT else [expected]))
+            changes.append((results, key, [value], checked_ttl(self.expires or None)))
         try:
-            results = self._results_of(group, parts.copy())
-            self._send_once(group, lambda: callback.delay(results))
+            return size if call_store(self.store.dicts_change, guards, changes) else None
+        except CommandTooLarge:
+            return None
+
+    def _end_chord(self, group: str, parts: Dict[Any, Any], callback: Any, was_sent: list[bool]) -> None:
+        """Send the body, or report the error of the chord. was_sent: as for _send_once."""
+        stored = parts.copy()
+        try:
+            results = self._results_of(group, stored)
+            self._send_once(group, lambda: callback.delay(results), was_sent)
         except Exception as error:  # Celery's own backends also count this as a failure of the body
+            if outages.is_outage(error) or isinstance(error, Reject):
+                raise
             if self._about_chord(group).get("sent"):
                 log.info("chord %r has been sent by another worker: %s", group, error)
                 return
             log.exception("chord %r failed", group)
             failure = error if isinstance(error, ChordError) else ChordError(f"Callback error: {error!r}")
-            self._send_once(group, lambda: self.chord_error_from_stack(callback, failure))
-        self.store.delete(parts.name)
+            self._send_once(group, lambda: self.chord_error_from_stack(callback, failure), was_sent)
 
     def _about_chord(self, group: str) -> dict[str, Any]:
         """Return the stored values of size, added and sent."""
@@ -251,14 +468,20 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         if header is None:
             return [self.decode(parts[key][1]) for key in sorted(parts)]
         header.on_ready()
+        join = partial(header.join_native, timeout=self.app.conf.result_chord_join_timeout, propagate=True)
         with allow_join_result():
-            return header.join_native(timeout=self.app.conf.result_chord_join_timeout, propagate=True)
+            try:
+                return join()
+            except TimeoutError:
+                outages.read(lambda: self._about_chord(group))  # an outage may have been the reason
+                return join()
 
-    def _send_once(self, group: str, send: Callable[[], object]) -> None:
+    def _send_once(self, group: str, send: Callable[[], object], was_sent: list[bool]) -> None:
         """Send the body of the chord, or its error, unless that was done before.
 
         If the broker is this cluster, the messages and the mark are one log entry. With another broker, or below
-        feature level 2, a worker that dies between the two steps causes a second sending.
+        feature level 2, a worker that dies between the two steps causes a second sending. was_sent: gets an item
+        between them, so that an outage does not cause one.
         """
         client, store = self.app.connection_for_write(), self.store
         key, seconds = f"{group} sent", self.chord_expires or None
@@ -266,31 +489,91 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         def under_lock(send: Callable[[], object]) -> None:
             with store.lock(f"{self._name} chord lock {group}"):
                 if key not in self._chords:
-                    send()
+                    if not was_sent:
+                        send()
+                        was_sent.append(True)
                     self._chords.set(key, True, ttl_seconds=seconds)
 
-        if client.transport_cls != "geraft" or place_of_client(client) != self.place:
+        if client.transport_cls != SCHEME or place_of_client(client) != self.place:
             under_lock(send)
             return
-        held_back = Outbox(store, [])
-        token = outbox.set(held_back)
-        try:
+        held_back = Outbox(store_at(self.place))
+        with collecting(held_back):
             send()
-        finally:
-            outbox.reset(token)
 
         def change(transaction: Any) -> None:
             chords = transaction.dict(self._chords.name)
             if key not in chords:
                 chords.set(key, True, ttl_seconds=seconds)
-                for queue, text, priority in held_back.puts:
-                    transaction.put(queue, text, priority=priority)
-
-        def put_each() -> None:
-            for queue, text, priority in held_back.puts:
-                store.queue(queue).put(text, priority=priority)
+                add_to(transaction, held_back.puts)
 
         try:
             store.transact(change)
         except FeatureLevelTooLow:
-            under_lock(put_each)
+            under_lock(lambda: self._write_once(lambda store: put_all(store, held_back.puts)))
+
+
+def call_seconds_of(options: Mapping[str, Any]) -> float:
+    """Return the time limit of a call, from the option that Celery has for Redis. Raises ConfigError."""
+    policy = options.get("retry_policy") or {}
+    seconds = policy.get("timeout") if isinstance(policy, Mapping) else policy
+    if seconds is None:
+        return CALL_SECONDS
+    if not isinstance(policy, Mapping) or type(seconds) not in (int, float) or not 0 < seconds <= SECONDS_MAX:
+        raise ConfigError(f'retry_policy must have a timeout above 0 seconds, as in {{"timeout": 5}}, not {policy!r}')
+    return float(seconds)
+
+
+@contextmanager
+def raising(kind: type[BackendError]) -> Iterator[None]:
+    """Turn the errors of calls to the cluster into this error of Celery."""
+    try:
+        yield
+    except (NothingHappened, OutcomeUnknown, CommandTooLarge) as error:
+        raise kind(str(error)) from error
+
+
+def deadline_after(timeout: float | None) -> float:
+    """Return the end of a wait, which is not later than that of the running get()."""
+    outer = _get_deadline.get()
+    return min(inf if timeout is None else monotonic() + timeout, inf if outer is None else outer)
+
+
+@contextmanager
+def ending_at(deadline: float) -> Iterator[None]:
+    """Let the reads of the block wait for the cluster until the deadline."""
+    token = _get_deadline.set(deadline)
+    try:
+        yield
+    finally:
+        _get_deadline.reset(token)
+
+
+def until(deadline: float, attempt: Callable[[], R]) -> R:
+    """Return attempt(), which is repeated while the cluster is away. Raises Celery's TimeoutError at the deadline."""
+    while True:
+        try:
+            return attempt()
+        except NothingHappened as error:
+            if not outages.is_outage(error):
+                raise
+            if monotonic() >= deadline:
+                raise TimeoutError(f"The operation timed out: {error}") from error
+        sleep(min(outages.PAUSE_SECONDS, max(deadline - monotonic(), 0)))
+
+
+def limit_get(result_class: Any) -> None:
+    """Apply the timeout of get() to the results of earlier tasks too, which Celery reads before it calls the backend.
+
+    result_class: app.AsyncResult, which is a subclass for that app alone.
+    """
+    if "get" in vars(result_class):
+        return
+    get = result_class.get
+
+    @wraps(get)
+    def limited(self: Any, timeout: float | None = None, *args: Any, **kwargs: Any) -> Any:
+        with ending_at(deadline_after(timeout)):
+            return get(self, timeout, *args, **kwargs)
+
+    result_class.get = result_class.wait = limited

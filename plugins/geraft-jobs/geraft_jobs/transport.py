@@ -22,7 +22,7 @@ from kombu.utils.json import dumps, loads
 from geraft.errors import GeraftError, LeaseLost, NothingHappened, OutcomeUnknown
 from geraft.structures import Message, Queue, QueueGroup, Structures
 from geraft_jobs.mail import Mailboxes
-from geraft_jobs.outbox import outbox
+from geraft_jobs.outbox import collect
 from geraft_jobs.places import SCHEME, Place, place_of, store_at
 from geraft_jobs.receiving import Receiver
 
@@ -68,10 +68,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             self.connection.mailboxes.send([queue], dumps(with_end(message)))
             return
         text, priority = dumps(with_end(message)), -self._get_message_priority(message)
-        held_back = outbox.get()
-        if held_back is not None and held_back.store is self.connection.store:
-            held_back.puts.append((self.queue(queue).name, text, priority))
-        else:
+        if not collect(self.connection.store, self.queue(queue).name, text, priority):
             self.queue(queue).put(text, priority=priority)
 
     def _put_fanout(self, exchange: str, message: Payload, routing_key: str, **_: Any) -> None:

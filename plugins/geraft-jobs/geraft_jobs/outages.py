@@ -1,0 +1,302 @@
+"""How a worker of Celery waits out an outage of the cluster. Other processes get the error instead.
+
+A worker's write blocks its task until the cluster is back, so that the task is not acknowledged before. Where Celery
+would kill the task for that, or the worker's event loop would stand still, the caller goes on and a thread of the
+process completes the write. A worker that is asked to end gives up after END_SECONDS.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from math import inf
+from struct import Struct
+from time import monotonic, sleep
+from typing import Any, TypeVar
+
+from celery import _state, signals
+from celery.exceptions import BackendError, Reject
+from celery.utils.log import get_logger
+from celery.worker import state as worker_state
+from kombu.exceptions import OperationalError
+
+from geraft.errors import NodeStopped, NothingHappened, OutcomeUnknown, Rejected
+
+log = get_logger(__name__)
+
+R = TypeVar("R")
+
+END_SECONDS = 10.0
+"""How long a worker that was asked to end still waits for the cluster."""
+LOOP_SECONDS = 1.0
+"""How long a write blocks a caller outside a task, such as the worker's event loop."""
+MARGIN_SECONDS = 2.0
+"""A task stops waiting this long before its time limit, or at half the limit if that is later."""
+PAUSE_SECONDS = 0.2
+"""Pause between attempts, and interval at which waiting callers check whether the worker ends."""
+UNLIMITED_SECONDS = 365 * 24 * 3600.0
+"""Time limit for a write that must not be repeated: its session applies it once, however long that takes."""
+
+_TIME = Struct("d")
+_asked_to_end_at = mmap.mmap(-1, _TIME.size)
+"""When the worker was asked to end, or 0. Shared with the processes of its pool, which do not get the signal."""
+
+
+class _Worker:
+    """The worker that this process belongs to. limits: its default hard and soft time limit of tasks."""
+
+    def __init__(self, limits: tuple[float | None, float | None]) -> None:
+        self.limits = limits
+        self.backlogs: set[_Backlog] = set()
+        """Those with unfinished writes."""
+        self.local = threading.local()
+        """For each thread or greenlet: its backlog, began_at of its task, and is_background."""
+
+    def gives_up(self, waits_since: float) -> bool:
+        if worker_state.should_stop is not None or worker_state.should_terminate is not None:
+            _ask_to_end()
+        (asked_at,) = _TIME.unpack_from(_asked_to_end_at)
+        return bool(asked_at) and monotonic() > max(asked_at, waits_since) + END_SECONDS
+
+    def wait_deadline(self) -> float:
+        """Return the time until which the caller may block."""
+        task = _state.get_current_worker_task()
+        if task is None:
+            return monotonic() + LOOP_SECONDS
+        own = (task.time_limit, task.soft_time_limit)
+        given = zip(task.request.timelimit or (None, None), own, self.limits, strict=True)
+        limit = min(float(next(filter(None, one), inf)) for one in given)
+        began_at: float = getattr(self.local, "began_at", monotonic())
+        return began_at + max(limit - MARGIN_SECONDS, limit / 2)
+
+
+_worker: _Worker | None = None
+
+
+class _Write:
+    """A write that a background thread completes, as part of the caller's task."""
+
+    def __init__(self, step: Callable[[], object]) -> None:
+        self._step = step
+        self._task = _state.get_current_worker_task()
+        self._request = self._task.request if self._task else None
+        self._lock = threading.Lock()
+        self._is_awaited = True
+        self.done = threading.Event()
+        self.error: BaseException | None = None
+
+    def run(self) -> None:
+        try:
+            with _as_task(self._task, self._request):
+                _repeat(self._step, lambda: False)
+        except BaseException as error:
+            self.error = error
+        with self._lock:
+            self.done.set()
+            if self.error is not None and not self._is_awaited:
+                log.error("a write that waited for the cluster has failed", exc_info=self.error)
+
+    def leave(self) -> bool:
+        """Stop waiting for the write; False if it has ended, so that the caller has to raise its error."""
+        with self._lock:
+            self._is_awaited = self.done.is_set()
+            return not self._is_awaited
+
+
+class _Backlog:
+    """The unfinished writes of one thread or greenlet, which a background thread completes in order."""
+
+    def __init__(self, worker: _Worker) -> None:
+        self._worker = worker
+        self._lock = threading.Lock()
+        self.writes: deque[_Write] = deque()
+
+    def add(self, write: _Write) -> None:
+        with self._lock:
+            if not self.writes:
+                threading.Thread(target=self._run, name="geraft writes", daemon=True).start()
+                self._worker.backlogs.add(self)
+            self.writes.append(write)
+
+    def _run(self) -> None:
+        self._worker.local.is_background = True
+        with self._lock:
+            write = self.writes[0]
+        while True:
+            write.run()
+            with self._lock:
+                self.writes.popleft()
+                if not self.writes:
+                    self._worker.backlogs.discard(self)
+                    return
+                write = self.writes[0]
+
+
+def is_worker() -> bool:
+    return _worker is not None
+
+
+def is_behind() -> bool:
+    """Return whether earlier writes of the caller still wait for the cluster."""
+    backlog = getattr(_worker.local, "backlog", None) if _worker else None
+    return backlog is not None and any(not write.done.is_set() for write in backlog.writes.copy())
+
+
+def may_block(seconds: float) -> bool:
+    """Return whether the caller has this much time to wait for the cluster."""
+    return _worker is None or monotonic() + seconds < _worker.wait_deadline()
+
+
+def is_outage(error: BaseException | None) -> bool:
+    """Return whether the call that raised this may succeed when the cluster is back."""
+    while isinstance(error, OperationalError | BackendError):
+        error = error.__cause__
+    return isinstance(error, NothingHappened | OutcomeUnknown) and not isinstance(error, NodeStopped | Rejected)
+
+
+def complete(step: Callable[[], object], attempt_seconds: float = inf, *, wait: bool = True) -> None:
+    """Call step(), which writes to the cluster. In a worker, repeat it until the cluster is back.
+
+    attempt_seconds: how long the step takes in an outage. If the caller has that much time, it makes the first attempt
+    itself. wait: False if the caller need not wait for later attempts. Raises the other errors of the step, and
+    Reject if the worker ends first, so that the task is not acknowledged.
+    """
+    worker = _worker
+    if worker is None:
+        step()
+        return
+    if getattr(worker.local, "is_background", False):
+        _repeat(step, lambda: False)
+        return
+    began_at, deadline = monotonic(), worker.wait_deadline()
+    if is_behind():
+        wait = wait and _state.get_current_worker_task() is not None
+    elif began_at + attempt_seconds < deadline:
+        try:
+            step()
+            return
+        except Exception as error:
+            if not is_outage(error):
+                raise
+            log.warning("a write waits for the cluster: %s", error)
+    elif not wait:
+        wait, deadline = True, min(deadline, began_at + LOOP_SECONDS)  # as long as a first attempt usually takes
+    write = _Write(step)
+    if not hasattr(worker.local, "backlog"):
+        worker.local.backlog = _Backlog(worker)
+    worker.local.backlog.add(write)
+    try:
+        while wait and not write.done.wait(min(max(deadline - monotonic(), 0), PAUSE_SECONDS)):
+            if worker.gives_up(began_at):
+                log.error("the worker ends before the cluster is back, so a result or message is not stored")
+                raise Reject("the worker ends before the cluster is back", requeue=True)
+            if monotonic() >= deadline:
+                log.warning("a write waits for the cluster in the background")
+                break
+    finally:
+        is_left = write.leave()
+    if not is_left and write.error is not None:
+        raise write.error
+
+
+def read(step: Callable[[], R]) -> R:
+    """Return step(), which reads from the cluster. In a worker, repeat it for as long as a write would block."""
+    worker = _worker
+    if worker is None:
+        return step()
+    began_at, deadline = monotonic(), worker.wait_deadline()
+    if getattr(worker.local, "is_background", False):
+        deadline = inf
+    return _repeat(step, lambda: monotonic() >= deadline or worker.gives_up(began_at))
+
+
+def _repeat(step: Callable[[], R], gives_up: Callable[[], bool]) -> R:
+    while True:
+        try:
+            return step()
+        except Exception as error:
+            if not is_outage(error) or gives_up():
+                raise
+        sleep(PAUSE_SECONDS)
+
+
+@contextmanager
+def _as_task(task: Any, request: Any) -> Iterator[None]:
+    """Make the task the current one of this thread: messages inherit ids and priority from it."""
+    if task is None:
+        yield
+        return
+    _state._task_stack.push(task)
+    task.request_stack.push(request)
+    try:
+        yield
+    finally:
+        task.request_stack.pop()
+        _state._task_stack.pop()
+
+
+# The life of the worker
+
+
+def _begin_worker(sender: Any, **_: Any) -> None:
+    global _worker, _asked_to_end_at
+    _worker, _asked_to_end_at = _Worker((sender.time_limit, sender.soft_time_limit)), mmap.mmap(-1, _TIME.size)
+    signals.task_prerun.connect(_note_start)
+
+
+def _join_worker(**_: Any) -> None:
+    """For a process that has missed worker_init: it was not forked, or only the result backend imports this module."""
+    global _worker
+    if _worker is None:
+        conf = _state.get_current_app().conf
+        _worker = _Worker((conf.task_time_limit, conf.task_soft_time_limit))
+        signals.task_prerun.connect(_note_start)
+
+
+def _note_start(task: Any, **_: Any) -> None:
+    if _worker is not None and not task.request.is_eager:
+        _worker.local.began_at = monotonic()
+
+
+def _ask_to_end(**_: Any) -> None:
+    if not _TIME.unpack_from(_asked_to_end_at)[0]:
+        _TIME.pack_into(_asked_to_end_at, 0, monotonic())
+
+
+def _end(**_: Any) -> None:
+    """Block until the background writes are complete, or the worker gives up."""
+    worker = _worker
+    if worker is None:
+        return
+    waits_since = monotonic() - END_SECONDS + LOOP_SECONDS  # the writes have had most of their time
+    while worker.backlogs and not worker.gives_up(waits_since):
+        sleep(PAUSE_SECONDS / 10)
+    if worker.backlogs:
+        count = sum(len(backlog.writes) for backlog in list(worker.backlogs))
+        log.error("the worker ends before the cluster is back: %d results or messages are not stored", count)
+
+
+def _end_worker(**_: Any) -> None:
+    """End the worker. Its process may live on, as that of a test."""
+    global _worker
+    _ask_to_end()
+    _end()
+    _worker = None
+
+
+def _forget_writes_of_parent() -> None:
+    if _worker is not None:
+        _worker.backlogs, _worker.local = set(), threading.local()
+
+
+signals.worker_init.connect(_begin_worker)
+signals.worker_process_init.connect(_join_worker)
+signals.worker_ready.connect(_join_worker)
+signals.worker_shutting_down.connect(_ask_to_end)
+signals.worker_shutdown.connect(_end_worker)
+signals.worker_process_shutdown.connect(_end)
+os.register_at_fork(after_in_child=_forget_writes_of_parent)

@@ -1,0 +1,207 @@
+"""How Celery sends tasks to the cluster: a group in one log entry, and from a worker through any outage.
+
+Celery has no hook around either, so two of its functions are wrapped. Apps with another broker are not affected.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from functools import partial, wraps
+from time import monotonic
+from typing import Any
+
+from celery import current_app, group, signals
+from celery.utils.log import get_logger
+from kombu.exceptions import OperationalError
+from kombu.utils.functional import retry_over_time
+
+from geraft.errors import NothingHappened, OutcomeUnknown
+from geraft.structures import Structures
+from geraft_jobs.outages import UNLIMITED_SECONDS, complete, is_behind, is_outage, is_worker, may_block
+from geraft_jobs.outbox import Outbox, Put, collecting, outbox, put_all
+from geraft_jobs.places import SCHEME
+
+log = get_logger(__name__)
+
+IDLE_SECONDS = 0.1
+"""A group that yields no task for this long is sent as far as it goes: its generator may wait for these tasks."""
+HELD_SECONDS_MAX = 5.0
+HELD_CHARACTERS_MAX = 8 * 2**20
+"""Limits for the age and the size of the messages that a group holds back."""
+CONNECT_SECONDS = 4.0
+"""Celery's default of broker_connection_timeout."""
+ATTEMPT_SECONDS = 30.0
+"""How long kombu may try to connect and to declare a queue. A task with less time first checks for an outage."""
+RETRY_OPTIONS = ("max_retries", "interval_start", "interval_step", "interval_max")
+
+Send = Callable[[Structures, list[Put]], None]
+
+
+class GroupOutbox(Outbox):
+    """The outbox of a group. It sends its messages at close(), and earlier if they are many or the group is slow.
+
+    An error of an earlier sending is raised by the next add() or close().
+    """
+
+    def __init__(self, send: Send) -> None:
+        super().__init__()
+        self._send = send
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
+        self._characters = 0
+        self._held_since = 0.0
+        self._error: Exception | None = None
+
+    def add(self, put: Put) -> None:
+        with self._lock:
+            self._raise_error()
+            if not self.count:
+                threading.Thread(target=self._send_when_idle, name="geraft group", daemon=True).start()
+            if not self.puts:
+                self._held_since = monotonic()
+            super().add(put)
+            self._characters += len(put.text)
+            if self._characters > HELD_CHARACTERS_MAX or monotonic() - self._held_since > HELD_SECONDS_MAX:
+                self._flush()
+                self._raise_error()
+
+    def close(self) -> None:
+        self._closed.set()
+        with self._lock:
+            self._flush()
+            self._raise_error()
+
+    def _flush(self) -> None:
+        puts, self.puts, self._characters = self.puts, [], 0
+        if puts and self.store is not None:
+            try:
+                self._send(self.store, puts)
+            except Exception as error:
+                self._error = error  # kept, so that a retry of the last message does not hide the loss of the others
+
+    def _raise_error(self) -> None:
+        if self._error is not None:
+            raise self._error
+
+    def _send_when_idle(self) -> None:
+        seen = 1
+        while not self._closed.wait(IDLE_SECONDS):
+            with self._lock:
+                if self.count == seen and not self._closed.is_set():
+                    self._flush()
+                seen = self.count
+
+
+def has_geraft_broker(app: Any) -> bool:
+    urls = app.conf.broker_write_url or ""
+    first = urls if isinstance(urls, str) else next(iter(urls))
+    return bool((app.conf.broker_transport or first.partition("://")[0]) == SCHEME)
+
+
+def send_surely(store: Structures, puts: list[Put]) -> None:
+    """Put the messages of a worker once, however long the cluster is away."""
+    complete(lambda: put_all(store.with_options(timeout_seconds=UNLIMITED_SECONDS), puts))
+
+
+def send_in_time(app: Any, options: dict[str, Any], store: Structures, puts: list[Put]) -> None:
+    """Put the messages within the app's time limit and retry policy. Raises OperationalError if the cluster is away."""
+    conf, retry = app.conf, options.get("retry")
+    policy = {**conf.task_publish_retry_policy, **(options.get("retry_policy") or {})}
+    if not (conf.task_publish_retry if retry is None else retry):
+        policy = {"max_retries": 0}
+    limited = store.with_options(timeout_seconds=conf.broker_connection_timeout or CONNECT_SECONDS)
+    try:
+        retry_over_time(
+            partial(put_all, limited, puts),
+            NothingHappened,
+            **{name: policy[name] for name in RETRY_OPTIONS if name in policy},
+        )
+    except NothingHappened as error:
+        raise OperationalError(f"{len(puts)} tasks of the group were not sent: {error}") from error
+    except OutcomeUnknown as error:
+        raise OperationalError(f"{len(puts)} tasks of the group may or may not have been sent: {error}") from error
+
+
+def _in_one_entry(apply_async: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap group.apply_async, which also sends the header of a chord."""
+
+    @wraps(apply_async)
+    def wrapper(self: Any, *args: Any, **options: Any) -> Any:
+        app = self.app
+        if outbox.get() is not None or app.conf.task_always_eager or not has_geraft_broker(app):
+            return apply_async(self, *args, **options)
+        given = {**self.options, **options}
+        waits = is_worker() and given.get("retry") is not False
+        box = GroupOutbox(send_surely if waits else partial(send_in_time, app, given))
+        try:
+            with collecting(box):
+                return apply_async(self, *args, **options)
+        finally:
+            box.close()  # also after an error: Celery has reported the earlier tasks as sent
+
+    return wrapper
+
+
+def _through_outages(app: Any, send: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap send_task_message of a worker's app, through which each task is sent."""
+
+    def collect_in(box: Outbox, producer: Any, *args: Any, **options: Any) -> None:
+        count = box.count
+        try:
+            with collecting(box):
+                send(producer, *args, **{**options, "retry": False})
+        except Exception as error:
+            if box.count == count or not is_outage(error):
+                raise
+            log.warning("the event task-sent is not sent: %s", error)
+
+    def send_alone(producer: Any, *args: Any, **options: Any) -> None:
+        box = Outbox()
+        collect_in(box, producer, *args, **options)
+        if box.store is not None:
+            send_surely(box.store, box.puts)
+
+    def send_with_own_connection(*args: Any, **options: Any) -> None:
+        with app.connection_for_write() as connection:
+            send_alone(app.amqp.Producer(connection, auto_declare=False), *args, **options)
+
+    def reach_cluster() -> None:
+        with app.connection_for_write() as connection:
+            connection.ensure_connection(max_retries=0)
+
+    @wraps(send)
+    def wrapper(producer: Any, *args: Any, **options: Any) -> Any:
+        box = outbox.get()
+        is_chord_body = box is not None and not isinstance(box, GroupOutbox)  # the chord repeats it as a whole
+        is_own = producer.connection.transport_cls == SCHEME
+        if not is_worker() or not is_own or is_chord_body or options.get("retry") is False:
+            return send(producer, *args, **options)
+        if not is_behind() and not may_block(ATTEMPT_SECONDS):
+            complete(reach_cluster)
+        if not is_behind():
+            try:
+                if box is None:
+                    return send_alone(producer, *args, **options)
+                return collect_in(box, producer, *args, **options)
+            except Exception as error:  # connecting, declaring the queue and routing need the cluster too
+                if not is_outage(error):
+                    raise
+                log.warning("a task waits for the cluster to be sent: %s", error)
+        return complete(lambda: send_with_own_connection(*args, **options))
+
+    wrapper.waits_for_geraft = True  # type: ignore[attr-defined]
+    return wrapper
+
+
+def _prepare_worker(sender: Any = None, **_: Any) -> None:
+    app = getattr(sender, "app", current_app)
+    if has_geraft_broker(app) and not hasattr(app.amqp.send_task_message, "waits_for_geraft"):
+        app.amqp.send_task_message = _through_outages(app, app.amqp.send_task_message)
+
+
+def install() -> None:
+    """Wrap the functions of Celery. Call it once."""
+    group.apply_async = _in_one_entry(group.apply_async)
+    signals.worker_init.connect(_prepare_worker)
+    signals.worker_process_init.connect(_prepare_worker)  # for processes of a pool that are not forked

@@ -1,0 +1,326 @@
+"""Celery's results and groups on a cluster in memory: what they cost, and what callers get while it is away."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
+pytest.importorskip("celery")
+
+import geraft_jobs.celery  # noqa: F401
+from celery import Celery, chord, group
+from celery.app.task import Context
+from celery.contrib.testing.worker import start_worker
+from celery.exceptions import BackendGetMetaError, BackendStoreError, ChordError, TimeoutError
+from geraft_jobs import sending, waiting
+from geraft_jobs.results import GeraftBackend
+from kombu.exceptions import EncodeError, OperationalError
+from kombu.utils.json import loads
+
+from geraft.errors import CommandTooLarge, ConfigError, NoLeader, OutcomeUnknown
+from geraft.structures import Structures
+from geraft.testing.cluster import wait_until
+from geraft.testing.memory import MemoryCluster
+
+QUEUE = "kombu queue celery"
+
+
+class Counting(MemoryCluster[Structures]):
+    """Counts the calls, and has a size limit. on_read: called after each read."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(Structures, **options)
+        self.writes = self.reads = 0
+        self.command_bytes_max = 2**24
+        self.on_read: Callable[[], object] = lambda: None
+
+    def apply(self, command: bytes, timeout_seconds: float = 0.0) -> bytes:
+        if len(command) > self.command_bytes_max:
+            raise CommandTooLarge(f"{len(command)} bytes are more than the limit")
+        self.writes += 1
+        return super().apply(command)
+
+    def read(self, *given: Any, **options: Any) -> bytes:
+        answer = super().read(*given, **options)
+        self.reads += 1
+        self.on_read()
+        return answer
+
+    def wait_until_applied(self, index: int, timeout_seconds: float = 0.0) -> int:
+        self.reads += 1
+        return self.index
+
+    def calls_of(self, action: Callable[[], object]) -> tuple[int, int]:
+        """Return the number of writes and of reads."""
+        self.writes = self.reads = 0
+        action()
+        return self.writes, self.reads
+
+
+def app_on(cluster: Counting, **result_options: Any) -> Celery:
+    options = {"store": cluster.object}
+    # kombu shares connections between apps with equal settings.
+    app = Celery("site", broker=f"geraft:///{id(options)}", backend="geraft:///x", set_as_current=False)
+    app.conf.update(broker_transport_options=options, result_backend_transport_options={**options, **result_options})
+    return app
+
+
+@pytest.fixture
+def cluster() -> Counting:
+    waiting._positions.clear()
+    return Counting()
+
+
+@pytest.fixture
+def app(cluster: Counting) -> Iterator[Celery]:
+    with app_on(cluster) as app:
+        yield app
+
+
+@pytest.fixture
+def only_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A busy machine must not make a group look slow."""
+    monkeypatch.setattr(sending, "IDLE_SECONDS", 600)
+    monkeypatch.setattr(sending, "HELD_SECONDS_MAX", 600)
+
+
+def sent(cluster: Counting, queue: str = QUEUE) -> list[str]:
+    """Take the messages, and return the arguments of their tasks."""
+    waiting = cluster.object().queue(queue)
+    return [loads(waiting.get(block=False))["headers"]["argsrepr"] for _ in range(waiting.qsize())]
+
+
+def tasks(app: Celery, count: int, **options: Any) -> Iterator[Any]:
+    return (app.signature("work", [number], **options) for number in range(count))
+
+
+def connect(app: Celery, cluster: Counting) -> None:
+    """Declare the queues, and let the first call of each command ask for the feature level."""
+    group(app.signature("work"), app.signature("work", queue="other"), app=app)()
+    sent(cluster)
+    sent(cluster, "kombu queue other")
+
+
+# Groups
+
+
+@pytest.mark.usefixtures("only_at_the_end")
+@pytest.mark.parametrize("kind", [list, iter])
+def test_group_and_header_of_a_chord_are_one_entry(app: Celery, cluster: Counting, kind: Any) -> None:
+    connect(app, cluster)
+    assert cluster.calls_of(group(kind(tasks(app, 50)), app=app))[0] == 1
+    assert sent(cluster) == [f"({number},)" for number in range(50)]
+    with_size = cluster.calls_of(lambda: chord(kind(tasks(app, 50)), app=app)(app.signature("body")))[0]
+    assert (with_size, len(sent(cluster))) == (2, 50)
+
+
+@pytest.mark.usefixtures("only_at_the_end")
+@pytest.mark.parametrize(("level", "entries"), [(1, 3), (2, 1)])
+def test_group_keeps_queues_and_priorities(level: int, entries: int) -> None:
+    cluster = Counting(feature_level=level)
+    app = app_on(cluster)
+    connect(app, cluster)
+    mixed = [*tasks(app, 2), *tasks(app, 2, queue="other"), app.signature("work", [9], priority=9)]
+    assert cluster.calls_of(group(mixed, app=app))[0] == entries
+    assert (sent(cluster), sent(cluster, "kombu queue other")) == (["(9,)", "(0,)", "(1,)"], ["(0,)", "(1,)"])
+
+
+@pytest.mark.usefixtures("only_at_the_end")
+def test_group_above_the_size_limit_is_a_few_entries(app: Celery, cluster: Counting) -> None:
+    connect(app, cluster)
+    cluster.command_bytes_max = 20_000
+    assert 2 <= cluster.calls_of(group(tasks(app, 50), app=app))[0] <= 5
+    assert sent(cluster) == [f"({number},)" for number in range(50)]
+    with pytest.raises(CommandTooLarge):
+        group([app.signature("work", ["x" * 20_000])], app=app)()
+
+
+def test_generator_of_a_group_may_wait_for_its_tasks(app: Celery, cluster: Counting) -> None:
+    def slowly() -> Iterator[Any]:
+        yield from tasks(app, 5)
+        wait_until("the first tasks are sent", cluster.object().queue(QUEUE).qsize)
+        yield from tasks(app, 1)
+
+    group(slowly(), app=app)()
+    assert len(sent(cluster)) == 6
+
+
+def test_error_in_a_group_leaves_no_earlier_task_unsent(app: Celery, cluster: Counting) -> None:
+    with pytest.raises(EncodeError):
+        group([*tasks(app, 2), app.signature("work", [object()])], app=app)()
+    assert sent(cluster) == ["(0,)", "(1,)"]
+
+
+@pytest.mark.usefixtures("only_at_the_end")
+def test_group_does_not_hold_back_the_tasks_of_other_threads(app: Celery, cluster: Counting) -> None:
+    def with_another_thread() -> Iterator[Any]:
+        yield from tasks(app, 5)
+        thread = threading.Thread(target=app.send_task, args=["work", ["other"]])
+        thread.start()
+        thread.join()
+        assert sent(cluster) == ["['other']"]
+
+    group(with_another_thread(), app=app)()
+    assert len(sent(cluster)) == 5
+
+
+@pytest.mark.usefixtures("only_at_the_end")
+@pytest.mark.parametrize(
+    ("error", "words", "writes"), [(NoLeader("away"), "were not sent", 4), (OutcomeUnknown("away"), "may or may", 1)]
+)
+def test_group_raises_the_error_of_kombu(
+    app: Celery, cluster: Counting, error: Exception, words: str, writes: int
+) -> None:
+    connect(app, cluster)
+    cluster.unreachable, cluster.writes = error, 0
+    with pytest.raises(OperationalError, match=f"3 tasks of the group {words}"):
+        group(tasks(app, 3), app=app).apply_async(retry_policy={"interval_step": 0})
+    assert cluster.writes == writes
+
+
+def test_error_of_an_early_sending_is_raised_by_the_group(app: Celery, cluster: Counting) -> None:
+    def through_an_outage() -> Iterator[Any]:
+        cluster.unreachable, cluster.writes = OutcomeUnknown("away"), 0
+        yield from tasks(app, 5)
+        wait_until("the first tasks were tried", lambda: cluster.writes)
+        yield from tasks(app, 1)
+
+    connect(app, cluster)
+    with pytest.raises(OperationalError, match="away"):
+        group(through_an_outage(), app=app)()
+
+
+def test_group_of_another_broker_has_no_outbox() -> None:
+    app = Celery("site", broker="memory://", set_as_current=False)
+
+    def looking() -> Iterator[Any]:
+        yield from tasks(app, 5)
+        assert sending.outbox.get() is None  # type: ignore[attr-defined]
+
+    assert len(group(looking(), app=app)()) == 5
+
+
+# Results
+
+
+def test_state_takes_one_call_and_never_replaces_a_success(app: Celery, cluster: Counting) -> None:
+    backend = app.backend
+    backend.mark_as_done("first", 1)
+    for state in ("STARTED", "PROGRESS", "SUCCESS"):
+        assert cluster.calls_of(lambda: backend.store_result("t", 5, state)) == (1, 0)  # noqa: B023
+    backend.mark_as_failure("t", LookupError())
+    GeraftBackend(app, "geraft:///x").mark_as_started("retried")
+    backend.mark_as_done("retried", 6)
+    assert [app.AsyncResult(id).get() for id in ("t", "retried")] == [5, 6]
+
+
+def test_part_of_a_chord_takes_two_calls_with_its_result(app: Celery, cluster: Counting) -> None:
+    body = app.signature("body")
+    app.backend.set_chord_size("g", 3)
+
+    def end(number: int) -> None:
+        request = Context(id=f"t{number}", group="g", group_index=number, chord=body, ignore_result=False)
+        app.backend.mark_as_done(request.id, number, request)
+
+    end(2)
+    assert cluster.calls_of(lambda: end(0)) == (1, 1)
+    for number in (0, 1, 1):
+        end(number)
+    assert sent(cluster) == ["([0, 1, 2],)"]
+    assert cluster.object().names("celery chord g") == {}
+    assert app.AsyncResult("t0").get() == 0
+
+
+def test_get_takes_one_call_and_one_more_if_it_waits(app: Celery, cluster: Counting) -> None:
+    for id in ("first", "ready"):
+        app.backend.mark_as_done(id, 1)
+    app.AsyncResult("first").get()
+    assert cluster.calls_of(app.AsyncResult("ready").get) == (0, 1)
+    cluster.on_read = lambda: app.backend.mark_as_done("late", 1) if cluster.reads == 1 else None
+    assert cluster.calls_of(app.AsyncResult("late").get) == (1, 2)
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+def test_on_message_gets_each_state_once(app: Celery, is_group: bool) -> None:
+    seen = []
+    following = {0: (1, "PROGRESS"), 1: (2, "SUCCESS")}
+
+    def on_message(meta: Any) -> None:
+        seen.append((meta["task_id"], meta["status"], meta["result"]))
+        if meta["result"] in following:
+            app.backend.store_result("t", *following[meta["result"]])
+
+    app.backend.store_result("t", 0, "PROGRESS")
+    result = app.GroupResult("g", [app.AsyncResult("t")]) if is_group else app.AsyncResult("t")
+    assert result.get(timeout=30, on_message=on_message) == ([2] if is_group else 2)
+    assert seen == [("t", "PROGRESS", 0), ("t", "PROGRESS", 1), ("t", "SUCCESS", 2)]
+
+
+def test_callers_get_the_errors_of_celery_in_an_outage(app: Celery, cluster: Counting) -> None:
+    single, of_chain = app.AsyncResult("t"), app.AsyncResult("t", parent=app.AsyncResult("before"))
+    of_group = app.GroupResult("g", [single], parent=app.AsyncResult("before"))
+    cluster.unreachable = NoLeader("away")
+    for result in (single, of_chain, of_group):
+        with pytest.raises(TimeoutError):
+            result.get(timeout=0.05, interval=0.01)
+    with pytest.raises(BackendGetMetaError, match="away"):
+        single.ready()
+    with pytest.raises(BackendStoreError, match="away"):
+        single.forget()
+
+
+def test_get_outlasts_an_outage(app: Celery, cluster: Counting) -> None:
+    for id in ("before", "t"):
+        app.backend.mark_as_done(id, 5)
+    cluster.unreachable = NoLeader("away")
+    threading.Timer(0.3, setattr, [cluster, "unreachable", None]).start()
+    assert app.AsyncResult("t", parent=app.AsyncResult("before")).get(timeout=30) == 5
+
+
+def test_result_that_cannot_be_stored_runs_once_and_reports_the_cause(app: Celery, cluster: Counting) -> None:
+    cluster.command_bytes_max = 50_000
+    app.conf.task_acks_late = True
+    runs = []
+
+    @app.task(name="make", shared=False, autoretry_for=[TypeError], bind=True)
+    def make(self: Any, kind: str) -> Any:
+        runs.append((kind, self.request.delivery_info["priority"]))
+        if kind == "large error":
+            raise LookupError("x" * 60_000)
+        if kind == "retry" and not self.request.retries:
+            raise self.retry(countdown=0)
+        return {"large": "x" * 60_000, "object": object()}.get(kind)
+
+    cases = [
+        ("large", BackendStoreError, "result is too large"),
+        ("large error", BackendStoreError, "error is too large.*LookupError"),
+        ("object", EncodeError, "not JSON serializable"),
+    ]
+    with start_worker(app, pool="solo", perform_ping_check=False, shutdown_timeout=30, loglevel="CRITICAL"):
+        for kind, error, words in cases:
+            with pytest.raises(error, match=words):
+                make.apply_async([kind], priority=1).get(timeout=30)
+            with pytest.raises(ChordError, match=words):
+                chord([make.s(kind).set(priority=1)])(make.s()).get(timeout=30, follow_parents=False)
+        make.apply_async(["retry"], priority=7).get(timeout=30)
+    assert runs == [(kind, 1) for kind, *_ in cases for _ in range(2)] + [("retry", 7)] * 2
+
+
+def test_prefix_separates_results_and_keeps_their_names(cluster: Counting) -> None:
+    shop, blog = (app_on(cluster, global_keyprefix=prefix) for prefix in ("shop:", "blog:"))
+    shop.backend.mark_as_done("t", 1)
+    assert blog.AsyncResult("t").state == "PENDING"
+    assert list(cluster.object().dict("celery results")) == [b"shop:celery-task-meta-t"]
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [({"nmae": "x"}, "did you mean 'name'"), ({"retry_policy": {"timeout": 0}}, "above 0"), ({"name": []}, "text")],
+)
+def test_invalid_options_are_refused(cluster: Counting, options: dict[str, Any], words: str) -> None:
+    with pytest.raises(ConfigError, match=words):
+        app_on(cluster, **options).AsyncResult("t")
