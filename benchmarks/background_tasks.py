@@ -1,10 +1,13 @@
-"""Background tasks with Celery: the cluster as broker, beside Redis on the same machine.
+"""Background tasks with Celery: the cluster as broker and result backend, beside Redis on the same machine.
 
-    python benchmarks/background_tasks.py [--redis redis://127.0.0.1:6379] [--tasks 2000] [--workers 10] [--nodes 3]
+    python benchmarks/background_tasks.py [--redis redis://127.0.0.1:6379] [--only group] [--repeats 20] [--nodes 3]
 
-Prints tasks per second with one worker of two processes, the time from delay() to the start of the task with idle
-workers, and the CPU time that idle workers take. Redis must run already: `redis-server --appendonly yes --appendfsync
-always` stores tasks as safely as one machine can. Needs `pip install redis` for it.
+Prints the time in which a group of tasks is sent, carried out by one worker of two processes, and its results are read;
+with Redis, the repeats alternate. For single tasks without results, prints the time from delay() to the start, tasks
+per second, and the CPU time of idle workers. No time includes the start of a process or its first connection.
+
+Redis must run already: `redis-server --appendonly yes --appendfsync always` stores tasks as safely as one machine can.
+Needs `pip install redis` for it.
 """
 
 from __future__ import annotations
@@ -28,8 +31,8 @@ from celery import Celery
 from celery.signals import worker_ready
 import geraft_jobs.celery
 
-app = Celery("site", broker=os.environ["BROKER"])
-app.conf.update(task_ignore_result=True, worker_prefetch_multiplier=16, broker_connection_retry_on_startup=True)
+app = Celery("site", broker=os.environ["BROKER"], backend=os.environ["BROKER"])
+app.conf.update(worker_prefetch_multiplier=16, broker_connection_retry_on_startup=True)
 
 def note(path, word):
     descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
@@ -37,6 +40,10 @@ def note(path, word):
     os.close(descriptor)
 
 @app.task
+def double(number):
+    return 2 * number
+
+@app.task(ignore_result=True)
 def begin(sent_at):
     note(os.environ["BEGUN"], time.time() - sent_at)
 
@@ -56,9 +63,25 @@ import sys, time
 from site_of_tasks import begin
 count, pause = int(sys.argv[1]), float(sys.argv[2])
 begin.delay(time.time())
+began = time.monotonic()
 for _ in range(count):
-    time.sleep(pause)
+    if pause:
+        time.sleep(pause)
     begin.delay(time.time())
+print(time.monotonic() - began)
+"""
+SEND_GROUPS = """
+import sys, time
+from celery import group
+from site_of_tasks import double
+for line in sys.stdin:
+    numbers, began = range(int(line)), time.monotonic()
+    result = group(double.s(number) for number in numbers)()
+    sent = time.monotonic()
+    assert result.get(timeout=600) == [2 * number for number in numbers]
+    times = sent - began, time.monotonic() - began
+    del result  # with Redis this ends the subscriptions, which must not slow the next measurement
+    print(*times, flush=True)
 """
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
@@ -107,13 +130,57 @@ class Site:
         """Return the seconds from delay() to the start of each task so far."""
         return [float(line) for line in self.begun.read_text().split()] if self.begun.exists() else []
 
-    def send(self, count: int, pause_seconds: float) -> None:
-        """Send `count` tasks, after one that opens the connection."""
+    def send(self, count: int, pause_seconds: float) -> float:
+        """Send `count` tasks, after one that opens the connection. Returns the seconds that they took."""
         command = [sys.executable, "-c", SEND, str(count), str(pause_seconds)]
-        subprocess.run(command, cwd=self.folder, env=self.environment, check=True)
+        return float(subprocess.check_output(command, cwd=self.folder, env=self.environment))
+
+    @contextmanager
+    def group_sender(self) -> Iterator[Callable[[int], list[float]]]:
+        """Yield a function that runs a group of this size, and returns the seconds until it was sent and was done."""
+        command, pipe = [sys.executable, "-c", SEND_GROUPS], subprocess.PIPE
+        with subprocess.Popen(
+            command, cwd=self.folder, env=self.environment, stdin=pipe, stdout=pipe, text=True
+        ) as one:
+
+            def run(size: int) -> list[float]:
+                assert one.stdin is not None and one.stdout is not None
+                print(size, file=one.stdin, flush=True)
+                sent, done = one.stdout.readline().split()
+                return [float(sent), float(done)]
+
+            yield run
 
 
-def measure(site: Site, tasks: int, workers: int) -> None:
+def measure_groups(sites: dict[str, Site], size: int, repeats: int) -> None:
+    times: dict[str, list[list[float]]] = {name: [] for name in sites}
+    with ExitStack() as stack:
+        senders = {}
+        for name, site in sites.items():
+            stack.enter_context(site.workers(1))
+            senders[name] = stack.enter_context(site.group_sender())
+            senders[name](size)  # not counted: all processes start and connect
+        for repeat in range(repeats):
+            for name in sorted(sites, reverse=repeat % 2 == 1):
+                times[name].append(senders[name](size))
+    print(f"A group of {size} tasks with results (medians of {repeats}), {load()}")
+    for name, pairs in times.items():
+        sent, done = zip(*pairs, strict=True)
+        print(
+            f"  {name}: sent in {statistics.median(sent):.2f} s, sent and carried out in"
+            f" {statistics.median(done):.2f} s ({min(done):.2f} to {max(done):.2f})"
+        )
+    if "Redis" in times:
+        ratios = [ours[1] / theirs[1] for ours, theirs in zip(times["geraft"], times["Redis"], strict=True)]
+        print(
+            f"  time of geraft / Redis: {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}),"
+            f" faster in {sum(ratio < 1 for ratio in ratios)} of {repeats} pairs"
+        )
+
+
+def measure_single_tasks(site: Site, tasks: int, workers: int) -> None:
+    ready = site.folder / "ready"
+    ready.write_text("")
     with site.workers(1):
         site.send(0, 0)
         wait_until("the worker works", site.delays, 120)
@@ -122,16 +189,13 @@ def measure(site: Site, tasks: int, workers: int) -> None:
         delays = site.delays()[2:]
         print(f"  from delay() to the start: {1000 * statistics.median(delays):.1f} ms (median of {len(delays)})")
     site.begun.unlink()
-    began = time.monotonic()
-    site.send(tasks - 1, 0)
-    print(f"  sent by one caller: {tasks / (time.monotonic() - began):.0f} tasks/s")
+    print(f"  sent by one caller: {(tasks - 1) / site.send(tasks - 1, 0):.0f} tasks/s")
     with site.workers(1):
         wait_until("the worker works", site.delays, 120)
         first, began = len(site.delays()), time.monotonic()
         wait_until("all have begun", lambda: len(site.delays()) >= tasks, 600)
         print(f"  carried out by one worker: {(tasks - first) / (time.monotonic() - began):.0f} tasks/s")
     with site.workers(workers) as pids:
-        ready = site.folder / "ready"
         wait_until("all are ready", lambda: len(ready.read_text().split()) >= workers + 2, 600)
         time.sleep(10)
         before = sum(map(cpu_seconds, pids))
@@ -147,18 +211,14 @@ def load() -> str:
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("--redis", default="")
+    arguments.add_argument("--only", choices=["group", "single"])
+    arguments.add_argument("--group", type=int, default=1000, help="its number of tasks")
+    arguments.add_argument("--repeats", type=int, default=20, help="of the group")
     arguments.add_argument("--tasks", type=int, default=2000)
     arguments.add_argument("--workers", type=int, default=10)
     arguments.add_argument("--nodes", type=int, default=3)
     given = arguments.parse_args()
 
-    def in_folder(broker: Callable[[Path], str]) -> None:
-        with tempfile.TemporaryDirectory() as folder:
-            measure(Site(Path(folder), broker(Path(folder))), given.tasks, given.workers)
-
-    if given.redis:
-        print(f"Redis at {given.redis}, {load()}")
-        in_folder(lambda folder: given.redis)
     ids = [f"n{number + 1}" for number in range(given.nodes)]
     members = [f"{id}={address}" for id, address in zip(ids, free_addresses(len(ids)), strict=True)]
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
@@ -168,8 +228,18 @@ def main() -> None:
             stack.callback(node.wait, 60)
             assert node.stdin is not None
             stack.callback(node.stdin.close)
-        print(f"geraft, {given.nodes} nodes on this machine, {load()}")
-        in_folder(lambda _: f"geraft://{folder}/n1")
+        print(f"geraft has {given.nodes} nodes on this machine")
+        sites = {}
+        for name, url in {"Redis": given.redis, "geraft": f"geraft://{folder}/n1"}.items():
+            if url:
+                Path(folder, name).mkdir()
+                sites[name] = Site(Path(folder, name), url)
+        if given.only != "single":
+            measure_groups(sites, given.group, given.repeats)
+        if given.only != "group":
+            for name, site in sites.items():
+                print(f"Single tasks with {name}, {load()}")
+                measure_single_tasks(site, given.tasks, given.workers)
 
 
 if __name__ == "__main__":
