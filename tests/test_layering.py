@@ -100,6 +100,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "threads",
         "tracing",
         "transport",
+        "watches.topics",
         *PLAIN,
     },
     "simple": {"app", "common.logs", "errors", "files"},

@@ -47,13 +47,16 @@ class CallKind(IntEnum):
     """Stores the position of a feed's consumer, as a session command. Returns the stored mark."""
     RECORD_ACT = 9
     """Writes an admin action into the log, where its access rules take effect. Sent by members only."""
+    WAIT = 10
+    """Waits on the leader until an entry after min_index notifies one of the topics in the message. Returns the commit
+    index."""
 
 
 NO_SESSION_KINDS = frozenset({CallKind.OPEN_SESSION, CallKind.MARK_FEED, CallKind.RECORD_ACT})
 """Session commands that name no session."""
-INDEX_KINDS = frozenset({CallKind.COMMIT, CallKind.CLOSE_SESSION, CallKind.INDEX, CallKind.READ_INDEX})
+INDEX_KINDS = frozenset({CallKind.COMMIT, CallKind.CLOSE_SESSION, CallKind.INDEX, CallKind.READ_INDEX, CallKind.WAIT})
 """Answered with the index of an entry. All other kinds are answered with bytes."""
-READ_KINDS = frozenset({CallKind.READ, CallKind.INDEX, CallKind.READ_INDEX})
+READ_KINDS = frozenset({CallKind.READ, CallKind.INDEX, CallKind.READ_INDEX, CallKind.WAIT})
 """These change nothing, so they may be repeated."""
 
 
@@ -152,7 +155,7 @@ class Call(Waiter):
 
     deadline: on the clock `monotonic`; until then the node looks for a leader and an answer. forwarded: a member has
     forwarded the call, so it is not forwarded again. session: for writes of a session and for its opening and closing.
-    caller: the remote client, if any. min_index: for reads with Consistency.REACHED.
+    caller: the remote client, if any. min_index: for reads with Consistency.REACHED, and for WAIT.
     """
 
     __slots__ = (

@@ -19,6 +19,7 @@ from geraft.calls.requests import (
     Call,
     CallKind,
     Consistency,
+    RemoteCall,
     RemoteCaller,
     SessionWrite,
     check_index,
@@ -72,6 +73,8 @@ from geraft.transport.limits import SLOWEST_BYTES
 
 FEED_GRACE_SECONDS = 2.0
 """How much longer than its wait time a node may take to answer a feed request."""
+ROUTE_SECONDS = 0.1
+"""How long a caller that waits for topics looks for the leader, before it polls instead."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -380,6 +383,37 @@ class Client(MembershipCalls, RightsCalls, ProcessBound):
         """Return an index that covers every write that was answered before. Like RaftNode.read_index."""
         index: int = self._call(CallKind.INDEX, b"", timeout_seconds)
         return index
+
+    def _wait_for_topics(
+        self, topics: bytes, after: int, seconds: float, answered: Callable[[int, BaseException | None], None]
+    ) -> None:
+        """Send a WAIT call once, for geraft.watches.listener. Raises NothingHappened errors if it can't be sent.
+
+        answered: gets the index or the error, on any thread; must not block.
+        """
+        gateway = self._gateway
+        gateway.use()
+        connection, direct = gateway.route(monotonic() + ROUTE_SECONDS)
+
+        def sink(calls: list[RemoteCall]) -> None:
+            index, error = calls[0].value, calls[0].error
+            if isinstance(error, GeraftError):
+                with suppress(NodeStopped, NodeForked):  # the client was closed
+                    self._learn(gateway, connection.address, error)
+            answered(index, error)
+
+        call = RemoteCall(
+            CallKind.WAIT,
+            topics,
+            deadline=monotonic() + seconds,
+            number=0,
+            sink=sink,
+            wait_for_leader=False,
+            caller=self._caller,
+            min_index=after,
+        )
+        call.is_call = False
+        connection.submit([call], forwarded=direct)
 
     def _call(
         self,

@@ -198,6 +198,11 @@ class ClusterLink:
         return None if hasattr(cluster, "session") else cluster
 
     @property
+    def reads_stale(self) -> bool:
+        """Whether queries may miss writes that were answered before."""
+        return self._consistency == "stale"
+
+    @property
     def call_seconds(self) -> float:
         """The time limit of a call."""
         if self._timeout_seconds is not None:

@@ -201,6 +201,10 @@ class _CallKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CallKind.Val
     """Stores the position of a feed's consumer. The message is a FeedMark; the answer is the stored one."""
     CALL_KIND_RECORD_ACT: _CallKind.ValueType  # 9
     """Records an admin action. The message is an AdminAct. Only from members."""
+    CALL_KIND_WAIT: _CallKind.ValueType  # 10
+    """Returns the leader's commit index once an entry after min_index has notified one of the topics in the message, at
+    the time limit, or earlier. For callers that wait for a structure; geraft/watches/topics.py has the encoding.
+    """
 
 class CallKind(_CallKind, metaclass=_CallKindEnumTypeWrapper): ...
 
@@ -223,6 +227,10 @@ CALL_KIND_MARK_FEED: CallKind.ValueType  # 8
 """Stores the position of a feed's consumer. The message is a FeedMark; the answer is the stored one."""
 CALL_KIND_RECORD_ACT: CallKind.ValueType  # 9
 """Records an admin action. The message is an AdminAct. Only from members."""
+CALL_KIND_WAIT: CallKind.ValueType  # 10
+"""Returns the leader's commit index once an entry after min_index has notified one of the topics in the message, at
+the time limit, or earlier. For callers that wait for a structure; geraft/watches/topics.py has the encoding.
+"""
 Global___CallKind: _TypeAlias = CallKind  # noqa: Y015
 
 @_typing.final

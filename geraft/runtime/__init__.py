@@ -39,6 +39,7 @@ Reads
 read_workers       threads that run process_read
 inline_reads       stale and lease reads in the calling thread
 follower_reads     linearizable reads on followers
+topic_waits        calls that wait on the leader until an entry notifies one of their topics
 key_authorizer     enforces access rules for keys
 feeds              entries for the consumers of feeds, and the log kept for them
 recent_entries     the last applied entries in memory, for feeds

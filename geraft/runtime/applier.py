@@ -40,6 +40,7 @@ from geraft.threads.queues import CooperativeQueue
 from geraft.threads.signal_handlers import raised_by_signal_handler
 from geraft.threads.waiters import fail
 from geraft.threads.worker import WorkerThread
+from geraft.watches.topics import NotifiedBatch, current_batch
 
 log = Logger(__name__)
 
@@ -253,6 +254,9 @@ class Applier(WorkerThread):
         self._restore_sessions(b"")
         self._copy_requested = False  # to be made after the next commit to the app's own disk
         self.recent = RecentEntries()
+        self.wants_topics: Callable[[], bool] = lambda: False
+        self.topics_notified: Callable[[NotifiedBatch], None] = lambda batch: None
+        """Set by the node loop: gets the topics that the app notifies, while wants_topics() is true."""
         self._interrupt = CooperativeQueue()
         self.apply_error = ""
         self.state_error = ""
@@ -397,6 +401,8 @@ class Applier(WorkerThread):
         self._some_failed = False
         self._at_work = True
         apply = self._apply_and_record if self.recent.wanted else self._apply
+        notified = NotifiedBatch(work.last_index) if self.wants_topics() else None
+        current_batch.set(notified)
         try:
             index = work.first_index
             in_memory_from = work.batches[0].first_index if work.batches else work.last_index + 1
@@ -428,6 +434,8 @@ class Applier(WorkerThread):
         except BaseException:
             self.drop(work)
             raise
+        finally:
+            current_batch.set(None)
         self._at_work = False
         self._applied_index = work.last_index  # before the answers: a caller may read in its own thread at once
         if replies is not None:
@@ -436,6 +444,8 @@ class Applier(WorkerThread):
         if self._wants_time:
             self._update_deadline()
         self._applied(work.last_index)
+        if notified is not None and notified.keys:
+            self.topics_notified(notified)
         if self.recent.has_waiters:
             self.recent.wake()
         return False

@@ -45,6 +45,7 @@ from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.runtime.measurements import TraceSpans
 from geraft.runtime.raft_driver import PeerTransport, RaftDriver
 from geraft.runtime.read_workers import ReadWorkers
+from geraft.runtime.topic_waits import TopicWaits
 from geraft.runtime.watchdog import Watchdog
 from geraft.threads.inbox import Inbox
 from geraft.threads.native import monotonic
@@ -114,6 +115,7 @@ class CallHandler:
             label=label,
         )
         self.follower_reads = FollowerReads(driver, callers, inbox, transport, self._redirect)
+        self.topic_waits = TopicWaits(driver, callers, key_authorizer)
         driver.add_handlers(
             {
                 ProposalAccepted: self._proposal_accepted,
@@ -379,6 +381,7 @@ class CallHandler:
         unknown = OutcomeUnknown("the write is committed, but the app did not get it in time")
         callers.writes.give_up(before, unknown)
         callers.reads.give_up(before, ReadTimeout("the app did not reach the index of the read in time"))
+        self.topic_waits.sweep()
         if callers.awaiting_leader:
             late = [wanted for wanted in callers.awaiting_leader if wanted.deadline < before]
             callers.awaiting_leader = [wanted for wanted in callers.awaiting_leader if wanted.deadline >= before]
@@ -467,6 +470,13 @@ class CallHandler:
             self.run_ready_reads()
         else:
             self._callers.new_reads.append(call)
+
+    def take_wait(self, call: Call) -> None:
+        """Have the leader answer once one of the call's topics is notified."""
+        if self._raft.role is Role.LEADER:
+            self.topic_waits.take(call)
+        else:
+            self._redirect([call])
 
     def _read_refused(self, effect: ReadRefused) -> None:
         for token in effect.tokens:

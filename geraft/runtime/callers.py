@@ -194,6 +194,7 @@ class WaitingCallers:
     parked, parked_admin_requests: until a leader is known. awaiting_read_index: a follower's reads, by token, until the
     leader has sent their read index. large_writes: until more of the log is committed; also writes of clients whose
     access rules this leader has not applied yet. unprocessed: items taken from the inbox and not yet handled.
+    awaiting_topics: the calls of TopicWaits, by their id().
     """
 
     writes: PendingWrites = field(default_factory=PendingWrites, metadata=MAYBE_APPLIED)
@@ -201,6 +202,7 @@ class WaitingCallers:
     changes: dict[int, MembershipRequest] = field(default_factory=dict, metadata=CHECK_MEMBERS)
     transfers: dict[int, TransferRequest] = field(default_factory=dict, metadata=CHECK_MEMBERS)
     awaiting_read_index: dict[int, list[Call]] = field(default_factory=dict, metadata=NO_EFFECT)
+    awaiting_topics: dict[int, Call] = field(default_factory=dict, metadata=NO_EFFECT)
     awaiting_leader: list[LeaderRequest] = field(default_factory=list, metadata=NO_EFFECT)
     parked: list[Call] = field(default_factory=list, metadata=NO_EFFECT)
     new_writes: list[Call] = field(default_factory=list, metadata=NO_EFFECT)

@@ -54,6 +54,16 @@ class KeyAuthorizer:
             self._tell(caller.client, "write" if writes else "read")
         return refusal
 
+    def refusal_to_wait(self, rules: AccessRules | None, call: Call, names: list[str | None]) -> AccessDenied | None:
+        """The error for a wait for changes of keys that the client may not read. names: None stands for any key."""
+        if rules is None or call.caller is None or not call.caller.client:
+            return None
+        keys = [Key("", begins=True) if name is None else Key(name) for name in names]
+        refusal = rules.refusal(call.caller.client, keys, is_command=False)
+        if refusal is not None:
+            self._tell(call.caller.client, "read")
+        return refusal
+
     def _tell(self, client: str, did: str) -> None:
         """Log a refusal without the key, at most once per interval: a program may retry without end."""
         now = monotonic()

@@ -81,6 +81,7 @@ from geraft.threads.native import monotonic
 from geraft.threads.waiters import fail, finish
 from geraft.transport.keepalive import QuiesceAnswer, QuiesceOffer
 from geraft.transport.member_support import MemberSupport
+from geraft.watches.topics import NotifiedBatch
 
 log = Logger(__name__)
 
@@ -183,6 +184,8 @@ class NodeLoop:
             label=label,
         )
         self.levels = calls.levels
+        applier.wants_topics = lambda: calls.topic_waits.is_recording
+        applier.topics_notified = self._topics_notified
         self._admin_requests = admin_requests = AdminRequestHandler(
             driver,
             callers,
@@ -239,6 +242,7 @@ class NodeLoop:
             PeerConnected: self._take_connected,
             MemberSupport: calls.levels.heard,
             Verdict: calls.propose_verdict,
+            NotifiedBatch: calls.topic_waits.notified,
         }
 
     def run(self) -> None:
@@ -264,6 +268,8 @@ class NodeLoop:
                         callers.new_reads.append(item)
                     elif item.kind is CallKind.INDEX or item.kind is CallKind.READ_INDEX:
                         calls.take_index_call(item)
+                    elif item.kind is CallKind.WAIT:
+                        calls.take_wait(item)
                     else:
                         (callers.new_writes if item.session is None else callers.new_session_writes).append(item)
                 elif kind in self._take:
@@ -412,6 +418,12 @@ class NodeLoop:
         if self.applied_is_urgent:
             self.inbox.put(TICK_DUE)
 
+    def _topics_notified(self, batch: NotifiedBatch) -> None:
+        """The app has notified topics. Any thread. Wakes the loop only if a call waits for one of them."""
+        self.inbox.put_without_waking(batch)  # first: if a call begins to wait meanwhile, the loop finds the batch
+        if self.calls.topic_waits.is_awaited(batch):
+            self.inbox.wake()
+
     def disk_persisted(self, event: Persisted) -> None:
         """The log writer has made entries durable. Any thread.
 
@@ -505,6 +517,7 @@ class NodeLoop:
 
     def _leader_changed(self, effect: LeaderChanged) -> None:
         self.readiness.leader_changed()
+        self.calls.topic_waits.reset()
         self.levels.became_leader = effect.leader == self.raft.id
         self.raft_signals.leader_changed(effect)
         if effect.leader or self.raft.is_removed:  # a removed node never learns of a leader

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Hashable
 from typing import Any
 
 from geraft.errors import Refused, WrongKind
@@ -19,6 +20,11 @@ it.
 ClaimHolder = tuple[Any, int, int, float]
 """The caller's description of itself, generation and number of its token, and the Unix time at which it got the
 claim."""
+
+
+def claim_topic(name: str, claim: bytes) -> Hashable:
+    """Return the topic that is notified when the claim stops waiting. (kind, name) is notified when a holder leaves."""
+    return "claim", name, claim
 
 
 class ClaimState(Leased):
@@ -48,8 +54,10 @@ class ClaimState(Leased):
     def remove(self, state: StructureState, name: str, claim: bytes) -> None:
         """Remove a claim, held or waiting; claims behind it may then be held."""
         self.deadlines.pop(claim, None)
-        self.held.pop(claim, None)
-        self.waiting.pop(claim, None)
+        if self.held.pop(claim, None) is not None:
+            notify((self.kind, name))
+        if self.waiting.pop(claim, None) is not None:
+            notify(claim_topic(name, claim))
         self.admit(state)
 
     def admit(self, state: StructureState) -> None:
@@ -68,7 +76,7 @@ class ClaimState(Leased):
         claim, (exclusive, about) = self.waiting.popitem(last=False)
         context = state.context
         self.held[claim] = [context.generation, state._next_number(), exclusive, about, context.time.wall_seconds]
-        notify(claim)
+        notify(claim_topic(self._name, claim))
 
 
 @register_structure
@@ -129,7 +137,7 @@ class BarrierState(ClaimState):
         self.broken = True
         for claim in self.waiting:
             self.deadlines.pop(claim, None)
-            notify(claim)
+            notify(claim_topic(self._name, claim))
         self.waiting.clear()
 
     def admit(self, state: StructureState) -> None:

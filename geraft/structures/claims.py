@@ -12,7 +12,7 @@ import gevent
 from geraft.client.retry import retry_until
 from geraft.errors import LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown
 from geraft.structures.block_exit import BlockExit, BlockExitCall, pending, pending_exit
-from geraft.structures.claim_state import ClaimCommands
+from geraft.structures.claim_state import ClaimCommands, claim_topic
 from geraft.structures.handle import StructureHandle, call_store, checked_seconds
 from geraft.structures.lease_renewer import Lease, LeaseRenewer, Token, renewer_of
 from geraft.structures.lease_state import WAITING, ClaimStatus
@@ -27,6 +27,8 @@ LEASE_SECONDS = 15.0
 """How long the claims of a process remain held after its death."""
 CALL_SECONDS = 5.0
 """Default time limit of a call."""
+LOOK_SECONDS = 1.0
+"""Time limit of each query of a waiting caller, so that its own limit also holds without a leader."""
 RELEASE_SECONDS = 5.0
 """How long release waits for the cluster; after that, a background thread continues."""
 
@@ -200,19 +202,21 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
         self._renewer.add(lease, block)
         if lease.token is not None:
             return True if lease.holds else None  # the answer may have come after the lease had ended
-        # If any node reports the claim as held, it is. If a node reports it as gone, that node may only lag.
-        store = self.store.with_options(consistency="stale") if self.retakes_lost_place else self.store
+        # The leader wakes this caller, so it has to answer as well: the node in this directory may lag.
+        store = self.store
+        if self.retakes_lost_place:
+            store = store.with_options(consistency="lease", timeout_seconds=LOOK_SECONDS)
 
         def look() -> bool | None:
             if lease.token is None and not lease.gone:
                 standing = call_store(store.claim_standing, lease.name, lease.claim)
                 if len(standing) == 2:
                     lease.token = Token(*standing)
-                elif standing != WAITING and not self.retakes_lost_place:
+                elif standing != WAITING:
                     lease.gone = True
             return True if lease.token is not None or lease.gone else None
 
-        if not wait_for(look, lease.claim, deadline, self.store):
+        if not wait_for(look, claim_topic(lease.name, lease.claim), deadline, self.store):
             try:
                 standing = call_store(self.store.claim_end, lease.name, lease.claim, True)
             except (NothingHappened, OutcomeUnknown):

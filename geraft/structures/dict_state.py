@@ -14,6 +14,7 @@ from geraft.structures.copies import IMMUTABLE, STRICT_LEVEL
 from geraft.structures.pages import StructurePage, make_page
 from geraft.structures.state import Collection, StructureState, check_name, check_seconds, last_key, register_structure
 from geraft.watches.changes import KeyChanges, WatchPosition
+from geraft.watches.notifications import notify
 
 WATCHED_MAX = 1000
 """Maximum number of dicts whose changes a node records for watches."""
@@ -74,8 +75,7 @@ class DictState(Collection):
         self.items[key] = value
         if self.expiring:
             self.keep(key)
-        if self._changes is not None:
-            self._changes.note(key)
+        self.note(key)
 
     def remove(self, key: Any) -> Any:
         """Delete the key, and return its value. Raises KeyError."""
@@ -84,9 +84,14 @@ class DictState(Collection):
         self.removed += 1
         if self.expiring:
             self.keep(key)
+        self.note(key)
+        return value
+
+    def note(self, key: Any) -> None:
+        """Report a changed key to watches. They may read from another node than the one that wakes them."""
         if self._changes is not None:
             self._changes.note(key)
-        return value
+        notify(change_topic(self._name), key if type(key) is str or type(key) is bytes else "")
 
     def get_many(self, keys: list[Any]) -> dict[Any, Any]:
         """Return the values of the keys that exist. Raises TooCostly if a plain dict of them would be slow."""
@@ -180,8 +185,7 @@ class DictCommands(StructureState):
         if key in held.items:  # the time to live stays as it is
             held.item_changes(key)
             held.items[key] = sum
-            if held._changes is not None:
-                held._changes.note(key)
+            held.note(key)
         else:
             held.put(key, sum)
         return sum
@@ -250,7 +254,7 @@ class DictCommands(StructureState):
         if changes is None or changes.is_over:
             if len(self._watched) >= WATCHED_MAX:
                 self._forget_changes(next(iter(self._watched)))
-            changes = self._watched[name] = KeyChanges(change_topic(name), self.context)
+            changes = self._watched[name] = KeyChanges(None, self.context)
             if held is not None:
                 held.record_changes_in(changes)
         keys = changes.since(WatchPosition(*place)) if place is not None else None

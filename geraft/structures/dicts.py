@@ -10,6 +10,7 @@ from geraft.structures.handle import StructureHandle, call_store, checked_key, c
 from geraft.structures.pages import StructurePage, read_pages
 from geraft.structures.views import PagedItems, PagedKeys, PagedValues
 from geraft.watches.changes import WatchPosition
+from geraft.watches.topics import Prefixed
 from geraft.watches.watch import Watch
 
 if TYPE_CHECKING:
@@ -200,7 +201,7 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
         def read() -> Iterator[tuple[K, V]]:
             return ((key, value) for key, value in self._pairs() if matches_prefix(key, prefix))
 
-        what = change_topic(self.name)
+        what = Prefixed(change_topic(self.name), prefix or "")
         return Watch(look, read, what, initial=initial, after=after, timeout_seconds=timeout_seconds, store=self.store)
 
     def _pairs(self) -> Iterator[tuple[K, V]]:

@@ -31,8 +31,9 @@ from geraft.structures.loans import Loans
 from geraft.structures.own_code import add_boundary, is_built_in
 from geraft.structures.pages import KeyWindow
 from geraft.structures.snapshots import BEGIN, FORMAT, FrozenAttributes, StructuresSnapshot
-from geraft.watches.applied import listen_to_leader
 from geraft.watches.changes import KeyChanges
+from geraft.watches.listener import TopicListener, listener_of
+from geraft.watches.notifications import deletion_topic, notify
 
 NAMES_PER_ANSWER = 1000
 """Maximum number of names in one answer."""
@@ -70,6 +71,8 @@ class Structure:
         self.deadlines: dict[bytes, float] = {}
         """Deadlines in log time, by a key that the structure chooses. Only StructureState changes it."""
         self._hash: IncrementalStateHash | None = None
+        self._name = ""
+        """Its name, for the topics that it notifies. Set by StructureState."""
 
     def is_empty(self) -> bool:
         raise NotImplementedError
@@ -225,6 +228,7 @@ class StructureState(ReplicatedObject):
         """Delete a structure with all its contents; return whether it existed. Leases on it are lost."""
         self._watched.pop(name, None)
         self._touch(name)
+        notify(deletion_topic(name))
         return self._held.pop(name, None) is not None
 
     @classmethod
@@ -259,11 +263,9 @@ class StructureState(ReplicatedObject):
     def _geraft_check(self, method: Method[..., Any], arguments: Sequence[Any]) -> bool:
         return not is_built_in(method.function) or check_arguments(self._held, method, arguments)
 
-    def _geraft_listen(self) -> bool:
-        """Notify waiting callers of this process of changes, if the leader runs in another process; return whether it
-        does.
-        """
-        return listen_to_leader(self)
+    def _geraft_listener(self) -> TopicListener | None:
+        """Return what wakes the waiting callers of this process; None if the leader runs in this process."""
+        return listener_of(self)
 
     # For the commands of subclasses
 
@@ -286,6 +288,7 @@ class StructureState(ReplicatedObject):
             raise WrongKind(f"wrong kind: {name!r} is a {found.kind}, and no {kind.kind}")
         check_name(name)
         added = self._held[name] = kind()
+        added._name = name
         if not self.context._on_node:
             self._geraft_initial_names.add(name)
         if name in self._watched:
@@ -491,6 +494,7 @@ class StructureState(ReplicatedObject):
             if name not in deleted_names:
                 self._held.setdefault(name, found)
         for name, found in self._held.items():
+            found._name = name
             found.restored()
             self._due += [(deadline, name, what) for what, deadline in found.deadlines.items()]
         heapify(self._due)

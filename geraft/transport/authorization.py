@@ -65,6 +65,7 @@ CALL_ROLES: dict[CallKind, SecurityRole] = {
     CallKind.READ: SecurityRole.READ,
     CallKind.INDEX: SecurityRole.READ,
     CallKind.READ_INDEX: SecurityRole.READ,
+    CallKind.WAIT: SecurityRole.READ,
     CallKind.APPLY: SecurityRole.WRITE,
     CallKind.COMMIT: SecurityRole.WRITE,
     CallKind.OPEN_SESSION: SecurityRole.WRITE,

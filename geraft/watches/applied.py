@@ -1,8 +1,7 @@
-"""AppliedEntryListener: notifies callers as soon as the leader has applied an entry, if it runs in another process.
+"""AppliedEntryListener: wakes all waiting callers whenever the leader has applied an entry.
 
-Notifications reach only the process whose node applies the change, and a follower applies it up to a heartbeat later
-than the leader. So one thread of each process asks the leader to answer when the next entry is applied, for all waiting
-callers.
+It stands in for TopicListener where the leader rejects requests for topics, as releases before 0.3.0 do. One thread of
+each process asks the leader to answer when the next entry is applied.
 """
 
 from __future__ import annotations
@@ -10,12 +9,14 @@ from __future__ import annotations
 from typing import Any
 
 from geraft.errors import GeraftError, NodeForked, NodeStopped, ReadTimeout
-from geraft.threads.native import fork_generation, fork_lock, monotonic, native_lock, start_native_thread
+from geraft.threads.native import monotonic, native_lock, start_native_thread
 from geraft.threads.waiters import Waiter
-from geraft.watches.notifications import notify_all, waiting_count
+from geraft.watches.notifications import waiting_count, wake_all
 
 QUESTION_SECONDS = 20.0
 """How long one request waits for the next entry."""
+IN_USE_SECONDS = 30.0
+"""After this time the leader is asked for topics again, as it may have been upgraded."""
 IDLE_SECONDS = 5.0
 """How long the thread continues without waiting callers."""
 RETRY_SECONDS = 0.25
@@ -34,12 +35,20 @@ class AppliedEntryListener:
     must not keep processes busy that wait for something else.
     """
 
-    def __init__(self, store: Any) -> None:
-        """store: the replicated object through which the leader is asked."""
-        self.forks = fork_generation()
-        self._store = store
+    def __init__(self, link: Any) -> None:
+        """link: the ClusterLink through which the leader is asked."""
+        self._link = link
+        self._used_until = 0.0
         self._lock = native_lock()
         self._runs = False
+
+    def use(self) -> None:
+        """Be in use for IN_USE_SECONDS from now."""
+        self._used_until = monotonic() + IN_USE_SECONDS
+
+    @property
+    def is_in_use(self) -> bool:
+        return monotonic() < self._used_until
 
     def listen(self) -> None:
         """Start the thread if necessary; it runs while callers wait. Never blocks. Call it after registering as a
@@ -59,11 +68,11 @@ class AppliedEntryListener:
             with self._lock:
                 if waiting_count():
                     idle_since = monotonic()
-                elif monotonic() - idle_since > IDLE_SECONDS:
+                if monotonic() - idle_since > IDLE_SECONDS or not self.is_in_use:
                     self._runs = False
-                    return
+                    break
             try:
-                leader = self._store._geraft_link_or_none().leader_elsewhere()
+                leader = self._link.leader_elsewhere()
                 if leader is None:  # the state in this process notifies by itself
                     Waiter().wait(RETRY_SECONDS)
                     continue
@@ -80,23 +89,5 @@ class AppliedEntryListener:
             credit, counted_at = min(credit + (now - counted_at) * WAKE_UPS_PER_SECOND, WAKE_UPS_PER_SECOND) - cost, now
             if credit < 0:
                 Waiter().wait(-credit / WAKE_UPS_PER_SECOND)
-            notify_all()
-
-
-def listen_to_leader(store: Any) -> bool:
-    """Notify the callers of this process of changes, if the leader runs in another process; return whether it does.
-
-    store: a stand-in for a replicated object.
-    """
-    link = store._geraft_link_or_none()
-    if link is None or link.leader_elsewhere() is None:
-        return False
-    kept = link.kept
-    news = kept.get("news")
-    if news is None or news.forks != fork_generation():
-        with fork_lock():
-            news = kept.get("news")
-            if news is None or news.forks != fork_generation():
-                news = kept["news"] = AppliedEntryListener(store)
-    news.listen()
-    return True
+            wake_all()
+        wake_all()  # callers that rely on this thread ask for their topics

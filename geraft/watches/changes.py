@@ -40,8 +40,8 @@ class WatchPosition(NamedTuple):
 class KeyChanges:
     """The recently changed keys, in order. Local to a node, and not part of the replicated state.
 
-    what: the topic to notify. entry: supplies the index of the entry that is being applied, or was applied last; 0 if
-    unknown. Callers hold the lock of the state.
+    what: the topic to notify; None if the state does that itself. entry: supplies the index of the entry that is being
+    applied, or was applied last; 0 if unknown. Callers hold the lock of the state.
     """
 
     __slots__ = ("_began_at", "_changes", "_count", "_entry", "_memory", "_unasked", "_what")
@@ -65,7 +65,8 @@ class KeyChanges:
         self._changes.append((self._entry.index, key))
         self._count += 1
         self._unasked += 1
-        notify(self._what)
+        if self._what is not None:
+            notify(self._what)
 
     @property
     def place(self) -> WatchPosition:

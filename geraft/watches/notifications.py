@@ -1,15 +1,17 @@
 """Waiting for a condition: callers poll it with growing pauses, and at once when they are notified.
 
-Notifications come from the state on a node in the same process. In processes without the leader, `applied` supplies
+Notifications come from the state on a node in the same process. In processes without the leader, `listener` supplies
 them. They are hints: a missing or superfluous one changes only the delay.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+import math
+from collections.abc import Callable, Hashable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from geraft.errors import NodeForked, NodeStopped, NothingHappened
+from geraft.watches.topics import KeyStart, current_batch, name_in, split_prefix
 
 if TYPE_CHECKING:
     from geraft.threads.waiters import Waiter
@@ -20,37 +22,43 @@ PAUSE_SECONDS = 0.005
 PAUSE_SECONDS_MAX = 0.25
 """Shortest and longest pause between two polls."""
 PAUSE_SECONDS_FAR = 5.0
-"""Longest pause of callers that are notified of each applied entry, as each of their polls is a call to another
-process.
-"""
+"""Longest pause of callers that a leader in another process wakes, as each of their polls is a call to it."""
+LOOKS_PER_SECOND = 500.0
+"""Callers that the leader wakes again and again in vain share about this many polls, so that they don't occupy it."""
 
 _waiting: dict[Hashable, set[_Wait]] = {}
 """The waits by topic. It has no lock, as signal handlers notify: a thread that removes a set wakes all its waits."""
 
 
 class _Wait:
-    """One pause of a caller, which the first notification of any of its topics ends."""
+    """One pause of a caller, which the first notification of any of its topics ends.
 
-    __slots__ = ("_unanswered", "topics")
+    prefixes: for each topic the prefixes of the wanted keys; None for all keys.
+    """
 
-    def __init__(self, topics: frozenset[Hashable], waiter: Waiter) -> None:
-        self.topics = topics
+    __slots__ = ("_unanswered", "prefixes")
+
+    def __init__(self, prefixes: dict[Hashable, list[KeyStart | None]], waiter: Waiter) -> None:
+        self.prefixes = prefixes
         self._unanswered = [waiter]
 
     def register(self) -> None:
-        for topic in self.topics:
+        for topic in self.prefixes:
             waits = None
             while waits is None or _waiting.get(topic) is not waits:  # another thread may remove the set meanwhile
                 waits = _waiting.setdefault(topic, set())
                 waits.add(self)
 
     def unregister(self) -> None:
-        for topic in self.topics:
+        for topic in self.prefixes:
             waits = _waiting.get(topic)
             if waits is not None:
                 waits.discard(self)
                 if not waits:
-                    notify(topic)  # removes the set, which another thread may have joined by now
+                    wake(topic)  # removes the set, which another thread may have joined by now
+
+    def wants(self, topic: Hashable, key: str | bytes) -> bool:
+        return any(prefix is None or key[: len(prefix)] == prefix for prefix in self.prefixes[topic])
 
     def take_waiter(self) -> Waiter | None:
         """Return the waiter to the first caller only, as it may be answered only once."""
@@ -60,27 +68,57 @@ class _Wait:
             return None
 
 
-def notify(what: Hashable) -> None:
-    """Let the callers that wait for this topic poll at once. For commands: any thread, never blocks, free without
-    waiters.
+def notify(what: Hashable, key: str | bytes | None = None) -> None:
+    """Let the callers that wait for this topic poll at once. Any thread, never blocks, nearly free without waiters.
+
+    In a command it reaches callers in all processes, elsewhere those of this process. key: the changed key, for
+    callers that wait for a Prefixed topic; None for any key.
     """
-    if what in _waiting:
-        waiters = [waiter for wait in list(_waiting.pop(what, ())) if (waiter := wait.take_waiter())]
-        if waiters:
-            from geraft.threads.waiters import finish
+    if (batch := current_batch.get()) is not None:
+        batch.add(what, key)
+    if what not in _waiting:
+        return
+    if key is None:
+        wake(what)
+    elif waits := _waiting.get(what):
+        woken = [wait for wait in list(waits) if wait.wants(what, key)]
+        waits.difference_update(woken)
+        _end(woken)
 
-            finish(waiters, [None] * len(waiters))
+
+def deletion_topic(name: str) -> Hashable:
+    """Return the topic that wakes all callers that wait for any topic of the structure."""
+    return "deleted", name
 
 
-def notify_all() -> None:
+def wake(what: Hashable) -> None:
+    """Let the callers of this process that wait for the topic poll at once. Any thread."""
+    _end(list(_waiting.pop(what, ())))
+
+
+def wake_all() -> None:
     """Let all waiting callers of this process poll at once. Any thread."""
     for what in list(_waiting):
-        notify(what)
+        wake(what)
+
+
+def _end(waits: list[_Wait]) -> None:
+    if waiters := [waiter for wait in waits if (waiter := wait.take_waiter())]:
+        from geraft.threads.waiters import finish
+
+        finish(waiters, [None] * len(waiters))
 
 
 def waiting_count() -> int:
     """Return the number of waiting callers in this process."""
-    return sum(map(len, list(_waiting.values())))
+    return len(set().union(*list(_waiting.values())))
+
+
+def _prefixes_by_topic(topics: Iterable[Hashable]) -> dict[Hashable, list[KeyStart | None]]:
+    prefixes: dict[Hashable, list[KeyStart | None]] = {}
+    for topic, prefix in map(split_prefix, topics):
+        prefixes.setdefault(topic, []).append(prefix)
+    return prefixes
 
 
 def wait_for(
@@ -89,9 +127,10 @@ def wait_for(
     """Call look() until it returns something other than None, and return that; None after the deadline (None: no
     limit).
 
-    what: the topic of notify that announces changes, or a frozenset of such topics. store: the object that look()
-    queries, whose node may run in another process. answered: False for callers that have to know whether the cluster
-    was reached: if it never was, this raises the last error.
+    what: the topic of notify that announces changes, or a frozenset of such topics (watches/topics.py). The deletion of
+    a structure that a topic names counts as a change. store: the object that look() queries, whose node may run in
+    another process; look() must not read with a weaker consistency than the store's. answered: False for callers that
+    have to know whether the cluster was reached: if it never was, this raises the last error.
 
     Blocks the calling thread or greenlet. Continues while the cluster can't be reached; other errors of look() are
     raised.
@@ -100,16 +139,17 @@ def wait_for(
     from geraft.threads.waiters import Waiter
 
     topics = what if isinstance(what, frozenset) else frozenset((what,))
-    pause_seconds = PAUSE_SECONDS
+    topics |= {deletion_topic(name) for topic in topics if (name := name_in(split_prefix(topic)[0])) is not None}
+    prefixes = _prefixes_by_topic([*topics, topics])  # the listener wakes the set as a whole
+    pause_seconds, wake_ups = PAUSE_SECONDS, 0
     while True:
         waiter = Waiter()
-        wait = _Wait(topics, waiter)
+        wait = _Wait(prefixes, waiter)
         try:
-            wait.register()  # before look(), or a change right after it would be missed
-            is_notified = store is not None and store._geraft_listen()
-            if is_notified:
-                pause_seconds = max(pause_seconds, PAUSE_SECONDS_MAX)
-            pause_seconds_max = PAUSE_SECONDS_FAR if is_notified else PAUSE_SECONDS_MAX
+            # Both before look(), or a change right after it would be missed.
+            wait.register()
+            listener = store._geraft_listener() if store is not None else None
+            seen_index = listener.index if listener is not None else 0
             try:
                 found = look()
                 answered = True
@@ -118,15 +158,21 @@ def wait_for(
             except NothingHappened:
                 if not answered and deadline is not None and monotonic() >= deadline:
                     raise
-                found = None
+                found = listener = None
             if found is not None:
                 return found
-            if deadline is not None:
-                left_seconds = deadline - monotonic()
-                if left_seconds <= 0:
-                    return None
-                pause_seconds = min(pause_seconds, left_seconds)
-            waiter.wait(pause_seconds)
+            left_seconds = math.inf if deadline is None else deadline - monotonic()
+            if left_seconds <= 0:
+                return None
+            if listener is not None and wake_ups > 2:
+                Waiter().wait(min(len(_waiting.get(topics, ())) / LOOKS_PER_SECOND, PAUSE_SECONDS_MAX, left_seconds))
+            is_notified = listener is not None and listener.listen(topics, seen_index, left_seconds)
+            if is_notified and not store._geraft_link_or_none().reads_stale:  # a stale read may lag behind the leader
+                pause_seconds = min(max(pause_seconds, PAUSE_SECONDS_MAX), PAUSE_SECONDS_FAR)
+            else:
+                pause_seconds = min(pause_seconds, PAUSE_SECONDS_MAX)
+            is_woken = waiter.wait(pause_seconds if deadline is None else min(pause_seconds, deadline - monotonic()))
+            wake_ups = wake_ups + 1 if is_woken else 0
         finally:
             wait.unregister()
-        pause_seconds = min(pause_seconds * 1.5, pause_seconds_max)
+        pause_seconds *= 1.5

@@ -1,0 +1,107 @@
+"""TopicListener: wakes waiting callers when a command notifies one of their topics on a leader in another process.
+
+Notifications reach only the process whose node applies the change, and a follower applies it up to a heartbeat later
+than the leader. So a caller that has found nothing leaves a request with the leader, which needs no thread on either
+side (runtime/topic_waits.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from functools import partial
+from typing import Any
+
+from geraft.errors import GeraftError, Rejected
+from geraft.threads.native import fork_generation, fork_lock, monotonic
+from geraft.watches.applied import AppliedEntryListener
+from geraft.watches.notifications import wake
+from geraft.watches.topics import encode_topics
+
+REQUEST_SECONDS_MAX = 20.0
+"""Longest time for which a request waits."""
+LINGER_SECONDS = 5.0
+"""A request outlasts the wait of its caller by this much, so that it serves a series of short waits."""
+LOST_SECONDS = 2.0
+"""A request that has no answer this long after its time limit is sent again."""
+REQUESTS_MAX = 2000
+"""Limit for open requests, which count among the unanswered calls of a connection. Further callers poll."""
+RETRY_SECONDS = 0.25
+"""Callers poll for this long after a request has failed."""
+
+
+class TopicListener:
+    """The open requests of one process to the leader of one cluster. Callers with the same topics share one.
+
+    Any thread. It has no lock, as signal handlers may interrupt its callers.
+    """
+
+    def __init__(self, link: Any) -> None:
+        """link: the ClusterLink through which the leader is asked."""
+        self.forks = fork_generation()
+        self.index = 0
+        """An index that the leader has committed. Every read that begins from now on sees the entries up to it."""
+        self._link = link
+        self._requests: dict[frozenset[Hashable], float] = {}
+        """The open requests, each with the time at which it counts as lost."""
+        self._retry_at = 0.0
+        self._by_entry = AppliedEntryListener(link)
+
+    def listen(self, topics: frozenset[Hashable], after: int, seconds: float) -> bool:
+        """Have wake(topics) called once an entry after this index has notified one of the topics, or earlier.
+
+        Returns False if that is not possible now, so that the caller has to poll. seconds: how long the caller waits.
+        Blocks for a moment if the leader is not known.
+        """
+        now = monotonic()
+        if self._by_entry.is_in_use:
+            self._by_entry.listen()
+            return True
+        if now < self._requests.get(topics, 0.0):
+            return True
+        leader = self._link.leader_elsewhere()
+        if leader is None or now < self._retry_at or len(self._requests) >= REQUESTS_MAX:
+            return False
+        try:
+            request = encode_topics(topics)
+        except ValueError:
+            return False
+        seconds = min(seconds + LINGER_SECONDS, REQUEST_SECONDS_MAX)
+        lost_at = now + seconds + LOST_SECONDS
+        answered = partial(self._answered, topics, lost_at)
+        try:
+            self._requests[topics] = lost_at
+            leader._wait_for_topics(request, after, seconds, answered)
+        except BaseException as error:  # also one of a signal handler: other callers may rely on this request
+            answered(0, error)
+            if not isinstance(error, GeraftError):
+                raise
+        return True
+
+    def _answered(self, topics: frozenset[Hashable], lost_at: float, index: int, error: BaseException | None) -> None:
+        """Take the answer to a request. Any thread; never blocks."""
+        self.index = 0 if error is not None else index  # the next leader may be one of a restored cluster
+        if isinstance(error, Rejected):  # a leader before release 0.3.0, or a rule for keys
+            self._by_entry.use()
+        elif error is not None:
+            self._retry_at = monotonic() + RETRY_SECONDS
+        if self._requests.get(topics) == lost_at:
+            self._requests.pop(topics, None)
+        wake(topics)  # last: a caller that has seen the request is woken
+
+
+def listener_of(store: Any) -> TopicListener | None:
+    """Return the listener of this process for the store's cluster; None if the leader runs in this process.
+
+    store: a stand-in for a replicated object.
+    """
+    link = store._geraft_link_or_none()
+    if link is None or link.leader_elsewhere() is None:
+        return None
+    kept = link.kept
+    listener: TopicListener | None = kept.get("listener")
+    if listener is None or listener.forks != fork_generation():
+        with fork_lock():
+            listener = kept.get("listener")
+            if listener is None or listener.forks != fork_generation():
+                listener = kept["listener"] = TopicListener(link)
+    return listener

@@ -1,0 +1,116 @@
+"""Topics: what commands notify and callers wait for; their encoding, and the notifications of one batch of entries.
+
+A topic that crosses processes is text, or a tuple of text, bytes and integers whose second item is the name of a
+structure. Any other hashable value is a topic within one process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+KeyStart = str | bytes
+"""A key or a prefix, cut to KEY_LENGTH_MAX."""
+
+KEY_LENGTH_MAX = 96
+"""Keys and prefixes are compared up to this length."""
+REQUEST_BYTES_MAX = 32 * 1024
+REQUEST_TOPICS_MAX = 256
+"""Limits for the topics of one request."""
+BATCH_TOPICS_MAX = 10_000
+"""A batch that notifies more topics counts as notifying all topics."""
+BATCH_KEYS_MAX = 1000
+"""Further keys of a batch count as any key of their topic."""
+
+_ITEM_TYPES = frozenset({str, bytes, int})
+
+
+@dataclass(frozen=True, slots=True)
+class Prefixed:
+    """For waiting: the notifications of the topic that name a key with this prefix, or no key."""
+
+    topic: Hashable
+    prefix: str | bytes
+
+
+def split_prefix(topic: Hashable) -> tuple[Hashable, KeyStart | None]:
+    """Return the topic that commands notify, and the prefix; None for all keys."""
+    if isinstance(topic, Prefixed):
+        return topic.topic, topic.prefix[:KEY_LENGTH_MAX] or None
+    return topic, None
+
+
+def name_in(topic: Hashable) -> str | None:
+    """Return the name of the topic's structure; None if it names none."""
+    return topic[1] if type(topic) is tuple and len(topic) > 1 and type(topic[1]) is str else None
+
+
+def _is_plain(topic: Any) -> bool:
+    return type(topic) is str or (type(topic) is tuple and _ITEM_TYPES.issuperset(map(type, topic)))
+
+
+def encode_topics(topics: Iterable[Hashable]) -> bytes:
+    """Encode those topics that cross processes. Raises ValueError if they don't fit into a request."""
+    import msgpack  # here, as nodes and clients of other apps never need it
+
+    pairs = [pair for pair in map(split_prefix, topics) if _is_plain(pair[0])]
+    try:
+        encoded: bytes = msgpack.packb(pairs)
+    except OverflowError as error:
+        raise ValueError(str(error)) from None
+    if len(pairs) > REQUEST_TOPICS_MAX or len(encoded) > REQUEST_BYTES_MAX:
+        raise ValueError(f"{len(pairs)} topics of {len(encoded)} bytes are too many for one request")
+    return encoded
+
+
+def decode_topics(encoded: bytes) -> tuple[tuple[Hashable, KeyStart | None], ...]:
+    """Return the topics of a request with their prefixes. Raises ValueError."""
+    import msgpack
+
+    if len(encoded) > REQUEST_BYTES_MAX:
+        raise ValueError(f"a request may have {REQUEST_BYTES_MAX} bytes of topics, not {len(encoded)}")
+    try:
+        pairs = msgpack.unpackb(encoded, use_list=False, max_array_len=REQUEST_TOPICS_MAX, max_map_len=0)
+        is_valid = type(pairs) is tuple and all(
+            _is_plain(topic) and (prefix is None or (type(prefix) in (str, bytes) and len(prefix) <= KEY_LENGTH_MAX))
+            for topic, prefix in pairs
+        )
+    except (ValueError, TypeError, OverflowError):
+        is_valid = False
+    if not is_valid:
+        raise ValueError(f"the request is no list of up to {REQUEST_TOPICS_MAX} topics")
+    return tuple(pairs)
+
+
+class NotifiedBatch:
+    """The notifications of the entries up to `index` that a node has applied together.
+
+    keys: the changed keys by the hash of their topic; None for any key. Hashes keep the memory independent of the
+    length of names; two topics with the same hash only cause a superfluous poll. is_complete: False if topics were
+    left out.
+    """
+
+    __slots__ = ("_keys_count", "index", "is_complete", "keys")
+
+    def __init__(self, index: int) -> None:
+        self.index = index
+        self.keys: dict[int, list[KeyStart] | None] = {}
+        self.is_complete = True
+        self._keys_count = 0
+
+    def add(self, topic: Hashable, key: str | bytes | None) -> None:
+        keys, hashed = self.keys, hash(topic)
+        if len(keys) >= BATCH_TOPICS_MAX:
+            self.is_complete = False
+        elif key is None or self._keys_count >= BATCH_KEYS_MAX:
+            keys[hashed] = None
+        elif (changed := keys.setdefault(hashed, [])) is not None:
+            changed.append(key[:KEY_LENGTH_MAX])
+            self._keys_count += 1
+
+
+current_batch: ContextVar[NotifiedBatch | None] = ContextVar("geraft_notified_batch", default=None)
+"""Set by the applier of a leader while callers in other processes wait. So each node of a process sees only the
+notifications of its own app."""
