@@ -457,7 +457,7 @@ def test_code_on_native_threads_uses_nothing_that_gevent_patches() -> None:
         "geraft.objects.app",
     )
     # These modules import only exceptions from there, for their callers.
-    never_there += ("geraft.structures.queues", "geraft.structures.barriers", "geraft.structures.assignments")
+    never_there += ("geraft.structures.queues", "geraft.structures.barriers", "geraft.structures.queue_groups")
     never_there += ("geraft.webhook", "geraft.structures.workers")  # run on threads of the application
     never_there += ("geraft.doctor",)  # a command of its own
     never_there += ("geraft.threads.native",)  # reads a flag at the end of the interpreter, and takes no lock

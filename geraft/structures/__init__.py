@@ -44,9 +44,11 @@ claims         ClaimHandle: acquire, wait and release; its state is in claim_sta
 locks          Lock, RLock, RWLock, Semaphore
 elections      Election, Party
 barriers       Barrier, DoubleBarrier
-queues         Queue; its state is in queue_state
-assignments    how workers that wait get messages without a write of their own
-workers        Worker, which processes messages; QueueGroup, which reads several queues as one
+queues         Queue and Message; the state is in queue_state
+takes          how a caller gets messages, and waits in line for them; its command is in queue_exchange
+settling       how taken messages are acknowledged or returned, also during an outage
+queue_groups   QueueGroup, which reads several queues as one
+workers        Worker, which processes messages
 once           Once, a scheduled job that runs in one process; schedules computes its times
 """
 

@@ -55,7 +55,7 @@ def check_arguments(structures: Mapping[str, Any], method: Method[..., Any], arg
 
 def _keys_of(command: str, given: dict[str, Any]) -> Iterable[tuple[str, Iterable[Any]]]:
     """Return the keys that a command looks up or adds, with the names of their structures."""
-    if command in ("dicts_change", "change_and_put"):
+    if command in ("dicts_change", "change_and_put", "queues_exchange"):
         for name, key, *_ in [*given["guards"], *given["changes"]]:
             yield name, [key]
         return

@@ -6,15 +6,16 @@ import os
 from _queue import Empty, SimpleQueue
 from collections.abc import Iterable
 from math import inf
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from weakref import ref
 
 import gevent
 
 from geraft import signals
 from geraft.common.logs import Logger
-from geraft.errors import ConfigError, GeraftError, LeaseLost
+from geraft.errors import ConfigError, GeraftError, LeaseLost, NodeForked, NodeStopped, NothingHappened, OutcomeUnknown
 from geraft.structures.lease_state import BROKEN, GONE, ClaimStatus, LeaseCommands
+from geraft.structures.queue_state import QueueCommands
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
 from geraft.threads.native import fork_generation, fork_lock, monotonic, native_lock, start_native_thread
 from geraft.threads.waiters import Waiter, finish
@@ -27,10 +28,13 @@ SAFE_FRACTION = (1 - CLOCK_DRIFT_MAX) / (1 + CLOCK_DRIFT_MAX)
 """The part of a lease during which its holder can rely on it, if its clock is slow and the cluster's is fast."""
 RENEWALS_PER_LEASE = 3
 """How often a lease is renewed within its duration."""
+CLAIM_BYTES = 12
 IDLE_SECONDS = 5.0
 """How long the thread waits for another lease before it ends."""
 ATTEMPT_SECONDS = 2.0
 """Time limit of one attempt to renew."""
+END_AGAIN_SECONDS = 0.5
+"""Pause after a failed attempt to end leases that outlast outages."""
 INTERRUPTED_WAIT_SECONDS = 1.0
 """How long an exception of a signal handler is delayed until the cluster has ended what the interrupted call may have
 taken.
@@ -55,12 +59,14 @@ class Lease:
     continues while the machine sleeps.
     """
 
-    def __init__(self, kind: str, name: str, seconds: float, exclusive: bool, sender: object) -> None:
+    def __init__(
+        self, kind: str, name: str, seconds: float, exclusive: bool, sender: object, claim: bytes = b""
+    ) -> None:
         self.kind = kind
         self.exclusive = exclusive
         self.name = name
         self.seconds = seconds
-        self.claim = os.urandom(12)
+        self.claim = claim or os.urandom(CLAIM_BYTES)
         self.owner = gevent.getcurrent()
         """The thread or greenlet that acquired it."""
         self.depth = 1
@@ -70,6 +76,14 @@ class Lease:
         """A reference to an object that exists while the lease is wanted; None if there is no such object."""
         self.token: Token | None = None
         self.gone = False
+        self.user: ref[Any] | None = None
+        """For a lease that outlasts outages, a reference to the object that uses it; else None."""
+        self.was_doubtful = False
+        """Whether its time has run out on this side, while the cluster may have kept it."""
+        self.is_reported = False
+        """Whether the signal lease_lost was sent."""
+        self.is_processed = False
+        """Whether the end of this lease acknowledges its message."""
         self.renew_at = 0.0
         self._safe_until = 0.0
         self._forks = fork_generation()
@@ -85,10 +99,23 @@ class Lease:
         if len(standing) == 2:
             self.token = Token(*standing)
 
+    def granted(self, standing: ClaimStatus, seconds: float) -> None:
+        """Record that the claim, which waited, is held. seconds: the duration of its lease from the next renewal on."""
+        self.token, self.seconds = Token(*standing), seconds
+
+    def outlast_outages(self, user: object) -> None:
+        """Keep renewing the lease after its time has run out here, until the cluster answers that it has ended.
+
+        Log time stands still without a leader, so the cluster may still have it. user: after the time has run out, the
+        lease ends with this object, as a caller that got LeaseLost may drop the object without ending the lease.
+        """
+        self.user = ref(user)
+
     @property
     def is_abandoned(self) -> bool:
         """Whether its holder no longer exists: an exception prevented the release."""
-        return self.holder is not None and self.holder() is None
+        holder = self.holder or (self.user if self.was_doubtful else None)
+        return holder is not None and holder() is None
 
     @property
     def holds(self) -> bool:
@@ -102,6 +129,7 @@ class Lease:
     def check(self) -> None:
         """Raises LeaseLost unless the lease holds."""
         if not self.holds:
+            self.was_doubtful = True
             raise LeaseLost(f"the {self.kind} {self.name!r} may be held by another process: its lease has ended")
 
 
@@ -135,6 +163,8 @@ class LeaseRenewer:
         self._leases: dict[bytes, Lease] = {}
         self._news: SimpleQueue[Any] = SimpleQueue()
         """Leases to end, and waiters to finish after that. Any other item lets the thread check all leases again."""
+        self._ending: list[Lease] = []
+        """Leases that the thread has yet to end."""
         self._wakes_at = inf
         self._runs = False
         self.forks = fork_generation()
@@ -206,29 +236,36 @@ class LeaseRenewer:
     def _run(self) -> None:
         idle_since = monotonic()
         while True:
+            news = self._wait_for_news()
             try:
-                ending = self._news.get(timeout=self._pause_seconds())
-            except Empty:
-                ending = None
-            try:
-                if isinstance(ending, Lease):
-                    self._end(ending)
-                elif isinstance(ending, Waiter):
-                    finish([ending], [None])
+                self._ending += [one for one in news if isinstance(one, Lease)]
                 for lease in [one for one in [*self._leases.values()] if one.is_abandoned]:
                     self.forget(lease)
-                    self._end(lease)
+                    self._ending.append(lease)
+                self._end_pending()
+                for waiter in [one for one in news if isinstance(one, Waiter)]:
+                    finish([waiter], [None])
                 self._renew(self._due())
             except Exception:
                 log.exception("leases can't be renewed")
                 Waiter().wait(1.0)
-            if any(not one.gone for one in [*self._leases.values()]):
+            if self._ending or any(not one.gone for one in [*self._leases.values()]):
                 idle_since = monotonic()
             elif monotonic() - idle_since >= IDLE_SECONDS:
                 with self._lock:
                     if self._news.empty():
                         self._runs = False
                         return
+
+    def _wait_for_news(self) -> list[Any]:
+        """Return all items of _news; waits for the first one until the thread has other work."""
+        news = []
+        try:
+            news.append(self._news.get(timeout=self._pause_seconds()))
+            while True:
+                news.append(self._news.get_nowait())
+        except Empty:
+            return news
 
     def _due(self) -> list[Lease]:
         """Return the leases to renew: once one is due, all that are due within half of their interval.
@@ -246,47 +283,58 @@ class LeaseRenewer:
         self._wakes_at = inf  # a lease that is added during the calculation wakes the thread in any case
         now = monotonic()
         due = [one.renew_at for one in [*self._leases.values()] if not one.gone]
-        self._wakes_at = min([*due, now + IDLE_SECONDS])
+        self._wakes_at = min([*due, now + (END_AGAIN_SECONDS if self._ending else IDLE_SECONDS)])
         return max(self._wakes_at - now, 0.0)
 
-    def _end(self, lease: Lease) -> None:
-        try:
-            self._quickly(ATTEMPT_SECONDS).claim_end(lease.name, lease.claim)
-        except GeraftError as error:
-            log.info(
-                "the %s %r could not be released, and is free when its lease has ended: %s",
-                lease.kind,
-                lease.name,
-                error,
-            )
+    def _end_pending(self) -> None:
+        """End the leases in _ending. Those that outlast outages stay there until the cluster has answered."""
+        ending, self._ending = self._ending, []
+        for is_processed in (True, False):
+            leases = [one for one in ending if one.is_processed == is_processed]
+            if not leases:
+                continue
+            store = cast("QueueCommands", self._quickly(ATTEMPT_SECONDS))
+            end = store.queue_acknowledge if is_processed else store.claim_end
+            try:
+                end.many([(one.name, one.claim) for one in leases])
+            except GeraftError as error:
+                self._ending += [one for one in leases if one.user is not None and is_outage(error)]
+                log.info("%d leases could not be ended, the first of %r: %s", len(leases), leases[0].name, error)
 
     def _renew(self, due: list[Lease]) -> None:
         if not due:
             return
         asked_at = monotonic()
-        left_seconds = min(one.seconds_left for one in due)
+        left_seconds = min(ATTEMPT_SECONDS if one.was_doubtful else one.seconds_left for one in due)
+        claims = [(one.name, one.claim, one.seconds) for one in due]
         standings: Iterable[ClaimStatus | None]
+        may_recover = True
         try:
-            store = self._quickly(min(max(left_seconds, 0.1), ATTEMPT_SECONDS))
-            standings = store.claims_renew([(one.name, one.claim, one.seconds) for one in due])
+            standings = self._quickly(min(max(left_seconds, 0.1), ATTEMPT_SECONDS)).claims_renew(claims)
         except GeraftError as error:
             log.info("%d leases could not be renewed, trying again: %s", len(due), error)
-            standings = [None] * len(due)
-        for lease, standing in zip(due, standings, strict=True):
+            standings, may_recover = [None] * len(due), is_outage(error)
+        for lease, (_, _, seconds), standing in zip(due, claims, standings, strict=True):
             if standing is not None:
-                lease.renewed(asked_at, standing)
+                lease.renewed(asked_at, standing, seconds)
             else:
                 lease.renew_at = monotonic() + min(lease.seconds / 20, 1.0)
-            if not lease.holds and lease.claim in self._leases:
-                lease.gone = True  # it stays in _leases until its holder releases it, and gets LeaseLost
-                if lease.token is not None:
+            if not lease.holds and self._leases.get(lease.claim) is lease:
+                # It stays in _leases until its holder releases it, and gets LeaseLost.
+                lease.gone = lease.gone or lease.user is None or not may_recover
+                if lease.token is not None and not lease.is_reported:
                     self._tell(lease)
+                lease.was_doubtful = True
 
     def _quickly(self, timeout_seconds: float) -> LeaseCommands:
         return self._store.with_options(timeout_seconds=timeout_seconds)
 
     def _tell(self, lease: Lease) -> None:
-        log.warning("the %s %r is lost: its lease has ended", lease.kind, lease.name)
+        lease.is_reported = True
+        if lease.gone:
+            log.warning("the %s %r is lost: its lease has ended", lease.kind, lease.name)
+        else:
+            log.warning("a message of the queue %r may be lost: its lease could not be renewed in time", lease.name)
         if signals.lease_lost.receivers:
             told: dict[str, Any] = {"kind": lease.kind, "name": lease.name, "token": lease.token}
 
@@ -294,6 +342,11 @@ class LeaseRenewer:
                 signals.lease_lost.send(lease.sender, **told)
 
             self._threads.start(send, name="geraft lease lost")
+
+
+def is_outage(error: BaseException) -> bool:
+    """Return whether the error of a call means that the cluster does not answer now, but may do so later."""
+    return isinstance(error, NothingHappened | OutcomeUnknown) and not isinstance(error, NodeStopped | NodeForked)
 
 
 def renewer_of(store: LeaseCommands) -> LeaseRenewer:

@@ -16,6 +16,10 @@ WAITING: ClaimStatus = [0]
 GONE: ClaimStatus = []
 BROKEN: ClaimStatus = [-1]
 """The claim will never be held."""
+EXTENDING_LEVEL = 3
+"""From this feature level on, a renewal never shortens a lease. A late renewal of a claim that waited for a message may
+follow the write that has granted the longer lease of the message.
+"""
 
 
 class Leased(Structure):
@@ -49,8 +53,10 @@ class LeaseCommands(StructureState):
         for name, claim, seconds in claims:
             held = self._leased(name)
             standing = GONE if held is None else held.standing(claim)
-            if standing is not GONE and standing is not BROKEN:
-                self._set_deadline(name, claim, seconds)
+            if held is not None and standing is not GONE and standing is not BROKEN:
+                is_shorter = self.context.elapsed_seconds + seconds < held.deadlines.get(claim, 0.0)
+                if not is_shorter or self.context.feature_level < EXTENDING_LEVEL:
+                    self._set_deadline(name, claim, seconds)
             standings.append(standing)
         return standings
 

@@ -80,6 +80,10 @@ INTRODUCED: dict[int, dict[str, str]] = {
         "queue_clear": "name",
         "queue_take": "wait_seconds",
     },
+    3: {
+        "queue_give_back": "counts",
+        "queues_exchange": "finished guards changes puts wanted wait_seconds",
+    },
 }
 """For each level, the parameters that it adds to each command. A new command stands with all its parameters."""
 

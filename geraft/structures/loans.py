@@ -54,7 +54,7 @@ class Loans:
             return self._call_on_list(method, given)
         if name in BY_KEY or name in TRANSACTIONS or name == "queue_put":
             return self._call_with_values(method, _with_copied_keys(given) if is_checked else given)
-        if is_checked or name == "claim":  # the only other command that stores a value
+        if is_checked or name in ("claim", "queues_exchange"):  # the only other commands that store values
             copy = copy_argument if is_checked else copy_value
             given = {parameter: copy(value) for parameter, value in given.items()}
         result = method.run(state, **given)

@@ -9,6 +9,7 @@ from operator import itemgetter
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from geraft.common.logs import Logger
 from geraft.errors import Refused
 from geraft.objects.methods import command, query
 from geraft.structures.lease_state import GONE, WAITING, ClaimStatus, LeaseCommands, Leased, check_claim
@@ -16,17 +17,21 @@ from geraft.structures.pages import StructurePage, make_page
 from geraft.structures.state import StructureState, check_seconds, describe_argument, register_structure
 from geraft.watches.notifications import notify
 
+log = Logger(__name__)
+
 READY, DELAYED, TAKEN = range(3)
 PRIORITY, VALUE, ATTEMPTS, STATE = range(4)
 """The fields of a message."""
-ANY_QUEUE = "any queue"
-"""The topic that is notified when any queue has a ready message."""
 RECEIVED_DEADLINE = b"got"
 """The key of the deadline for messages received with `get`, until task_done is called."""
 WORK_SECONDS = 3600.0
 """How long after the last `get` task_done can still be called."""
 ASSIGNED_SECONDS = 10.0
 """The longest first lease of a message that was assigned to a waiting claim, whose caller may have died."""
+FAIR_LEVEL = 3
+"""From this feature level on, the claim that has waited longest gets the next message, and a claim that its caller ends
+counts as no attempt.
+"""
 
 
 class Sizes(NamedTuple):
@@ -91,10 +96,10 @@ class QueueState(Leased):
         if claim in self.waiting:
             self.stop_waiting(claim)
         else:
-            self.give_back(state, name, claim, 0, "")
+            self.give_back(state, name, claim, 0, "", counts=state.context.feature_level < FAIR_LEVEL)
 
     def make_ready(self, state: StructureState, name: str, number: int) -> None:
-        """Make the message available, or assign it to a claim that waits: the latest, whose caller most likely lives.
+        """Make the message available, or assign it to the claim that has waited longest; below FAIR_LEVEL, the latest.
 
         A message that was taken before is assigned to none, as it may have been assigned to a dead caller. All claims
         stop waiting instead, and living callers ask again.
@@ -108,14 +113,16 @@ class QueueState(Leased):
             if self.waiting:
                 self.waiting = {}
         elif self.waiting:
-            *_, claim = self.waiting
+            line = list(self.waiting)
+            claim = line[0 if state.context.feature_level >= FAIR_LEVEL else -1]
             seconds, attempts_max = self.waiting[claim]
             self.stop_waiting(claim)
             self.take(state, claim, attempts_max)
             state._set_deadline(name, claim, min(seconds, ASSIGNED_SECONDS))
             notify(("room", name))
-        notify(("queue", name))
-        notify(ANY_QUEUE)
+            notify(("assigned", name, claim))
+        if self._ready:
+            notify(("queue", name))
 
     def wait(self, claim: bytes, seconds: float, attempts_max: int) -> None:
         """Let the claim wait for the next message, again if it does. seconds: the duration of its lease then."""
@@ -161,15 +168,22 @@ class QueueState(Leased):
         if not self.messages and not self.got:
             notify(("queue done", name))
 
-    def give_back(self, state: StructureState, name: str, claim: bytes, delay_seconds: float, why: str) -> None:
-        """Make the message available again; after attempts_max attempts it becomes a dead letter."""
+    def give_back(
+        self, state: StructureState, name: str, claim: bytes, delay_seconds: float, why: str, counts: bool = True
+    ) -> None:
+        """Make the message available again. counts: as an attempt; after attempts_max it becomes a dead letter."""
         self.deadlines.pop(claim, None)
         *_, number, attempts_max = self.taken.pop(claim)
         priority, value, attempts, _ = self.messages[number]
-        if attempts_max and attempts >= attempts_max:
+        if not counts:
+            self.messages[number] = [priority, value, attempts - 1, TAKEN]
+        if counts and attempts_max and attempts >= attempts_max:
             self.item_changes(number)
             del self.messages[number]
             self.dead[number] = [value, attempts, why, priority]
+            log.warning(
+                "message %d of the queue %r is a dead letter after %d attempts: %s", number, name, attempts, why
+            )
         else:
             self.delay(state, name, number, delay_seconds)
 
@@ -254,13 +268,18 @@ class QueueCommands(LeaseCommands):
         return True
 
     @command
-    def queue_give_back(self, name: str, claim: bytes, delay_seconds: float = 0, why: str = "") -> bool:
-        """Make the message available again after a delay; return whether the claim still held it."""
+    def queue_give_back(
+        self, name: str, claim: bytes, delay_seconds: float = 0, why: str = "", counts: bool = True
+    ) -> bool:
+        """Make the message available again after a delay; return whether the claim still held it.
+
+        counts: whether this delivery was an attempt.
+        """
         check_seconds(delay_seconds)
         held = self._find(QueueState, name)
         if held is None or claim not in held.taken:
             return False
-        held.give_back(self, name, claim, delay_seconds, why)
+        held.give_back(self, name, claim, delay_seconds, why, counts)
         return True
 
     @command

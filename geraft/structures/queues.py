@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from operator import index
 from queue import Empty, Full
 from types import TracebackType
-from typing import Generic, NamedTuple, Self, TypeVar
+from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 from geraft.errors import LeaseLost, NothingHappened, OutcomeUnknown
 from geraft.structures.block_exit import BlockExit, pending_exit
@@ -14,8 +14,12 @@ from geraft.structures.claims import answer_deadline, deadline_after, retry_idem
 from geraft.structures.handle import StructureHandle, call_store, checked_seconds
 from geraft.structures.lease_renewer import Lease, LeasedItem, renewer_of
 from geraft.structures.pages import read_pages
-from geraft.structures.queue_state import QueueCommands, Sizes
+from geraft.structures.queue_exchange import Claim, ExchangeCommands
+from geraft.structures.queue_state import Sizes
+from geraft.structures.settling import Carrier, acknowledge_all, release_all, return_all
 from geraft.structures.state import check_seconds
+from geraft.structures.takes import Take
+from geraft.structures.transactions import TRANSACTION_SECONDS, Transaction, transact
 from geraft.threads.native import monotonic
 from geraft.watches.notifications import wait_for
 
@@ -40,17 +44,20 @@ class Message(LeasedItem, Generic[T]):
     """A message that this caller has taken. Its lease is renewed while this process lives.
 
     As a context manager, it is acknowledged at the end of the block, and given back if the block raises. If this object
-    is deleted before its value was read, as by an exception of a signal handler, the message is given back too.
+    is deleted before its value was read, as by an exception of a signal handler, the message is released.
     """
 
     def __init__(self, queue: Queue[T], lease: Lease, value: T, attempt: int) -> None:
         super().__init__(lease)
         self._value = value
+        self._carrier: Carrier | None = None
         self.attempt = attempt
-        """The number of this delivery, from 1 on."""
+        """The number of this delivery, from 1 on; without deliveries that were released."""
         self.queue = queue
         self.ends_with_object = False
-        """Whether the message is given back when this object is deleted, also after its value was read."""
+        """Whether the message is released when this object is deleted, also after its value was read."""
+        self.is_settled = False
+        """Whether the message was acknowledged, given back or released."""
 
     def __repr__(self) -> str:
         return f"<message of {self.queue!r}, attempt {self.attempt}: {self._value!r}>"
@@ -67,20 +74,42 @@ class Message(LeasedItem, Generic[T]):
     def value(self, value: T) -> None:
         self._value = value
 
-    def acknowledge(self) -> None:
-        """Mark the message as processed, and delete it. Raises LeaseLost if the lease had ended before."""
-        self._remove(False)
+    def acknowledge(self, change: Callable[[Transaction], object] | None = None) -> None:
+        """Mark the message as processed, and delete it. Raises LeaseLost if the lease had ended before.
 
-    def _remove(self, got: bool) -> None:
-        """Delete the message. got: it was received with Queue.get, and task_done will report it as processed."""
+        change: a function as for store.transact. Its changes are applied in the same log entry, and only if this caller
+        still holds the message. If the function raises, or its changes are rejected, the message is still held. In a
+        Worker that entry also takes the next message, so make this call last.
+
+        If the cluster does not answer for as long as a lease lasts, this raises OutcomeUnknown. When the cluster is
+        back, this process acknowledges the message; with `change` it releases the message. A Worker waits instead.
+        """
+        take = self._carrier.next_take() if self._carrier is not None and change is not None else None
+        self._acknowledge(change, take)
+
+    def _acknowledge(self, change: Callable[[Transaction], object] | None, take: Take | None) -> None:
+        late: list[Message[T]] = []
+
+        def commit(transaction: Transaction | None) -> bool:
+            found = acknowledge_all([self], take, transaction)
+            late.extend(found or ())
+            return found is not None
+
+        if change is None:
+            commit(None)
+        else:
+            transact(self.queue.store, change, TRANSACTION_SECONDS, commit)
+        if late:
+            raise self._lost()
+
+    def _receive(self) -> None:
+        """Delete the message for Queue.get; task_done will report it as processed. Raises LeaseLost."""
         attempts = 0
 
         def end() -> bool:
             nonlocal attempts
             attempts += 1
-            return (
-                call_store(self.queue.store.queue_acknowledge, self.queue.name, self._lease.claim, got) or attempts > 1
-            )
+            return call_store(self.queue.store.queue_acknowledge, *self._claim, True) or attempts > 1
 
         try:
             done = retry_idempotent(end, monotonic() + self._lease.seconds)
@@ -89,18 +118,26 @@ class Message(LeasedItem, Generic[T]):
             renewer_of(self.queue.store).end(self._lease)  # so that others get it if it was not deleted
             raise
         if not done:
-            raise LeaseLost(f"the message is not acknowledged: its lease had ended, and others may take it ({self!r})")
+            raise self._lost()
+
+    def _lost(self) -> LeaseLost:
+        return LeaseLost(f"the message is not acknowledged: its lease had ended, and others may take it ({self!r})")
+
+    @property
+    def _claim(self) -> Claim:
+        return self.queue.name, self._lease.claim
 
     def give_back(self, *, delay_seconds: float = 0, why: str = "") -> None:
-        """Return the message to the queue, for delivery after delay_seconds. why: the error for its dead letter."""
+        """Return the message after a failed attempt, for delivery after delay_seconds. why: for its dead letter."""
         check_seconds(delay_seconds)
-        keeper = renewer_of(self.queue.store)
-        keeper.forget(self._lease)
-        try:
-            call_store(self.queue.store.queue_give_back, self.queue.name, self._lease.claim, delay_seconds, why)
-        except BaseException:
-            keeper.end(self._lease)
-            raise
+        return_all([self], lambda store: call_store(store.queue_give_back, *self._claim, delay_seconds, why))
+
+    def release(self, *, delay_seconds: float = 0) -> None:
+        """Return the message unprocessed, for delivery after delay_seconds. This delivery counts as no attempt.
+
+        If the cluster can't be reached, this raises, and this process releases the message when the cluster is back.
+        """
+        release_all([self], delay_seconds)
 
     def __enter__(self) -> Self:
         block = pending_exit(self)
@@ -113,16 +150,18 @@ class Message(LeasedItem, Generic[T]):
     def _leave(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        if self.is_settled:
+            return
         if error is None:
             self.acknowledge()
             return
         try:
             self.give_back(why=describe_error(error))
         except (NothingHappened, OutcomeUnknown):
-            pass  # it is delivered again when its lease has ended
+            pass  # it is released when the cluster is back
 
 
-class Queue(StructureHandle[QueueCommands], Generic[T]):
+class Queue(StructureHandle[ExchangeCommands], Generic[T]):
     """A replicated queue with the interface of queue.Queue; `take` adds messages that survive the death of a worker.
 
         jobs = store.queue("jobs")
@@ -143,7 +182,7 @@ class Queue(StructureHandle[QueueCommands], Generic[T]):
 
     def __init__(
         self,
-        store: QueueCommands,
+        store: ExchangeCommands,
         name: str,
         maxsize: int = 0,
         *,
@@ -206,7 +245,7 @@ class Queue(StructureHandle[QueueCommands], Generic[T]):
         while True:
             (message,) = self._take(deadline)
             try:
-                message._remove(True)
+                message._receive()
             except LeaseLost:
                 continue
             return message.value
@@ -257,79 +296,40 @@ class Queue(StructureHandle[QueueCommands], Generic[T]):
     def take_many(self, count: int, block: bool = True, timeout: float | None = None) -> list[Message[T]]:
         """Take up to `count` messages in one log entry, each under its own lease.
 
-        Waits for the first one for at most `timeout` seconds. Raises queue.Empty.
+        Returns fewer if their values exceed 4 MiB. Waits for the first one for at most `timeout` seconds. Raises
+        queue.Empty.
         """
-        if type(count) is not int or count < 1:
-            raise ValueError(f"count must be a whole number from 1 on, not {count!r}")
         return self._take(_deadline(block, timeout), count)
 
     def acknowledge_many(self, messages: Iterable[Message[T]]) -> list[Message[T]]:
         """Acknowledge messages of this queue in one log entry. Returns those whose leases had ended before.
 
-        If the cluster can't be reached, this raises, and the messages are delivered again when their leases have ended.
+        If the cluster does not answer for as long as a lease lasts, this raises OutcomeUnknown, and this process
+        acknowledges the messages when the cluster is back.
         """
         given = list(messages)
-        leases = [one._lease for one in given]
-        attempts = 0
+        return (acknowledge_all(given) or []) if given else []
 
-        def end() -> list[bool]:
-            nonlocal attempts
-            attempts += 1
-            done = call_store(self.store.queue_acknowledge.many, [(self.name, lease.claim) for lease in leases])
-            return done if attempts == 1 else [True] * len(given)
-
-        try:
-            done = retry_idempotent(end, monotonic() + min((lease.seconds for lease in leases), default=0.0))
-            for lease in leases:
-                renewer_of(self.store).forget(lease)
-        except BaseException:
-            for lease in leases:
-                renewer_of(self.store).end(lease)
-            raise
-        return [one for one, was_ours in zip(given, done, strict=True) if not was_ours]
+    def release_many(self, messages: Iterable[Message[T]], *, delay_seconds: float = 0) -> None:
+        """Return unprocessed messages of this queue in one log entry, like Message.release."""
+        if given := list(messages):
+            release_all(given, delay_seconds)
 
     def clear(self) -> int:
         """Remove all messages that are ready or delayed; return their number."""
         return call_store(self.store.queue_clear, self.name)
 
     def _take(self, deadline: float | None, count: int = 1) -> list[Message[T]]:
-        leases = [Lease(self.kind, self.name, self.lease_seconds, True, self) for _ in range(count)]
-        keeper = renewer_of(self.store)
-        calls = [(self.name, lease.claim, lease.seconds, self.attempts_max) for lease in leases]
-
-        def take() -> list[Message[T]]:
-            asked_at = monotonic()
-            answers = (
-                [call_store(self.store.queue_take, *calls[0])]
-                if count == 1
-                else call_store(self.store.queue_take.many, calls)
-            )
-            taken = []
-            for lease, answer in zip(leases, answers, strict=True):
-                if answer:
-                    standing, value, attempt = answer
-                    lease.renewed(asked_at, standing)
-                    taken.append(Message(self, lease, value, attempt))
-            return taken
-
-        leader = self.store.with_options(consistency="lease")
-
-        def look() -> list[Message[T]] | None:
-            try:
-                return (take() or None) if call_store(leader.queue_sizes, self.name)[0] else None
-            except OutcomeUnknown:
-                return None  # the next attempt has the same claims, and gets the messages that this one may have taken
-
+        take = Take([self], count)
         try:
-            found = retry_idempotent(take, answer_deadline(self.store, deadline))
-            if not found and deadline != NO_WAIT:
-                found = wait_for(look, ("queue", self.name), deadline, self.store) or []
-            for message in found:
-                keeper.add(message._lease, message)
-            if found:
-                return found
+            retry_idempotent(take.write, answer_deadline(self.store, deadline))
+            if not take.found and deadline != NO_WAIT:
+                wait_for(take.look, ("queue", self.name), deadline, self.store)
+            if take.found:
+                return messages_of(take)
+            take.end()
         except BaseException as error:
-            keeper.end_failed(leases, error)  # they may have been taken: release them before their leases end
+            take.fail(error)
             raise
         raise Empty
 
@@ -349,6 +349,15 @@ class Queue(StructureHandle[QueueCommands], Generic[T]):
     def bury_dead(self, *numbers: int) -> int:
         """Delete dead letters, the given ones or all; return how many."""
         return call_store(self.store.queue_bury, self.name, [*map(index, numbers)] or None)
+
+
+def messages_of(take: Take) -> list[Message[Any]]:
+    """Return the messages that the take has found. Each is released if its object is deleted unread."""
+    messages = [Message(*one) for one in take.found]
+    for message in messages:
+        message._lease.outlast_outages(message)
+        renewer_of(message.queue.store).hold(message._lease, message)
+    return messages
 
 
 def describe_error(error: BaseException) -> str:

@@ -248,7 +248,11 @@ class StructureState(ReplicatedObject):
                 case "change_and_put":
                     keys = [Key(guard[0]) for guard in given["guards"]]
                     keys += [Key(one[0], changes) for one in [*given["changes"], *given["puts"]]]
-                case "claims_renew":
+                case "queues_exchange":
+                    keys = [Key(guard[0]) for guard in given["guards"]]
+                    parts = "finished", "changes", "puts", "wanted"
+                    keys += [Key(one[0], changes) for part in parts for one in given[part]]
+                case "claims_renew" | "queues_assigned":
                     keys = [Key(claim[0], changes) for claim in given["claims"]]
                 case _:
                     keys = [Key(given["name"], changes)]

@@ -21,17 +21,19 @@ from geraft.structures.limiters import LimiterCommands, RateLimiter
 from geraft.structures.lists import List, ListCommands
 from geraft.structures.locks import Lock, RLock, RWLock, Semaphore
 from geraft.structures.once import LATE_SECONDS, Once, OnceCommands
+from geraft.structures.queue_exchange import ExchangeCommands
 from geraft.structures.queue_state import QueueCommands
 from geraft.structures.queues import LEASE_SECONDS as QUEUE_LEASE_SECONDS
 from geraft.structures.queues import Queue
 from geraft.structures.sets import Set, SetCommands
 from geraft.structures.sorted_sets import SortedSet, SortedSetCommands
-from geraft.structures.transactions import Transaction, TransactionCommands, transact
+from geraft.structures.transactions import TRANSACTION_SECONDS, Transaction, TransactionCommands, transact
 
 R = TypeVar("R")
 
 
 class Structures(
+    ExchangeCommands,
     TransactionCommands,
     DictCommands,
     CacheCommands,
@@ -183,7 +185,7 @@ class Structures(
         )
 
     @on_caller
-    def transact(self, change: Callable[[Transaction], R], timeout_seconds: float = 30.0) -> R:
+    def transact(self, change: Callable[[Transaction], R], timeout_seconds: float = TRANSACTION_SECONDS) -> R:
         """Run the function as a transaction over any number of dicts: its changes are applied atomically.
 
             def move(transaction):

@@ -20,6 +20,8 @@ from geraft.threads.waiters import Waiter
 R = TypeVar("R")
 
 PAUSE_SECONDS_MAX = 0.1
+TRANSACTION_SECONDS = 30.0
+"""Default time limit for the attempts of a transaction with conflicts."""
 
 Put = tuple[str, list[Any], float, float]
 """Name of a queue, values, priority, and delay in seconds."""
@@ -67,18 +69,34 @@ class Transaction:
         """Add a message to the queue of this name when the transaction commits, in the same log entry."""
         self._puts.append((queue, [value], priority, delay_seconds))
 
-    def commit(self) -> bool:
-        """Apply the changes, unless a value that was read has changed; return whether they were applied."""
+    def parts(self) -> tuple[list[DictGuard], list[DictChange], list[Put]]:
+        """Return the guards, changes and messages for a command. Raises Refused for an invalid name."""
         guards = [guard for one in self._dicts.values() for guard in one.guards()]
         changes = [change for one in self._dicts.values() for change in one.changes()]
         if self._store._geraft_link_or_none() is not None:  # below STRICT_LEVEL the nodes would apply a part of it
             for name in [change[0] for change in changes if change[2]] + [put[0] for put in self._puts]:
                 check_name(name)
-        if self._puts:
-            return call_store(self._store.change_and_put, guards, changes, self._puts)
+        return guards, changes, self._puts
+
+    def commit(self) -> bool:
+        """Apply the changes, unless a value that was read has changed; return whether they were applied."""
+        guards, changes, puts = self.parts()
+        if puts:
+            return call_store(self._store.change_and_put, guards, changes, puts)
         if not changes and len(guards) < 2:
             return True
         return call_store(self._store.dicts_change, guards, changes)
+
+    def commit_in_steps(self) -> bool:
+        """Commit at any feature level, with an entry for each message. After an error, a new call does the rest."""
+        guards, changes, puts = self.parts()
+        if (guards or changes) and not call_store(self._store.dicts_change, guards, changes):
+            return False
+        self._dicts = {}
+        while puts:
+            call_store(self._store.queue_put, *puts[0])
+            del puts[0]
+        return True
 
 
 class TransactionDict(MutableMapping[Any, Any]):
@@ -151,14 +169,19 @@ class TransactionDict(MutableMapping[Any, Any]):
             return True  # the command that writes it raises a clear error
 
 
-def transact(store: TransactionCommands, change: Callable[[Transaction], R], timeout_seconds: float) -> R:
+def transact(
+    store: TransactionCommands,
+    change: Callable[[Transaction], R],
+    timeout_seconds: float,
+    commit: Callable[[Transaction], bool] = Transaction.commit,
+) -> R:
     """Run a transaction; see Structures.transact."""
     deadline = monotonic() + timeout_seconds
     pause_seconds = 0.001
     while True:
         transaction = Transaction(store)
         result = change(transaction)
-        if transaction.commit():
+        if commit(transaction):
             return result
         if monotonic() + pause_seconds > deadline:
             raise Conflict("other callers changed the values that were read, at each attempt until the timeout")

@@ -1,4 +1,4 @@
-"""Worker: processes the messages of queues. QueueGroup: takes messages from several queues as from one."""
+"""Worker: processes the messages of queues."""
 
 from __future__ import annotations
 
@@ -6,20 +6,21 @@ import signal
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from math import inf
 from queue import Empty
 from typing import Any, Generic, TypeVar
 
 from gevent import GreenletExit
 
 from geraft.common.logs import Logger
-from geraft.errors import LeaseLost, NothingHappened, OutcomeUnknown
-from geraft.structures.assignments import AssignedTake
-from geraft.structures.claims import deadline_after
-from geraft.structures.handle import call_store
-from geraft.structures.queue_state import ANY_QUEUE
+from geraft.errors import AnswerLost, LeaseLost, NothingHappened, OutcomeUnknown
+from geraft.structures.queue_groups import QueueGroup
 from geraft.structures.queues import Message, Queue, describe_error
+from geraft.structures.takes import Take
+from geraft.threads.native import monotonic
 from geraft.threads.signal_handlers import passed_signal_handler
-from geraft.watches.notifications import notify, wait_for
+
+__all__ = ["QueueGroup", "Worker", "ends_process", "retry_delay_seconds"]
 
 log = Logger(__name__)
 
@@ -27,81 +28,8 @@ T = TypeVar("T")
 
 RETRY_SECONDS_MAX = 3600.0
 """The longest delay before a failed message is delivered again."""
-LONG_WAIT_SECONDS = 30.0
-"""Calls that wait at least so long for a single queue have messages assigned to them."""
-
-
-class QueueGroup(Generic[T]):
-    """Several queues from which messages are taken as from one; earlier queues take precedence.
-
-    group = QueueGroup([store.queue("urgent"), store.queue("other")])
-    for message in group.take_many(10): ...
-    """
-
-    def __init__(self, queues: Iterable[Queue[T]]) -> None:
-        self.queues = list(queues)
-        if not self.queues:
-            raise ValueError("a group needs at least one queue")
-        self.is_stopped = False
-
-    def take_many(self, count: int, block: bool = True, timeout: float | None = None) -> list[Message[T]]:
-        """Take up to `count` messages of one queue, like Queue.take_many; waits for at most `timeout` seconds.
-
-        Keeps waiting while the cluster can't be reached. Raises queue.Empty, also after stop().
-        """
-        deadline = deadline_after(timeout) if block else 0
-        if len(self.queues) == 1 and (deadline is None or (timeout or 0) >= LONG_WAIT_SECONDS):
-            return self._wait_in_line(self.queues[0], count, deadline)
-        asked = [(queue, queue.store.with_options(consistency="lease")) for queue in self.queues]
-
-        def take(queues: Iterable[Queue[T]]) -> list[Message[T]] | None:
-            for queue in queues:
-                try:
-                    return queue.take_many(count, block=False)
-                except Empty:
-                    continue
-            return None
-
-        def look() -> list[Message[T]] | None:
-            if self.is_stopped:
-                return []
-            try:
-                return take(queue for queue, store in asked if call_store(store.queue_sizes, queue.name)[0])
-            except OutcomeUnknown:
-                return None
-
-        if deadline == 0:
-            found = None if self.is_stopped else take(self.queues)
-        else:
-            found = wait_for(look, ANY_QUEUE, deadline, self.queues[0].store)
-        if not found:
-            raise Empty
-        return found
-
-    def _wait_in_line(self, queue: Queue[T], count: int, deadline: float | None) -> list[Message[T]]:
-        """Wait for messages that the queue assigns to this worker. A wait costs two writes, but a message that arrives
-        needs no further write before its work begins."""
-        take = AssignedTake(queue, count)
-
-        def look() -> list[Message[T]] | None:
-            try:
-                return [] if self.is_stopped else take.look()
-            except OutcomeUnknown:
-                return None
-
-        try:
-            found = wait_for(look, ANY_QUEUE, deadline, queue.store) or take.end()
-        except BaseException as error:
-            take.fail(error)
-            raise
-        if not found:
-            raise Empty
-        return found
-
-    def stop(self) -> None:
-        """End all waiting calls. Safe in any thread and in signal handlers."""
-        self.is_stopped = True
-        notify(ANY_QUEUE)
+FAREWELL_SECONDS = 300.0
+"""How long a worker that was stopped waits for the cluster, to acknowledge the messages that it has processed."""
 
 
 class Worker(Generic[T]):
@@ -110,47 +38,76 @@ class Worker(Generic[T]):
         worker = Worker([store.queue("mails", attempts_max=3)], lambda message: send(message.value))
         worker.run()  # returns after SIGTERM or SIGINT, once the current message is processed
 
-    carry_out: called with each message. When it returns, the message is acknowledged. When it raises anything,
-    SystemExit included, the error is logged, and the worker continues; the message is delivered again after one second,
-    then after two, four and so on, up to an hour.
+    carry_out: called with each message. When it returns, the message is acknowledged, unless it is settled; the same
+    log entry takes the next message. When it raises anything, SystemExit included, the error is logged, and the worker
+    continues; the message is delivered again after one second, then after two, four and so on, up to an hour.
 
-    queues: earlier ones take precedence. threads: how many messages are processed at a time; with one, run() uses the
-    calling thread.
+    queues: earlier ones take precedence, unless they take_turns. threads: how many messages are processed at a time;
+    with one, run() uses the calling thread.
+
+    While the cluster can't be reached, the worker keeps its messages and waits, after stop() for five more minutes.
     """
 
     def __init__(
-        self, queues: Iterable[Queue[T]], carry_out: Callable[[Message[T]], object], *, threads: int = 1
+        self,
+        queues: Iterable[Queue[T]],
+        carry_out: Callable[[Message[T]], object],
+        *,
+        threads: int = 1,
+        take_turns: bool = False,
     ) -> None:
-        self._group = QueueGroup(queues)
+        self._group = QueueGroup(queues, take_turns=take_turns)
         if type(threads) is not int or threads < 1:
             raise ValueError(f"threads must be a whole number from 1 on, not {threads!r}")
         self._carry_out = carry_out
         self._threads = threads
         self._insisted = False
+        self._gives_up_at = inf
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether stop() was called, or a signal has arrived."""
+        return self._group.is_stopped
+
+    def waits_for_cluster(self) -> bool:
+        """Return whether the outcome of a processed message is still worth another attempt to write it."""
+        return monotonic() < self._gives_up_at
 
     def run(self, *, until_empty: bool = False) -> None:
         """Process messages until stop() is called or SIGTERM or SIGINT arrives; with until_empty, until none is ready.
 
         Signals are handled only in the main thread. The second signal ends the process at once; other workers then
-        process the current messages again.
+        process the current messages again. An error that ends one thread stops the others, and is raised.
         """
         with self._hearing_signals():
             if self._threads == 1:
                 self._run(until_empty)
                 return
+            errors: list[BaseException] = []
+
+            def run() -> None:
+                try:
+                    self._run(until_empty)
+                except BaseException as error:
+                    errors.append(error)
+                    self.stop()
+
             threads = [
-                threading.Thread(target=self._run, args=[until_empty], name=f"geraft worker {number}", daemon=True)
+                threading.Thread(target=run, name=f"geraft worker {number}", daemon=True)
                 for number in range(self._threads)
             ]
             for one in threads:
                 one.start()
             for one in threads:
                 one.join()
+            if errors:
+                raise errors[0]
 
     def stop(self) -> None:
         """Take no more messages: run() returns when the current ones are processed. Safe in any thread and in signal
         handlers.
         """
+        self._gives_up_at = min(self._gives_up_at, monotonic() + FAREWELL_SECONDS)
         self._group.stop()
 
     def run_next(self, timeout: float | None = None) -> Message[T] | None:
@@ -159,8 +116,7 @@ class Worker(Generic[T]):
             (message,) = self._group.take_many(1, timeout=timeout)
         except Empty:
             return None
-        message.ends_with_object = True
-        self._deal_with(message)
+        self._deal_with(message, _Carrier(self, None))
         return message
 
     @staticmethod
@@ -174,11 +130,26 @@ class Worker(Generic[T]):
         return ends_process(error)
 
     def _run(self, until_empty: bool) -> None:
-        while not self._group.is_stopped:
-            if self.run_next(0 if until_empty else None) is None and until_empty:
-                return
+        deadline = 0 if until_empty else None
+        take = self._group._new_take(1, deadline)
+        try:
+            while True:
+                try:
+                    messages = self._group._complete(take, deadline)
+                except AnswerLost as error:
+                    log.error("a message waits for a worker that can decode it: %s", error)
+                    messages = []
+                take = self._group._new_take(1, deadline)
+                if messages:
+                    self._deal_with(messages.pop(), _Carrier(self, take))
+        except Empty:
+            return
+        except BaseException as error:
+            take.fail(error)
+            raise
 
-    def _deal_with(self, message: Message[T]) -> None:
+    def _deal_with(self, message: Message[T], carrier: _Carrier) -> None:
+        message.ends_with_object, message._carrier = True, carrier
         try:
             self._carry_out(message)
         except BaseException as error:
@@ -186,16 +157,17 @@ class Worker(Generic[T]):
             if not is_the_end:
                 log.exception("a message of %r was not carried out, attempt %d", message.queue, message.attempt)
             try:
-                message.give_back(
-                    delay_seconds=0 if is_the_end else retry_delay_seconds(message.attempt), why=describe_error(error)
-                )
+                if not message.is_settled:
+                    delay_seconds = 0 if is_the_end else retry_delay_seconds(message.attempt)
+                    message.give_back(delay_seconds=delay_seconds, why=describe_error(error))
             except (NothingHappened, OutcomeUnknown):
-                pass  # it is delivered again when its lease has ended
+                pass  # it is released when the cluster is back
             if is_the_end:
                 raise
             return
         try:
-            message.acknowledge()
+            if not message.is_settled:
+                message._acknowledge(None, carrier.next_take())
         except (LeaseLost, NothingHappened, OutcomeUnknown) as error:
             log.warning("a message was carried out, and may be carried out again: %s", error)
 
@@ -216,6 +188,20 @@ class Worker(Generic[T]):
         finally:
             for number, handler in before.items():
                 signal.signal(number, handler)
+
+
+class _Carrier:
+    """What a message needs of its worker. take: for the message that follows; None if there is only this one."""
+
+    def __init__(self, worker: Worker[Any], take: Take | None) -> None:
+        self._worker = worker
+        self._take = take
+
+    def next_take(self) -> Take | None:
+        return None if self._worker.is_stopped else self._take
+
+    def waits_for_cluster(self) -> bool:
+        return self._worker.waits_for_cluster()
 
 
 def retry_delay_seconds(attempt: int) -> float:

@@ -12,7 +12,8 @@ from uuid import UUID
 
 from geraft.errors import FeatureLevelTooLow, WrongKind
 from geraft.structures import Structures, Transaction
-from geraft.structures.assignments import AssignedTake
+from geraft.structures.queues import messages_of
+from geraft.structures.takes import Take
 from geraft.testing.memory import BEGAN_AT
 
 VALUES = [
@@ -123,11 +124,15 @@ def use_queues(store: Structures) -> None:
     tasks = store.queue("tasks")
     with suppress(Empty):
         tasks.take(block=False)
-    waiting = AssignedTake(tasks, 1)
+    waiting = Take([tasks], 1, stands_in_line=True)
     assert waiting.look() is None
     tasks.put("task")
-    (message,) = waiting.look() or []
-    message.acknowledge()
+    assert waiting.look()
+    (message,) = messages_of(waiting)
+    message.acknowledge(lambda transaction: transaction.put("tasks", "next"))
+    tasks.take().release(delay_seconds=1)
+    with suppress(FeatureLevelTooLow):
+        store.queue_take("idle", b"of a worker of 0.2.0", 5.0, 0, 60.0)
     tasks.put_many(["a", "b"])
     with suppress(FeatureLevelTooLow):
         tasks.clear()

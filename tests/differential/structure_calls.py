@@ -19,7 +19,14 @@ Arguments = tuple[Any, ...]
 
 CLAIM_LIMITS = {"lock": 0, "rwlock": 0, "semaphore": 2, "election": 0, "party": 0, "barrier": 2, "double barrier": 3}
 KINDS = ("dict", "cache", "set", "list", "sorted set", "counter", "queue", "event", "rate limiter", "once")
-TOPICS = {"dicts": "dict", "change": "queue", "claims": "claim", "barrier": "claim", "delete": "event"}
+TOPICS = {
+    "dicts": "dict",
+    "change": "queue",
+    "queues": "queue",
+    "claims": "claim",
+    "barrier": "claim",
+    "delete": "event",
+}
 """The topics of the commands whose first word is not the topic."""
 CLAIMS_KEPT = 6
 LIMITER_KEYS = ("ann", 7, 7.0, None)
@@ -36,6 +43,7 @@ class StructureCalls(ObjectCalls):
         **dict.fromkeys(("dict_set", "cache_set", "set_add", "list_insert", "sorted_put", "queue_put"), 2.5),
         "claim": 5,
         "queue_take": 4,
+        "queues_exchange": 4,
         "once_take": 3,
         "claim_end": 2,
     }
@@ -61,6 +69,9 @@ class StructureCalls(ObjectCalls):
             ) if result:
                 claims = self._claims[self.topic_of(attribute)]
                 claims[:] = [*claims[-CLAIMS_KEPT:], (name, claim)]
+            case "queues_exchange", (*_, wanted, _):
+                claims = self._claims["queue"]
+                claims[:] = [*claims[-CLAIMS_KEPT:], *((name, own[0]) for name, own, *_ in wanted)]
             case "claim_end" | "queue_acknowledge" | "queue_give_back" | "once_finish", (name, claim, *_):
                 for claims in self._claims.values():
                     with suppress(ValueError):
@@ -279,7 +290,16 @@ class StructureCalls(ObjectCalls):
         return *self._claim("queue", "queue", 0.95), self._flag()
 
     def queue_give_back(self) -> Arguments:
-        return *self._claim("queue", "queue", 0.95), self._maybe_seconds(), self.random.choice(WORDS)
+        return *self._claim("queue", "queue", 0.95), self._maybe_seconds(), self.random.choice(WORDS), self._flag()
+
+    def queues_exchange(self) -> Arguments:
+        finished = [self._claim("queue", "queue", 0.9) for _ in range(self.random.randrange(3))]
+        transaction = self.change_and_put() if self._flag() else ([], [], [])
+        wanted = []
+        for name, claim in dict(self._claim("queue", "queue", 0.15) for _ in range(self.random.randrange(3))).items():
+            claims = [claim, *(self.random.randbytes(16) for _ in range(self.random.randrange(3)))]
+            wanted.append((name, claims, self.values.seconds(), self.random.randrange(3)))
+        return finished, *transaction, wanted, self.values.seconds() if self._flag() else 0
 
     def queue_clear(self) -> Arguments:
         return (self.name("queue"),)

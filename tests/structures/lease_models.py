@@ -39,7 +39,7 @@ class LeaseModel(Model):
     def claims_renew(self, claims: list[tuple[str, bytes, float]]) -> list[Any]:
         for _, claim, seconds in claims:
             if self.standing(claim) not in ([], [-1]):
-                self.until[claim] = self.now + seconds
+                self.until[claim] = max(self.now + seconds, self.until[claim] if self.feature_level > 2 else 0)
         return [self.standing(claim) for _, claim, _ in claims]
 
     def claim_end(self, name: str, claim: bytes, if_waiting: bool) -> Any:
@@ -202,7 +202,7 @@ class QueueModel(LeaseModel):
         self.dead: list[tuple[int, Any, int, str]] = []
         self.got = 0
         self.waiting: list[tuple[bytes, float, int]] = []
-        """Claims that wait for a message, the next one last, with the duration of the lease and attempts_max."""
+        """Claims that wait for a message, the latest one last, with the duration of the lease and attempts_max."""
 
     @staticmethod
     def draw(rng: random.Random) -> Drawn:
@@ -237,7 +237,7 @@ class QueueModel(LeaseModel):
         self.waiting = [one for one in self.waiting if one[0] != claim]
 
     def assign(self, message: dict[str, Any]) -> None:
-        """Give a new message that has become ready to the latest claim; for another one, all claims must ask again."""
+        """Give a new message that has become ready to a claim; for another one, all claims must ask again."""
         if not self.waiting or message["ready_at"] > self.now:
             return
         if message["attempts"]:
@@ -245,7 +245,7 @@ class QueueModel(LeaseModel):
                 self.forget(claim)
             self.waiting = []
         else:
-            claim, seconds, attempts_max = self.waiting.pop()
+            claim, seconds, attempts_max = self.waiting.pop(0 if self.feature_level > 2 else -1)
             message.update(claim=claim, attempts=message["attempts"] + 1, attempts_max=attempts_max)
             self.until[claim] = self.now + min(seconds, 10.0)
 
@@ -325,13 +325,13 @@ class QueueModel(LeaseModel):
         del self.until[claim]
         self.tokens.pop(claim, None)
 
-    def queue_give_back(self, name: str, claim: bytes, delay: float, why: str) -> bool:
+    def queue_give_back(self, name: str, claim: bytes, delay: float, why: str, counts: bool = True) -> bool:
         message = self.of(claim)
         if message is None:
             return False
         self.forget(claim)
-        message.update(claim=b"", ready_at=self.now + delay)
-        if 0 < message["attempts_max"] <= message["attempts"]:
+        message.update(claim=b"", ready_at=self.now + delay, attempts=message["attempts"] - (not counts))
+        if counts and 0 < message["attempts_max"] <= message["attempts"]:
             self.messages.remove(message)
             self.dead.append((message["number"], message["value"], message["attempts"], why, message["priority"]))
         else:
@@ -343,7 +343,7 @@ class QueueModel(LeaseModel):
             self.forget(claim)
             self.stop_waiting(claim)
         else:
-            self.queue_give_back("x", claim, 0, why)
+            self.queue_give_back("x", claim, 0, why, bool(why) or self.feature_level < 3)
 
     def queue_revive(self, name: str, numbers: list[int] | None) -> int:
         found = [one for one in self.dead if numbers is None or one[0] in numbers]
@@ -364,6 +364,15 @@ class QueueModel(LeaseModel):
         assert held.sizes() == (len(self.ready()), delayed, taken, len(self.dead))
         assert store.queue_unfinished("x") == len(self.messages) + self.got
         assert [tuple(one) for one in held.dead_letters()] == [one[:4] for one in self.dead]
+
+
+class FairQueueModel(QueueModel):
+    feature_level = 3
+
+    @staticmethod
+    def draw(rng: random.Random) -> Drawn:
+        releases = ("queue_give_back", "x", rng.choice(CLAIMS), rng.choice(SECONDS), "", False)
+        return releases if rng.random() < 0.1 else QueueModel.draw(rng)
 
 
 class OnceModel(LeaseModel):

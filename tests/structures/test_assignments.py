@@ -11,9 +11,9 @@ from typing import Any
 import geraft
 from geraft.errors import OutcomeUnknown
 from geraft.structures import Message, Queue, QueueGroup, Structures
-from geraft.structures.assignments import AssignedTake
 from geraft.structures.lease_renewer import renewer_of
 from geraft.structures.queue_state import ASSIGNED_SECONDS
+from geraft.structures.takes import Take
 from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
 
@@ -67,11 +67,11 @@ def test_worker_that_stops_waits_no_longer(store: Structures) -> None:
 
 def test_message_is_assigned_to_at_most_one_dead_worker(cluster: Any, store: Structures) -> None:
     queue = cluster.store().queue("tasks", attempts_max=2)
-    with waiting(queue, lambda: wait_until("a worker waits", lambda: "tasks" in store.names())) as found:
-        for claim in (b"dead", b"dead too", b"latest"):
-            assert store.queue_take("tasks", claim, 3600.0, 2, 100.0) == [0]
+    for claim in (b"dead", b"dead too"):
+        assert store.queue_take("tasks", claim, 3600.0, 2, 100.0) == [0]
+    with waiting(queue, lambda: wait_until("a worker waits", lambda: len(line_of(cluster, "tasks")) == 3)) as found:
         queue.put("a task")
-        assert store.queue_assigned("tasks", b"latest")[1:] == ["a task", 1]
+        assert store.queue_assigned("tasks", b"dead")[1:] == ["a task", 1]
         cluster.pass_time(ASSIGNED_SECONDS)
         wait_until("the living worker has it", lambda: found)
     assert (found[0].value, found[0].attempt) == ("a task", 2)
@@ -79,7 +79,7 @@ def test_message_is_assigned_to_at_most_one_dead_worker(cluster: Any, store: Str
 
 def test_message_with_one_attempt_is_taken_and_not_assigned(cluster: Any, store: Structures) -> None:
     assert store.queue_take("tasks", b"a worker", 60.0, 1, 100.0) == []
-    asked = count_commands(cluster, b"queue_take")
+    asked = count_commands(cluster, b"queues_exchange")
     queue = cluster.store().queue("tasks", attempts_max=1)
     with waiting(queue, lambda: wait_until("it has asked", lambda: asked)) as found:
         store.queue("tasks").put("once")
@@ -101,7 +101,7 @@ def test_no_message_is_lost_if_the_answer_to_the_wait_is(cluster: Any, store: St
 
     def lose_answers(command: bytes, timeout_seconds: float = 0.0) -> bytes:
         answer: bytes = apply(command, timeout_seconds)
-        if b"queue_take" in command and len(lost) < 3:
+        if b"queues_exchange" in command and len(lost) < 3:
             lost.append(command)
             raise OutcomeUnknown("the answer was lost")
         return answer
@@ -114,6 +114,11 @@ def test_no_message_is_lost_if_the_answer_to_the_wait_is(cluster: Any, store: St
     assert [one.value for one in found] == ["once"]
     found[0].acknowledge()
     assert store.names() == {}
+
+
+def line_of(cluster: Any, name: str) -> list[bytes]:
+    """Return the claims that wait in the queue."""
+    return list(getattr(cluster.app._state._held.get(name), "waiting", ()))
 
 
 def count_commands(cluster: Any, name: bytes) -> list[bytes]:
@@ -164,11 +169,11 @@ def test_worker_takes_messages_itself_below_feature_level_2() -> None:
 def test_first_lease_of_an_assigned_message_is_short_on_both_sides(cluster: Any, store: Structures) -> None:
     """The worker may have died while it waited. A living one must not rely on more than the cluster has granted."""
     queue = store.queue("tasks", lease_seconds=3600)
-    take = AssignedTake(queue, 1)
+    take = Take([queue], 1, stands_in_line=True)
     assert take.look() is None
     queue.put("a task")
-    (message,) = take.look() or ()
-    renewer_of(store).forget(message._lease)
-    assert message._lease.seconds_left < ASSIGNED_SECONDS
+    (taken,) = take.look() or ()
+    renewer_of(store).forget(taken.lease)
+    assert taken.lease.seconds_left < ASSIGNED_SECONDS
     cluster.pass_time(ASSIGNED_SECONDS)
     assert queue.sizes() == (1, 0, 0, 0)

@@ -91,7 +91,7 @@ def test_worker_processes_several_queues_in_threads(store: Structures) -> None:
     time.sleep(0.01)  # usually the caller waits by then
     for queue in (other, urgent, other):
         queue.put(0)
-    wait_until("all three were carried out at a time", lambda: store.names() == {})
+    wait_until("all three were carried out at a time", lambda: not any(urgent.sizes() + other.sizes()))
     worker.stop()
     running.join(30)
     assert not running.is_alive()
