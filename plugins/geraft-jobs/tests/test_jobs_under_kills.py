@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import signal
-import subprocess
-import sys
 import time
 from collections import Counter, defaultdict
 from pathlib import Path
@@ -16,9 +13,9 @@ import pytest
 pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
 pytest.importorskip("celery")
 
-import geraft
-from geraft.structures import Structures
-from geraft.testing.cluster import free_addresses, wait_until
+from job_processes import NODE, Processes
+
+from geraft.testing.cluster import wait_until
 
 TASKS = int(os.environ.get("TASKS", "2000"))
 PARTS = 10
@@ -39,7 +36,7 @@ app.conf.update(
 )
 
 def note(*words):
-    descriptor = os.open(os.environ["RAN"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+    descriptor = os.open("ran", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     os.write(descriptor, (" ".join(map(str, words)) + "\\n").encode())
     os.close(descriptor)
 
@@ -76,113 +73,57 @@ with ThreadPoolExecutor(8) as pool:
     header = lambda number: [part.s(number, each) for each in range(parts)]
     list(pool.map(lambda number: surely(lambda: chord(header(number))(body.s(number))), range(chords)))
 """
-NODE = """
-import sys, geraft
-from geraft.structures import Structures
-directory, id, *members = sys.argv[1:]
-with geraft.open(directory, Structures, id=id, members=dict(one.split("=") for one in members)):
-    sys.stdin.read()
-"""
 
 
-class Processes:
-    """A process that runs the node, and a worker, on each of three machines."""
-
-    def __init__(self, folder: Path, members: dict[str, str]) -> None:
-        self.folder = folder
-        self.members = members
-        self.environment = {
-            **os.environ,
-            "RAN": str(folder / "ran"),
-            "GERAFT_MEMBERS": ",".join(f"{id}={address}" for id, address in members.items()),
-        }
-        self.running: dict[tuple[str, str], subprocess.Popen[bytes]] = {}
-
-    def start(self, kind: str, id: str) -> None:
-        members = [f"{id}={address}" for id, address in self.members.items()]
-        commands = {
-            "node": ["-c", NODE, str(self.folder / id), id, *members],
-            "worker": [
-                "-m",
-                "celery",
-                "-A",
-                "site_under_kills",
-                "worker",
-                "-c",
-                "2",
-                "-l",
-                "WARNING",
-                "-n",
-                f"{id}@%h",
-            ],
-            "sender": ["-c", SEND, str(TASKS - CHORDS * PARTS), str(CHORDS), str(PARTS)],
-        }
-        with (self.folder / f"{kind} {id}.log").open("ab") as log:
-            self.running[kind, id] = subprocess.Popen(
-                [sys.executable, *commands[kind]],
-                cwd=self.folder,
-                env={**self.environment, "URL": f"geraft://{self.folder / id}"},
-                stdin=subprocess.PIPE,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-
-    def kill(self, kind: str, id: str) -> None:
-        process = self.running.pop((kind, id))
-        try:
-            os.killpg(process.pid, signal.SIGKILL)  # a worker with its children, as when a machine fails
-        except ProcessLookupError:
-            pass
-        process.wait()
-
-    def ran(self) -> dict[str, list[list[str]]]:
-        """The words that tasks noted, by the first one."""
-        found = defaultdict(list)
-        path = self.folder / "ran"
-        for kind, *words in map(str.split, path.read_text().splitlines() if path.exists() else ()):
-            found[kind].append(words)
-        return found
+def noted(folder: Path) -> dict[str, list[list[str]]]:
+    """The words that tasks noted, by the first one."""
+    found = defaultdict(list)
+    path = folder / "ran"
+    for kind, *words in map(str.split, path.read_text().splitlines() if path.exists() else ()):
+        found[kind].append(words)
+    return found
 
 
 @pytest.mark.long
 def test_no_task_is_lost_and_no_chord_comes_twice(tmp_path: Path) -> None:
-    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
     (tmp_path / "site_under_kills.py").write_text(SITE)
-    processes = Processes(tmp_path, members)
     rng = random.Random(7)
-    try:
-        for id in members:
-            processes.start("node", id)
-            processes.start("worker", id)
-        processes.start("sender", "n3")
+    with Processes(tmp_path) as processes:
+
+        def start(kind: str, id: str) -> None:
+            arguments = {
+                "node": ["-c", NODE, id, processes.members],
+                "worker": f"-m celery -A site_under_kills worker -c 2 -l WARNING -n {id}@%h".split(),
+                "sender": ["-c", SEND, str(TASKS - CHORDS * PARTS), str(CHORDS), str(PARTS)],
+            }[kind]
+            url = f"geraft://{tmp_path / id}"
+            processes.start(f"{kind} {id}", *arguments, URL=url, GERAFT_MEMBERS=processes.members)
 
         def is_done() -> bool:
-            ran = processes.ran()
+            ran = noted(tmp_path)
             singles = {number for (number,) in ran["single"]}
             return len(singles) == TASKS - CHORDS * PARTS and len({words[0] for words in ran["body"]}) == CHORDS
 
+        for id in processes.addresses:
+            start("node", id)
+            start("worker", id)
+        start("sender", "n3")
         until = time.monotonic() + 60 + TASKS / 5
         while not is_done():
-            assert time.monotonic() < until, {kind: len(words) for kind, words in processes.ran().items()}
-            time.sleep(8)
-            kind, id = rng.choice(("node", "worker", "worker")), rng.choice([*members])
-            processes.kill(kind, id)
-            processes.start(kind, id)
+            assert time.monotonic() < until, {kind: len(words) for kind, words in noted(tmp_path).items()}
+            time.sleep(8)  # between kills
+            kind, id = rng.choice(("node", "worker", "worker")), rng.choice([*processes.addresses])
+            processes.kill(f"{kind} {id}")
+            start(kind, id)
 
-        store = geraft.open(tmp_path / "n1", Structures, id="n1", members=members, role="attach")
-        with store.with_options(timeout_seconds=60.0):
-            queue = store.queue("kombu queue celery")
-            wait_until("all is acknowledged", lambda: queue.sizes() == (0, 0, 0, 0), 120)
-            ran = processes.ran()
-            time.sleep(10)  # longer than the leases
-            assert processes.ran() == ran, "what was acknowledged ran again"
-        bodies = defaultdict(set)
-        for chord, id in ran["body"]:
-            bodies[chord].add(id)
-        assert {len(ids) for ids in bodies.values()} == {1}
-        again = sum(count > 1 for words in ran.values() for count in Counter(map(tuple, words)).values())
-        print(f"{TASKS + CHORDS} tasks, {again} of them ran more than once")
-    finally:
-        for kind, id in [*processes.running]:
-            processes.kill(kind, id)
+        queue = processes.store.queue("kombu queue celery")
+        wait_until("all is acknowledged", lambda: queue.sizes() == (0, 0, 0, 0), 120)
+        ran = noted(tmp_path)
+        time.sleep(10)  # longer than the leases
+        assert noted(tmp_path) == ran, "what was acknowledged ran again"
+    bodies = defaultdict(set)
+    for chord, id in ran["body"]:
+        bodies[chord].add(id)
+    assert {len(ids) for ids in bodies.values()} == {1}
+    again = sum(count > 1 for words in ran.values() for count in Counter(map(tuple, words)).values())
+    print(f"{TASKS + CHORDS} tasks, {again} of them ran more than once")
