@@ -50,6 +50,7 @@ settling       how taken messages are acknowledged or returned, also during an o
 queue_groups   QueueGroup, which reads several queues as one
 workers        Worker, which processes messages
 once           Once, a scheduled job that runs in one process; schedules computes its times
+task_support   what the workers of the plugins for background tasks share
 """
 
 TYPE_CHECKING = False  # as in typing, which takes longer to import than all of this

@@ -9,8 +9,8 @@ from __future__ import annotations
 import math
 import os
 import socket
-from collections.abc import Mapping
-from traceback import format_exception
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from django.db import close_old_connections
@@ -25,8 +25,10 @@ from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
 from geraft.common.logs import Logger
-from geraft.errors import Rejected
+from geraft.errors import NothingHappened, OutcomeUnknown, Rejected
 from geraft.structures import Cache, Message, Queue, Structures, Worker
+from geraft.structures.queues import describe_error
+from geraft.structures.task_support import UnknownTasks, release, traceback_of, until_answered
 from geraft_django.opened import own_name, store
 
 log = Logger(__name__)
@@ -35,15 +37,20 @@ RESULT_SECONDS = 24 * 3600
 """How long results are kept by default."""
 ATTEMPTS_MAX = 3
 """How many workers may die during a task, by default."""
-TRACEBACK_CHARACTERS = 50_000
-"""Of a longer traceback only the end is stored."""
+FINAL = (TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED)
+
+Keep = Callable[..., None]
+"""GeraftTasks._keep, repeated during an outage."""
 
 
 class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
     """Stores tasks with priorities, earliest start times and results, in the cluster of the setting GERAFT.
 
     A task runs once. If its worker dies, another one runs it again, up to ATTEMPTS_MAX times; then it is FAILED. A task
-    that raises is FAILED at once, also after SystemExit. OPTIONS: RESULT_SECONDS, ATTEMPTS_MAX.
+    that raises is FAILED at once, also after SystemExit. A task that a worker can't import waits for another one.
+    OPTIONS: RESULT_SECONDS, ATTEMPTS_MAX.
+
+    The command `geraft tasks` of geraft-jobs depends on the names of the structures and on the form of the results.
     """
 
     supports_defer = True
@@ -56,6 +63,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         seconds = self.options.get("RESULT_SECONDS", RESULT_SECONDS)
         self._result_seconds = None if seconds == math.inf else seconds
         self._attempts_max = self.options.get("ATTEMPTS_MAX", ATTEMPTS_MAX)
+        self._unknown = UnknownTasks()
         self.is_running = False
         """Whether run_next runs a task, rather than waits for one."""
 
@@ -86,6 +94,10 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         held = self._results.get(result_id)
         if held is None:
             raise TaskResultDoesNotExist(result_id)
+        return self._result_of(result_id, held)
+
+    def _result_of(self, result_id: str, held: Mapping[str, Any]) -> TaskResult:
+        """Return the result that is stored as `held`. Imports the task, and raises whatever that raises."""
         task = import_string(held["task"])
         found = TaskResult(
             task=task.using(**held["using"], backend=self.alias),
@@ -98,39 +110,74 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         object.__setattr__(found, "_return_value", held["return_value"])
         return found
 
-    def worker(self, queue_name: str) -> Worker[str]:
-        """Return a worker that runs the tasks of this queue in this process, one after the other."""
-        return Worker([self._queue(queue_name)], self._deal_with)
+    def worker(self, queue_name: str, *other_names: str, take_turns: bool = True) -> Worker[str]:
+        """Return a worker that runs the tasks of these queues in this process, one after the other.
+
+        take_turns: with False, a queue is served only while all earlier ones are empty.
+        """
+        queues = [self._queue(name) for name in dict.fromkeys([queue_name, *other_names])]
+        worker: Worker[str] = Worker(queues, lambda message: self._deal_with(message, worker), take_turns=take_turns)
+        return worker
 
     def run_next(self, queue_name: str, timeout_seconds: float | None = None) -> TaskResult | None:
-        """Run the next task of the queue in this process, and return its result; None if there was none within the
-        timeout."""
+        """Run the next task of the queue in this process, and return its result. Returns None if there was none within
+        the timeout, or if it can't be imported."""
         message = self.worker(queue_name).run_next(timeout_seconds)
-        if message is None:
+        held = None if message is None else self._results.get(message.value)
+        if message is None or held is None or held["status"] not in FINAL:
             return None
-        try:
-            return self.get_result(message.value)
-        except TaskResultDoesNotExist:
-            return None
+        return self._result_of(message.value, held)
 
-    def _deal_with(self, message: Message[str]) -> None:
+    def _deal_with(self, message: Message[str], worker: Worker[str]) -> None:
+        def keep(found: TaskResult, **fields: Any) -> None:
+            until_answered(partial(self._keep, found, **fields), worker.waits_for_cluster)
+
         self.is_running = True
         try:
-            found = self.get_result(message.value)
+            found = self._result_to_run(message)
+            if found is None:
+                return
             if message.attempt > self._attempts_max:
-                self._fail(found, RuntimeError(f"{self._attempts_max} workers ended before they were done with it"))
+                error = RuntimeError(f"{self._attempts_max} workers ended before they were done with it")
+                self._fail(found, error, keep)
             else:
-                self._run(found)
-        except TaskResultDoesNotExist:
-            log.error("task %s is gone: it waited for longer than its result is kept", message.value)
+                self._run(found, message, keep)
         finally:
             self.is_running = False
 
-    def _run(self, found: TaskResult) -> None:
+    def _result_to_run(self, message: Message[str]) -> TaskResult | None:
+        """Return the result of the message's task; None if the task has ended, or if the message was released."""
+        try:
+            held = self._results.get(message.value)
+        except (NothingHappened, OutcomeUnknown):
+            release(message)
+            return None
+        if held is None:
+            log.error("task %s is gone: it waited for longer than its result is kept", message.value)
+            return None
+        if held["status"] in FINAL:  # its worker died between the result and the acknowledgement
+            return None
+        try:
+            return self._result_of(message.value, held)
+        except BaseException as error:  # a module may raise anything while it is imported
+            if Worker.is_ended_by(error):
+                raise
+            why = f"this one can't load it: {describe_error(error)}"
+            self._unknown.release(message, held["task"], -held["using"]["priority"], why)
+            return None
+
+    def _run(self, found: TaskResult, message: Message[str], keep: Keep) -> None:
         task, now = found.task, timezone.now()
         found.worker_ids.append(f"{socket.gethostname()}-{os.getpid()}")
         _set(found, status=TaskResultStatus.RUNNING, started_at=found.started_at or now, last_attempted_at=now)
-        self._keep(found)
+        try:
+            self._keep(found)
+        except (NothingHappened, OutcomeUnknown):
+            release(message)  # after the outage another worker may hold it
+            return
+        except Rejected as error:  # the arguments leave no room for the worker's id
+            self._fail(found, error, keep)
+            return
         _tell(task_started, type(self), found)
         close_old_connections()
         try:
@@ -139,43 +186,50 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         except BaseException as error:  # sys.exit() ends the task, not the worker
             if Worker.is_ended_by(error):
                 raise
-            self._fail(found, error)  # within the except block, as receivers may look at the exception
+            self._fail(found, error, keep)  # within the except block, as receivers may look at the exception
         else:
+            _set(found, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
             try:
-                self._finish(found, TaskResultStatus.SUCCESSFUL, value)
+                keep(found)
             except Rejected as error:  # the value is too large, or can't be stored
-                self._fail(found, error)
+                self._fail(found, error, keep)
+            else:
+                _tell(task_finished, type(self), found)
         finally:
             close_old_connections()
 
-    def _fail(self, found: TaskResult, error: BaseException) -> None:
+    def _fail(self, found: TaskResult, error: BaseException, keep: Keep) -> None:
         kind = type(error)
         found.errors.append(
-            TaskError(exception_class_path=f"{kind.__module__}.{kind.__qualname__}", traceback=_traceback_of(error))
+            TaskError(exception_class_path=f"{kind.__module__}.{kind.__qualname__}", traceback=traceback_of(error))
         )
-        self._finish(found, TaskResultStatus.FAILED, None)
-
-    def _finish(self, found: TaskResult, status: TaskResultStatus, value: Any) -> None:
-        _set(found, status=status, finished_at=timezone.now(), _return_value=value)
-        self._keep(found)
+        _set(found, status=TaskResultStatus.FAILED, finished_at=timezone.now(), _return_value=None)
+        try:
+            keep(found)
+        except Rejected:  # the arguments leave no room for the error, or the task has changed them
+            keep(found, args=[], kwargs={}, lacks_arguments=True)
         _tell(task_finished, type(self), found)
 
     # State in the cluster
 
     @property
     def _store(self) -> Structures:
-        return store().with_options(exactly_once=True)
+        # A stale read could miss a task that was just queued, or the result of one that has ended.
+        return store().with_options(exactly_once=True, consistency="linearizable")
 
     @property
     def _results(self) -> Cache[Any]:
         return self._store.cache(own_name(f"django task results {self.alias}", lasting=True))
 
     def _queue(self, name: str) -> Queue[str]:
-        name = own_name(f"django tasks {self.alias} {name}", lasting=True)
-        # The worker that takes it once more records the failure.
-        return self._store.queue(name, attempts_max=self._attempts_max + 1)
+        # Without attempts_max: the worker counts the attempts, as a dead letter would leave its task RUNNING.
+        return self._store.queue(self._name_of_queue(name))
 
-    def _keep(self, found: TaskResult) -> None:
+    def _name_of_queue(self, name: str) -> str:
+        return own_name(f"django tasks {self.alias} {name}", lasting=True)
+
+    def _keep(self, found: TaskResult, **fields: Any) -> None:
+        """Store the result, with these fields in place of its own."""
         task = found.task
         held = {
             **{name: getattr(found, name) for name in PLAIN},
@@ -184,6 +238,8 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
             "status": str(found.status),
             "errors": [(one.exception_class_path, one.traceback) for one in found.errors],
             "return_value": found._return_value,
+            "queue": self._name_of_queue(task.queue_name),
+            **fields,
         }
         self._results.set(found.id, held, ttl_seconds=self._result_seconds if found.is_finished else None)
 
@@ -206,11 +262,3 @@ def _tell(signal: Signal, sender: type, found: TaskResult) -> None:
         if Worker.is_ended_by(error):
             raise
         log.exception("a receiver of a signal about task %s raised", found.id)
-
-
-def _traceback_of(error: BaseException) -> str:
-    try:
-        text = "".join(format_exception(error))
-    except BaseException:  # the user's code may raise anything while its error is described
-        text = f"{type(error).__name__}, which can't be shown\n"
-    return text[-TRACEBACK_CHARACTERS:].encode(errors="backslashreplace").decode()

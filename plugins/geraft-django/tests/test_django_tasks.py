@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 from datetime import timedelta
 from typing import Any
@@ -19,10 +20,12 @@ from django.tasks.signals import task_finished
 from django.test import override_settings
 from django.utils import timezone
 
+from geraft.errors import NoLeader
 from geraft.testing.cluster import wait_until
 
 TASKS = {"default": {"BACKEND": "geraft_django.tasks.GeraftTasks"}}
 ran: list[str] = []
+clusters: list[Any] = []
 
 
 class Unshowable(Exception):
@@ -52,6 +55,17 @@ with override_settings(TASKS=TASKS):
     @task
     async def leave_the_loop() -> None:
         raise SystemExit("from a coroutine")
+
+    @task
+    def spoil(items: list[Any]) -> None:
+        ran.append("spoiled")
+        items.append(object())
+
+    @task
+    def cut_off() -> str:
+        ran.append("cut off")
+        clusters[-1].unreachable = NoLeader("the majority is away")
+        return "sent"
 
     @task(takes_context=True)
     async def attempt(context: Any) -> int:
@@ -162,3 +176,91 @@ def test_task_that_kills_its_workers_fails(cluster: Any) -> None:
         assert (result.status, ran) == (TaskResultStatus.FAILED, [])
         assert "3 workers ended" in result.errors[0].traceback
         assert tasks.run_next("default", 0) is None
+
+
+def test_task_is_reported_as_failed_however_many_workers_die(cluster: Any) -> None:
+    from django.tasks import task_backends
+
+    with override_settings(TASKS=TASKS):
+        result = note.enqueue("deadly")
+        tasks: Any = task_backends["default"]
+        for _ in range(6):
+            assert tasks._queue("default").take(block=False).value == result.id
+            cluster.pass_time(30)
+        assert tasks.run_next("default", 0).status == TaskResultStatus.FAILED
+
+
+def test_task_that_cannot_be_imported_waits_for_another_worker(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    with override_settings(TASKS=TASKS):
+        result = note.enqueue("of a new release")
+        with monkeypatch.context() as old_release:
+            old_release.delattr(sys.modules[__name__], "note")
+            for _ in range(6):
+                call_command("geraft_worker", "--until-empty")
+                cluster.pass_time(3600)
+        call_command("geraft_worker", "--until-empty")
+        assert note.get_result(result.id).status == TaskResultStatus.SUCCESSFUL
+
+
+def test_task_whose_outcome_cannot_be_stored_runs_once(cluster: Any) -> None:
+    ran.clear()
+    with override_settings(TASKS=TASKS):
+        result = spoil.enqueue([])
+        for _ in range(2):
+            call_command("geraft_worker", "--until-empty")
+            cluster.pass_time(60)
+        result.refresh()
+        assert (result.status, ran) == (TaskResultStatus.FAILED, ["spoiled"])
+
+
+def test_task_that_ends_during_an_outage_keeps_its_result(cluster: Any, caplog: pytest.LogCaptureFixture) -> None:
+    ran.clear()
+    clusters.append(cluster)
+
+    def end_outage() -> None:
+        try:
+            wait_until("the worker has met the outage", lambda: "the worker waits for the cluster" in caplog.text)
+        finally:
+            cluster.unreachable = None
+
+    with override_settings(TASKS=TASKS):
+        result = cut_off.enqueue()
+        threading.Thread(target=end_outage).start()
+        call_command("geraft_worker", "--until-empty")
+        assert (cut_off.get_result(result.id).return_value, ran) == ("sent", ["cut off"])
+
+
+def test_task_with_a_final_result_does_not_run_again(cluster: Any) -> None:
+    ran.clear()
+    with override_settings(TASKS=TASKS):
+        result = note.enqueue("once")
+        queue = cluster.object().queue("django tasks default default")
+        queue.put(result.id)  # as if its worker had died before the acknowledgement
+        call_command("geraft_worker", "--until-empty")
+        assert (ran, queue.sizes()) == (["once"], (0, 0, 0, 0))
+
+
+@pytest.mark.parametrize(("options", "order"), [((), "abab"), (("--in-order",), "aabb")])
+def test_queues_take_turns_by_default(cluster: Any, options: tuple[str, ...], order: str) -> None:
+    ran.clear()
+    with override_settings(TASKS={"default": {**TASKS["default"], "QUEUES": ["a", "b"]}}):
+        for name in "aabb":
+            note.using(queue_name=name).enqueue(name)
+        call_command("geraft_worker", "--until-empty", "--queue=a", "--queue=b", *options)
+    assert "".join(ran) == order
+
+
+def test_overview_of_geraft_jobs_finds_and_requeues_a_failed_task(cluster: Any) -> None:
+    overview = pytest.importorskip("geraft_jobs.overview", reason="make .venv/dev installs it")
+    ran.clear()
+    with override_settings(TASKS=TASKS):
+        result, _ = note.enqueue("wrong"), note.enqueue("right")
+        call_command("geraft_worker", "--until-empty")
+        (failed,) = overview.Overview(cluster.object()).failed()
+        assert failed[:3] == (("django", "default", "default"), result.id, note.module_path)
+        assert failed.error.endswith("ValueError: wrong\n")
+        assert (failed.requeue(), failed.requeue()) == (True, False)
+        assert list(overview.Overview(cluster.object()).queues().values()) == [failed.place]
+        assert note.get_result(result.id).status == TaskResultStatus.READY
+        call_command("geraft_worker", "--until-empty")
+    assert ran == ["wrong", "right", "wrong"]

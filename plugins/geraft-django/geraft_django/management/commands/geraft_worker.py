@@ -13,10 +13,13 @@ class Command(BaseCommand):  # type: ignore[misc]
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--backend", default="default", help="which of TASKS is meant")
-        parser.add_argument("--queue", default="default", help="the queue whose tasks are run")
+        parser.add_argument("--queue", action="append", help='a queue whose tasks are run; by default "default"')
+        parser.add_argument("--in-order", action="store_true", help="serve a queue only while earlier ones are empty")
         parser.add_argument("--until-empty", action="store_true", help="end when no task is ready")
 
-    def handle(self, *, backend: str, queue: str, until_empty: bool, **_: Any) -> None:
+    def handle(
+        self, *, backend: str, queue: str | list[str] | None, in_order: bool, until_empty: bool, **_: Any
+    ) -> None:
         try:
             from django.tasks import task_backends
 
@@ -27,4 +30,5 @@ class Command(BaseCommand):  # type: ignore[misc]
         tasks = task_backends[backend]
         if not isinstance(tasks, GeraftTasks):
             raise CommandError(f"TASKS[{backend!r}] has another BACKEND than geraft_django.tasks.GeraftTasks")
-        tasks.worker(queue).run(until_empty=until_empty)
+        names = [queue] if isinstance(queue, str) else queue or ["default"]  # call_command passes a single name
+        tasks.worker(*names, take_turns=not in_order).run(until_empty=until_empty)
