@@ -7,7 +7,11 @@
 
     send_mail.later("ann@example.org", delay_seconds=60)
 
-tasks         task, Tasks: functions that run later; command is `geraft worker`, which runs them
+tasks         task, Tasks: functions that run later; runs has Run, the caller's view of one call
+records       what the cluster stores about these tasks
+running       their worker; time_limits interrupts a task, and immediate runs it without a worker, for tests
+command       `geraft worker`; frameworks provides the context of Flask and Django
+tasks_command `geraft tasks`; overview finds the queues and the failed tasks of all kinds
 celery        for Celery: registers the transport, and has GeraftScheduler, of whose beats one is active
 transport     the cluster as a broker for kombu: receiving takes messages beside its event loop, mail broadcasts
 outbox        messages of kombu that share one log entry
@@ -19,6 +23,8 @@ places        the cluster that a URL names; stores finds it by what a setting sa
 waiting       how callers wait for results
 """
 
-from geraft_jobs.tasks import Run, Task, TaskFailed, Tasks, task, use
+from geraft_jobs.runs import Run, TaskCancelled, TaskFailed
+from geraft_jobs.tasks import Task, Tasks, immediately, task, use
+from geraft_jobs.time_limits import TimeLimitExceeded
 
-__all__ = ["Run", "Task", "TaskFailed", "Tasks", "task", "use"]
+__all__ = ["Run", "Task", "TaskCancelled", "TaskFailed", "Tasks", "TimeLimitExceeded", "immediately", "task", "use"]

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import os
 import re
 import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +21,11 @@ import pytest
 
 pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
 
-from geraft_jobs import Run, TaskFailed, Tasks
+from geraft_jobs import Run, TaskCancelled, TaskFailed, Tasks
+from geraft_jobs.records import new_call
 
-from geraft.errors import ConfigError
-from geraft.structures import Structures
+from geraft.errors import ArgumentRefused, ConfigError, NoLeader, Refused
+from geraft.structures import Structures, Worker, task_support
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.memory import MemoryCluster
 
@@ -51,6 +57,21 @@ def cluster() -> OneCluster:
 @pytest.fixture
 def tasks(cluster: OneCluster) -> Iterator[Tasks]:
     yield Tasks(cluster.object)
+
+
+@contextmanager
+def running(*workers: Worker[Any]) -> Iterator[None]:
+    threads = [threading.Thread(target=one.run, daemon=True) for one in workers]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+    finally:
+        for one in workers:
+            one.stop()
+        for thread in threads:
+            thread.join(60)
+    assert not any(thread.is_alive() for thread in threads)
 
 
 def test_a_task_runs_here_or_later(cluster: OneCluster, tasks: Tasks) -> None:
@@ -90,6 +111,14 @@ def test_what_a_function_does_not_take_is_refused_at_once(cluster: OneCluster, t
         tasks.task(lambda priority: None)
     with pytest.raises(ConfigError, match="from 0 on, not -1"):
         tasks.task(retries=-1)
+    with pytest.raises(ConfigError, match="time limit must be above 0"):
+        tasks.task(time_limit_seconds=timedelta(0))
+    with pytest.raises(ConfigError, match="has a schedule, so it gets no arguments"):
+        tasks.task(schedule=60)(lambda a: None)
+    with pytest.raises(ConfigError, match="no time zone"):
+        tasks.task(schedule=60, time_zone="Nowhere/Town")
+    with pytest.raises(Refused, match="number of seconds"):
+        add.later(1, delay_seconds=-1)
     assert cluster.object().names() == {}
 
 
@@ -128,11 +157,277 @@ def test_task_that_kills_its_workers_fails(cluster: OneCluster, tasks: Tasks) ->
         run.get()
 
 
-def test_a_result_that_can_not_be_stored_is_an_error(tasks: Tasks) -> None:
-    run = tasks.task(lambda: "\ud800").later()
+def test_task_is_reported_as_failed_however_many_workers_die(cluster: OneCluster, tasks: Tasks) -> None:
+    run = tasks.task(print).later("deadly")
+    for _ in range(6):
+        assert tasks.queue("default").take(block=False).value
+        cluster.pass_time(30)
     tasks.worker().run(until_empty=True)
-    with pytest.raises(TaskFailed, match="surrogates"):
-        run.get()
+    assert run.status == "failed"
+
+
+def cycle() -> list[Any]:
+    made: list[Any] = []
+    made.append(made)
+    return made
+
+
+@pytest.mark.parametrize("make", [lambda: "\ud800", object, cycle])
+def test_task_whose_result_cannot_be_stored_runs_once(
+    cluster: OneCluster, tasks: Tasks, make: Callable[[], Any]
+) -> None:
+    ran: list[int] = []
+
+    @tasks.task(retries=3)
+    def send() -> Any:
+        ran.append(1)
+        return make()
+
+    run = send.later()
+    for _ in range(2):
+        tasks.worker().run(until_empty=True)
+        cluster.pass_time(60)
+    with pytest.raises(TaskFailed, match=r"the task has run, but its result can't be stored: \w"):
+        run.get(1)
+    assert ran == [1]
+
+
+@pytest.mark.parametrize("feature_level", [1, 2, 3])
+def test_unknown_task_waits_for_a_worker_that_knows_it(feature_level: int, caplog: pytest.LogCaptureFixture) -> None:
+    cluster = OneCluster(Structures, feature_level=feature_level)
+    old, new = Tasks(cluster.object), Tasks(cluster.object)
+    run = new.task(name=f"invoice {feature_level}")(lambda order: order).later(17)
+    worker = old.worker()
+    for _ in range(10):
+        worker.run(until_empty=True)
+        cluster.pass_time(3600)
+    assert not run.is_done
+    new.worker().run(until_empty=True)
+    assert run.get(1) == 17
+    line = f"task invoice {feature_level} waits for another worker"
+    assert wait_until("the worker has logged it", lambda: caplog.text.count(line)) == 1
+
+
+def test_backlog_of_unknown_tasks_starves_no_other_task(
+    cluster: OneCluster, tasks: Tasks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(task_support, "UNKNOWN_SECONDS", 0.01)  # less than the worker needs for the backlog
+    cluster.run_by()
+    tasks.queue("default").put_many([new_call("unknown", (), {}) for _ in range(200)])
+    run = tasks.task(lambda: "known").later()
+    with running(tasks.worker()):
+        assert run.get(20) == "known"
+
+
+def test_retry_keeps_its_priority(cluster: OneCluster, tasks: Tasks) -> None:
+    ran: list[str] = []
+
+    @tasks.task(retries=1)
+    def note(text: str) -> None:
+        ran.append(text)
+        assert len(ran) > 1
+
+    note.later("urgent", priority=-1)
+    note.later("usual", delay_seconds=timedelta(seconds=1))
+    for _ in range(2):
+        tasks.worker().run(until_empty=True)
+        cluster.pass_time(1)
+    assert ran == ["urgent", "urgent", "usual"]
+
+
+def test_task_costs_one_entry_for_the_caller_and_one_for_the_worker(cluster: OneCluster, tasks: Tasks) -> None:
+    divide = tasks.task(retries=1)(lambda number: 1 / number)
+    for number in (0, 1) * 5:
+        divide.later(number)
+    assert cluster.index == 10
+    tasks.worker().run(until_empty=True)
+    assert cluster.index <= 10 + 10 + 2  # with the first take, and the last one that finds nothing
+
+
+def test_task_that_ends_during_an_outage_keeps_its_result(
+    cluster: OneCluster, tasks: Tasks, caplog: pytest.LogCaptureFixture
+) -> None:
+    ran: list[int] = []
+
+    @tasks.task
+    def send() -> str:
+        ran.append(1)
+        cluster.unreachable = NoLeader("the majority is away")
+        return "sent"
+
+    run = send.later()
+    with running(tasks.worker()):
+        wait_until("the worker has met the outage", lambda: "the worker waits for the cluster" in caplog.text)
+        cluster.unreachable = None
+        assert (run.get(60), ran) == ("sent", [1])
+
+
+def test_task_that_outlasts_its_lease_keeps_its_result(cluster: OneCluster, tasks: Tasks) -> None:
+    ran: list[int] = []
+
+    @tasks.task
+    def send() -> str:
+        ran.append(1)
+        cluster.pass_time(31 if len(ran) == 1 else 0)
+        return "sent"
+
+    run = send.later()
+    tasks.worker().run(until_empty=True)
+    assert (run.get(1), ran, tasks.queue("default").sizes()) == ("sent", [1], (0, 0, 0, 0))
+
+
+@pytest.mark.parametrize(("options", "order"), [({}, "ababab"), ({"take_turns": False}, "aaabbb")])
+def test_queues_take_turns_by_default(tasks: Tasks, options: dict[str, Any], order: str) -> None:
+    ran: list[str] = []
+    for queue in "aaabbb":
+        tasks.task(queue=queue, name=queue)(ran.append).later(queue)
+    tasks.worker(["a", "b"], **options).run(until_empty=True)
+    assert "".join(ran) == order
+
+
+def test_each_attempt_is_logged_with_escaped_text(
+    cluster: OneCluster, tasks: Tasks, caplog: pytest.LogCaptureFixture
+) -> None:
+    @tasks.task(name="check", retries=1)
+    def check(text: str) -> None:
+        if text:
+            raise ValueError(text)
+
+    good, bad = check.later(""), check.later("\x1b[2J\nforged")
+    with caplog.at_level(logging.INFO, "geraft_jobs.tasks"):
+        for _ in range(2):
+            tasks.worker().run(until_empty=True)
+            cluster.pass_time(1)
+    lines = [text for name, _, text in caplog.record_tuples if name == "geraft_jobs.tasks"]
+    assert [re.sub(r"\d+\.\d{3}", "T", text.partition("\n")[0]) for text in lines] == [
+        f"task check {good.id} succeeded in T s",
+        f"task check {bad.id} failed in T s, and is retried in 1 s:",
+        f"task check {bad.id} failed in T s:",
+    ]
+    assert lines[-1].endswith("\n  ValueError: \\x1b[2J\n  forged")
+
+
+def test_status_tells_waiting_runs_from_unknown_and_expired_ones(cluster: OneCluster, tasks: Tasks) -> None:
+    divide = tasks.task(lambda number: 1 / number)
+    runs = [divide.later(1), divide.later(0), divide.later(1, delay_seconds=timedelta(days=30)), divide.run("other")]
+    assert [run.status for run in runs] == ["pending", "pending", "pending", "unknown"]
+    tasks.worker().run(until_empty=True)
+    assert [run.status for run in runs] == ["succeeded", "failed", "pending", "unknown"]
+    assert [run.cancel() for run in (*runs[:2], runs[3])] == [False] * 3
+    cluster.pass_time(29 * 24 * 3600)
+    assert [run.status for run in runs] == ["unknown", "unknown", "pending", "unknown"]
+    assert sorted(cluster.object().names()) == ["tasks default", "tasks pending runs"]
+
+
+def test_cancelled_task_does_not_run_even_after_its_result_has_expired(cluster: OneCluster, tasks: Tasks) -> None:
+    ran: list[int] = []
+    run = tasks.task(name="note")(ran.append).later(1, delay_seconds=timedelta(days=30))
+    assert (run.cancel(), run.cancel(), run.status) == (True, True, "cancelled")
+    with pytest.raises(TaskCancelled):
+        run.get(1)
+    _, error = tasks.results[run.id]  # as release 0.2.0 reads it
+    assert error == "the task was cancelled"
+    cluster.pass_time(30 * 24 * 3600)
+    tasks.worker().run(until_empty=True)
+    assert (ran, cluster.object().names()) == ([], {})
+
+
+def test_task_that_is_cancelled_while_it_runs_is_not_retried(tasks: Tasks) -> None:
+    @tasks.task(retries=3)
+    def fail() -> None:
+        run.cancel()
+        raise ValueError
+
+    run = fail.later()
+    tasks.worker().run(until_empty=True)
+    assert (run.status, tasks.queue("default").sizes()) == ("cancelled", (0, 0, 0, 0))
+
+
+def test_call_of_the_first_release_runs_and_is_retried(cluster: OneCluster, tasks: Tasks) -> None:
+    numbers = [1, 0]
+    divide = tasks.task(name="divide", retries=1)(lambda delay: delay / numbers.pop())
+    tasks.queue("default").put({"id": "old", "task": "divide", "args": [], "kwargs": {"delay": 4}, "failures": 0})
+    for _ in range(2):
+        tasks.worker().run(until_empty=True)
+        cluster.pass_time(1)
+    assert (divide.run("old").get(1), tasks.results["old"]) == (4, [4, ""])
+
+
+def test_only_the_latest_failed_runs_are_kept(cluster: OneCluster) -> None:
+    tasks = Tasks(cluster.object, failed_max=2)
+    runs = [tasks.task(lambda: 1 / 0).later() for _ in range(4)]
+    tasks.worker().run(until_empty=True)
+    assert list(tasks.records.failed) == [run.id for run in runs[2:]]
+
+
+def compute() -> None:
+    ends_at = time.monotonic() + 20
+    while time.monotonic() < ends_at:
+        try:
+            sum(range(1000))
+        except Exception:
+            continue
+
+
+def block() -> None:
+    time.sleep(20)  # until the time limit
+
+
+async def wait() -> None:
+    await asyncio.sleep(20)  # until the time limit
+
+
+@pytest.mark.parametrize(("function", "threads"), [(compute, 1), (compute, 2), (block, 1), (wait, 1), (wait, 2)])
+@pytest.mark.parametrize("is_own_limit", [True, False])
+def test_time_limit_ends_the_task_and_not_the_worker(
+    tasks: Tasks, function: Callable[[], Any], threads: int, is_own_limit: bool
+) -> None:
+    handler = signal.getsignal(signal.SIGALRM)
+    slow = tasks.task(time_limit_seconds=0.05 if is_own_limit else None)(function).later()
+    quick = tasks.task(time_limit_seconds=60)(lambda: "in time").later()
+    tasks.worker(threads=threads, time_limit_seconds=60 if is_own_limit else 0.05).run(until_empty=True)
+    with pytest.raises(TaskFailed, match="TimeLimitExceeded: the task has exceeded its time limit"):
+        slow.get(1)
+    assert (quick.get(1), signal.getsignal(signal.SIGALRM)) == ("in time", handler)
+
+
+def test_each_slot_of_a_schedule_queues_the_task_once(cluster: OneCluster, tasks: Tasks) -> None:
+    cluster.wall_clock = time.time
+    ran: list[int] = []
+    tasks.task(name="tick", schedule=timedelta(seconds=0.1))(lambda: ran.append(1))
+    with running(tasks.worker(), tasks.worker(), tasks.worker()):
+        wait_until("five slots have run", lambda: len(ran) >= 5)
+    tasks.worker().run(until_empty=True)
+    slots = cluster.object().dict("tasks queued slots")["tick"]
+    assert len(ran) == len(set(slots))
+    tasks.records.add_for_slot("default", new_call("tick", (), {}), slots[0])  # as after the death of its worker
+    assert tasks.queue("default").sizes() == (0, 0, 0, 0)
+
+
+def test_tasks_run_immediately_without_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("GERAFT_DIRECTORY", raising=False)
+    tasks = Tasks()
+    tried: list[list[int]] = []
+
+    @tasks.task(retries=2)
+    def change(numbers: list[int], failures: int) -> int:
+        numbers.append(0)
+        tried.append(numbers)
+        assert len(tried) > failures
+        return inner.later().get()
+
+    inner = tasks.task(lambda: 7)
+    given = [1]
+    with tasks.immediately():
+        run = change.later(given, 2, delay_seconds=3600)
+        assert (given, tried) == ([1], [[1, 0]] * 3)
+        with pytest.raises(TaskFailed, match="AssertionError"):
+            change.later([], 100).get()
+        with pytest.raises(ArgumentRefused):
+            change.later([object()], 0)
+    assert (run.status, run.get()) == ("succeeded", 7)
+    with pytest.raises(ConfigError, match="tasks have no store"):
+        inner.later()
 
 
 def test_who_waits_for_a_result_hears_of_it(tasks: Tasks) -> None:

@@ -26,8 +26,8 @@ def test_every_command_prints_what_stands_behind_it(tmp_path: Path) -> None:
         (tmp_path / file).write_text(code)
     install, *blocks = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
     (export,) = re.findall("^export .*", install, re.MULTILINE)
-    expected = re.findall(r"# (sent to .*)", "".join(blocks))
-    assert len(expected) == 2
+    expected = re.findall(r"    # (.*)", "".join(blocks))
+    assert len(expected) == 4
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     environment.pop("GERAFT_PLUGINS_OFF", None)  # the command `geraft worker` is a plugin's
     shell = subprocess.Popen(

@@ -1,0 +1,194 @@
+"""What the cluster stores about the tasks of the decorator, and the transactions that change it.
+
+    NAME QUEUE           a queue of calls
+    NAME pending runs    PENDING or CANCELLED by id, for each run whose call is in a queue
+    NAME results         [value, ""] or [None, traceback] by id; [CANCELLED, text] for a cancelled run
+    NAME failed runs     the call and the error by id, so that it can be queued again
+    NAME queued slots    the latest slots of each schedule
+
+Processes of release 0.2.0 share the queues and the results, so the form of both is fixed. They ignore the other dicts:
+a result therefore takes precedence over PENDING, and PENDING expires.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable
+from itertools import islice
+from typing import Any, Literal, NotRequired, TypedDict
+
+from geraft.errors import FeatureLevelTooLow
+from geraft.structures import Dict, Queue, Structures, Transaction
+
+NAME = "tasks"
+RESULT_SECONDS = 24 * 3600.0
+LEASE_SECONDS = 30.0
+PENDING_SECONDS = 7 * 24 * 3600.0
+"""How long after its earliest start a waiting run has a status."""
+FAILED_SECONDS = 7 * 24 * 3600.0
+FAILED_MAX = 10_000
+FAILED_ERROR_CHARACTERS = 4000
+"""The list of failed runs keeps only this much of the end of a traceback."""
+SLOTS_MAX = 100
+"""How many slots of a schedule are remembered as queued."""
+
+PENDING, CANCELLED = "pending", "cancelled"
+PENDING_SUFFIX, RESULTS_SUFFIX, FAILED_SUFFIX = " pending runs", " results", " failed runs"
+
+Status = Literal["pending", "succeeded", "failed", "cancelled", "unknown"]
+
+
+class TaskCall(TypedDict):
+    """The message in a queue. failures: how often the function has raised. priority: for retries; 0.2.0 omits it."""
+
+    id: str
+    task: str
+    args: list[Any]
+    kwargs: dict[str, Any]
+    failures: int
+    priority: NotRequired[float]
+
+
+def new_call(task: str, args: Iterable[Any], kwargs: dict[str, Any], priority: float = 0) -> TaskCall:
+    id = os.urandom(12).hex()
+    return {"id": id, "task": task, "args": list(args), "kwargs": kwargs, "failures": 0, "priority": priority}
+
+
+class Records:
+    """The structures of one application. The arguments are those of Tasks."""
+
+    def __init__(
+        self,
+        store: Structures,
+        name: str = NAME,
+        result_seconds: float = RESULT_SECONDS,
+        lease_seconds: float = LEASE_SECONDS,
+        failed_max: int = FAILED_MAX,
+    ) -> None:
+        self.store = store
+        self.name = name
+        self._result_seconds = result_seconds
+        self._lease_seconds = lease_seconds
+        self._failed_max = failed_max
+        self.pending: Dict[str, str] = store.dict(name + PENDING_SUFFIX)
+        self.results: Dict[str, list[Any]] = store.dict(name + RESULTS_SUFFIX)
+        self.failed: Dict[str, dict[str, Any]] = store.dict(name + FAILED_SUFFIX)
+
+    def queue(self, name: str) -> Queue[Any]:
+        # Without attempts_max: the worker counts the attempts, as a dead letter would leave its run without a result.
+        return self.store.queue(f"{self.name} {name}", lease_seconds=self._lease_seconds)
+
+    # For callers
+
+    def add(self, queue: str, call: TaskCall, delay_seconds: float) -> None:
+        """Queue the call, in one log entry."""
+        try:
+            self.store.transact(lambda transaction: self._put(transaction, queue, call, delay_seconds))
+        except FeatureLevelTooLow:  # such a cluster can't change a dict and a queue at once: the run has no status
+            self.queue(queue).put(call, priority=call.get("priority", 0), delay_seconds=delay_seconds)
+
+    def add_for_slot(self, queue: str, call: TaskCall, slot: float) -> None:
+        """Queue the call, unless this slot of the task's schedule has been queued. Idempotent."""
+
+        def change(transaction: Transaction) -> None:
+            slots = transaction.dict(f"{self.name} queued slots")
+            queued = slots.get(call["task"], [])
+            if slot not in queued:
+                slots[call["task"]] = [*queued, slot][-SLOTS_MAX:]
+                self._put(transaction, queue, call, 0)
+
+        self.store.transact(change)
+
+    def status(self, id: str) -> Status:
+        mark = self.pending.get(id)  # read first: the entry that removes the mark stores the result
+        result = self.results.get(id)
+        if result is None:
+            return "unknown" if mark is None else "cancelled" if mark == CANCELLED else "pending"
+        value, error = result
+        return "succeeded" if not error else "cancelled" if value == CANCELLED else "failed"
+
+    def cancel(self, id: str) -> bool:
+        """Mark a pending run as cancelled; return whether it is cancelled now."""
+        mark_seconds = (self.pending.ttl_seconds(id) or 0) + PENDING_SECONDS
+
+        def change(transaction: Transaction) -> bool:
+            pending = transaction.dict(self.pending.name)
+            if pending.get(id) != PENDING or id in transaction.dict(self.results.name):
+                return False
+            pending.set(id, CANCELLED, ttl_seconds=mark_seconds)
+            self._set_result(transaction, id, CANCELLED, "the task was cancelled")
+            return True
+
+        return self.store.transact(change) or self.status(id) == "cancelled"
+
+    def requeue(self, id: str) -> bool:
+        """Queue a failed run again, with all its retries; return whether it was in the list of failed runs."""
+
+        def change(transaction: Transaction) -> bool:
+            failure = transaction.dict(self.failed.name).pop(id, None)
+            if failure is None:
+                return False
+            transaction.dict(self.results.name).pop(id, None)
+            call: TaskCall = failure["call"]
+            self._put(transaction, failure["queue"], {**call, "failures": 0}, 0)
+            return True
+
+        return self.store.transact(change)
+
+    # For workers. A transaction is applied together with the acknowledgement of the call.
+
+    def reason_to_skip(self, id: str) -> str:
+        """Return why the call must not run, or ""."""
+        mark = self.pending.get(id)
+        if mark is None:
+            return "has already ended" if id in self.results else ""
+        return "was cancelled" if mark == CANCELLED else ""
+
+    def end(self, transaction: Transaction, id: str) -> None:
+        transaction.dict(self.pending.name).pop(id, None)
+
+    def succeed(self, transaction: Transaction, id: str, value: Any) -> None:
+        self.end(transaction, id)
+        self._set_result(transaction, id, value, "")
+
+    def succeed_late(self, id: str, value: Any) -> None:
+        """Store the result of a call that is no longer held, unless it has one. Workers then skip the call."""
+
+        def change(transaction: Transaction) -> None:
+            if id not in transaction.dict(self.results.name):
+                self.succeed(transaction, id, value)
+
+        self.store.transact(change)
+
+    def fail(self, transaction: Transaction, id: str, error: str) -> None:
+        self.end(transaction, id)
+        self._set_result(transaction, id, None, error)
+
+    def list_as_failed(self, transaction: Transaction, queue: str, call: TaskCall, error: str) -> None:
+        if self._failed_max:
+            failure = {"queue": queue, "call": call, "error": error[-FAILED_ERROR_CHARACTERS:], "at": time.time()}
+            transaction.dict(self.failed.name).set(call["id"], failure, ttl_seconds=FAILED_SECONDS)
+
+    def retry(self, transaction: Transaction, queue: str, call: TaskCall, delay_seconds: float) -> bool:
+        """Queue the next attempt; return False if the run has been cancelled."""
+        if transaction.dict(self.pending.name).get(call["id"]) == CANCELLED:
+            self.end(transaction, call["id"])
+            return False
+        self._put(transaction, queue, {**call, "failures": call["failures"] + 1}, delay_seconds)
+        return True
+
+    def trim_failed(self) -> None:
+        """Delete the oldest failed runs beyond failed_max."""
+        excess = len(self.failed) - self._failed_max
+        if excess > 0:
+            for id in list(islice(self.failed, min(excess, 10))):  # few, as the next task waits
+                self.failed.pop(id, None)
+
+    def _put(self, transaction: Transaction, queue: str, call: TaskCall, delay_seconds: float) -> None:
+        transaction.dict(self.pending.name).set(call["id"], PENDING, ttl_seconds=delay_seconds + PENDING_SECONDS)
+        transaction.put(f"{self.name} {queue}", call, priority=call.get("priority", 0), delay_seconds=delay_seconds)
+
+    def _set_result(self, transaction: Transaction, id: str, value: Any, error: str) -> None:
+        if self._result_seconds:
+            transaction.dict(self.results.name).set(id, [value, error], ttl_seconds=self._result_seconds)

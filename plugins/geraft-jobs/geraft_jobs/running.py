@@ -1,0 +1,204 @@
+"""The worker of the decorator's tasks: runs each call, stores its outcome, and follows the schedules."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
+from time import monotonic
+from typing import Any, NamedTuple, Protocol
+
+from geraft.errors import LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown, Rejected
+from geraft.names import printable
+from geraft.structures import Message, Once, Transaction, Worker
+from geraft.structures.task_support import UnknownTasks, release, traceback_of, until_answered
+from geraft.structures.workers import retry_delay_seconds
+from geraft_jobs.records import Records, TaskCall, new_call
+from geraft_jobs.time_limits import TimeLimitExceeded, call_with_limit
+
+log = logging.getLogger("geraft_jobs.tasks")  # the name in the logging settings of applications
+
+DEATHS_MAX = 3
+"""A task counts as failed after this many workers have died while they ran it."""
+SCHEDULE_PAUSE_SECONDS = 5.0
+"""Pause of a schedule after an error."""
+SCHEDULE_END_SECONDS = 5.0
+"""How long a worker that ends waits for a schedule that is writing to the cluster."""
+
+TaskContext = Callable[[], AbstractContextManager[Any]]
+Commit = Callable[[Callable[[Transaction], None]], object]
+"""Applies a transaction: Message.acknowledge or Structures.transact."""
+
+
+class Runnable(Protocol):
+    """The part of a Task that a worker needs."""
+
+    name: str
+    queue: str
+    retries: int
+    time_limit_seconds: float | None
+    function: Callable[..., Any]
+
+    def once(self) -> Once | None: ...
+
+
+class Outcome(NamedTuple):
+    """The end of one attempt. error: the traceback, or "". retry_seconds: delay of the next attempt, if any."""
+
+    value: Any = None
+    error: str = ""
+    seconds: float = 0.0
+    retry_seconds: float | None = None
+
+
+def attempt(
+    task: Runnable, call: TaskCall, context: TaskContext = nullcontext, time_limit_seconds: float | None = None
+) -> Outcome:
+    """Call the function of the task. time_limit_seconds: applies if the task has no limit of its own."""
+    started_at = monotonic()
+    try:
+        with context():
+            function = partial(task.function, *call["args"], **call["kwargs"])
+            value = call_with_limit(function, task.time_limit_seconds or time_limit_seconds)
+    except BaseException as error:  # sys.exit() ends the task, not the worker
+        if not isinstance(error, TimeLimitExceeded) and Worker.is_ended_by(error):
+            raise
+        failures = call["failures"] + 1
+        retry_seconds = retry_delay_seconds(failures) if failures <= task.retries else None
+        return Outcome(None, traceback_of(error), monotonic() - started_at, retry_seconds)
+    return Outcome(value, "", monotonic() - started_at)
+
+
+def conclude(records: Records, queue: str, call: TaskCall, outcome: Outcome, commit: Commit) -> Outcome:
+    """Store and log the outcome, or a failure with the cause if it can't be stored. Returns what was stored."""
+    is_retried = False
+
+    def write(outcome: Outcome, transaction: Transaction) -> None:
+        nonlocal is_retried
+        if outcome.retry_seconds is not None:
+            is_retried = records.retry(transaction, queue, call, outcome.retry_seconds)
+        elif outcome.error:
+            records.fail(transaction, call["id"], outcome.error)
+            records.list_as_failed(transaction, queue, call, outcome.error)
+        else:
+            records.succeed(transaction, call["id"], outcome.value)
+
+    try:
+        commit(partial(write, outcome))
+    except Rejected as error:  # a value is too large, or has a type that can't be stored
+        what = f"{outcome.error}the call" if outcome.error else "the task has run, but its result"
+        outcome = Outcome(None, f"{what} can't be stored: {printable(str(error))}", outcome.seconds)
+        try:
+            commit(partial(write, outcome))
+        except Rejected:  # the arguments leave no room for the error
+            commit(lambda transaction: records.fail(transaction, call["id"], outcome.error))
+    if not is_retried:
+        outcome = outcome._replace(retry_seconds=None)
+    _log_outcome(call, outcome)
+    if outcome.error and outcome.retry_seconds is None:
+        with suppress(NothingHappened, OutcomeUnknown):  # the next failure catches up
+            records.trim_failed()
+    return outcome
+
+
+def _log_outcome(call: TaskCall, outcome: Outcome) -> None:
+    facts = printable(call["task"]), printable(call["id"]), outcome.seconds
+    # Indented and escaped, so that the text of an exception can't pass for a log line.
+    error = "".join(f"\n  {printable(line)}" for line in outcome.error.rstrip("\n").split("\n"))
+    if not outcome.error:
+        log.info("task %s %s succeeded in %.3f s", *facts)
+    elif outcome.retry_seconds is None:
+        log.error("task %s %s failed in %.3f s:%s", *facts, error)
+    else:
+        log.warning("task %s %s failed in %.3f s, and is retried in %.0f s:%s", *facts, outcome.retry_seconds, error)
+
+
+class TaskWorker(Worker[Any]):
+    """Runs the tasks of some queues. Tasks.worker describes the arguments."""
+
+    def __init__(
+        self,
+        records: Records,
+        known: Mapping[str, Runnable],
+        queues: Iterable[str],
+        *,
+        threads: int,
+        take_turns: bool,
+        context: TaskContext,
+        time_limit_seconds: float | None,
+    ) -> None:
+        handles = {name: records.queue(name) for name in queues}
+        super().__init__(handles.values(), self._run_call, threads=threads, take_turns=take_turns)
+        self._records = records
+        self._known = known
+        self._queue_names = {handle.name: name for name, handle in handles.items()}
+        self._context = context
+        self._time_limit_seconds = time_limit_seconds
+        self._unknown = UnknownTasks()
+
+    def run(self, *, until_empty: bool = False) -> None:
+        """Run tasks as Worker.run does. Without until_empty, also queue the scheduled tasks of this worker's queues."""
+        served = [] if until_empty else [one for one in self._known.values() if one.queue in self._queue_names.values()]
+        ended = threading.Event()
+        threads = {
+            once: threading.Thread(
+                target=self._follow_schedule, args=[task, once, ended], name=f"geraft schedule {task.name}", daemon=True
+            )
+            for task in served
+            if (once := task.once()) is not None
+        }
+        for thread in threads.values():
+            thread.start()
+        try:
+            super().run(until_empty=until_empty)
+        finally:
+            ended.set()
+            for once in threads:
+                once.stop()
+        deadline = monotonic() + SCHEDULE_END_SECONDS
+        for thread in threads.values():
+            thread.join(max(deadline - monotonic(), 0))
+
+    def _follow_schedule(self, task: Runnable, once: Once, ended: threading.Event) -> None:
+        while not ended.is_set():
+            try:
+                for slot in once:  # an exception leaves the slot unfinished, and any worker repeats it
+                    self._records.add_for_slot(task.queue, new_call(task.name, (), {}), slot.time.timestamp())
+            except Exception as error:
+                log.error("the schedule of task %s failed: %s", printable(task.name), printable(repr(error)))
+                if isinstance(error, NodeStopped):
+                    return
+                ended.wait(SCHEDULE_PAUSE_SECONDS)
+
+    def _run_call(self, message: Message[TaskCall]) -> None:
+        call, records = message.value, self._records
+        try:
+            reason = records.reason_to_skip(call["id"])
+        except (NothingHappened, OutcomeUnknown):
+            release(message)  # after the outage another worker may hold it
+            return
+        if reason:
+            self._acknowledge(message, lambda transaction: records.end(transaction, call["id"]))
+            log.info("task %s %s is skipped: it %s", printable(call["task"]), printable(call["id"]), reason)
+            return
+        task = self._known.get(call["task"])
+        if task is None:
+            why = "none of this worker's modules defines it"
+            self._unknown.release(message, call["task"], call.get("priority", 0), why)
+            return
+        if message.attempt > DEATHS_MAX:
+            outcome = Outcome(error=f"{DEATHS_MAX} workers ended before they were done with {task.name}")
+        else:
+            outcome = attempt(task, call, self._context, self._time_limit_seconds)
+        try:
+            conclude(records, self._queue_names[message.queue.name], call, outcome, partial(self._acknowledge, message))
+        except LeaseLost:  # this worker was cut off from the cluster, which has returned the call to its queue
+            log.warning("task %s %s has outlasted its lease, and may run twice", printable(task.name), call["id"])
+            if not outcome.error:
+                records.succeed_late(call["id"], outcome.value)
+
+    def _acknowledge(self, message: Message[TaskCall], change: Callable[[Transaction], None]) -> None:
+        """Acknowledge the message with the change, whose reads must outlast an outage as the acknowledgement does."""
+        until_answered(lambda: message.acknowledge(change), lambda: self.waits_for_cluster() and not message.is_settled)

@@ -1,0 +1,80 @@
+"""Run: the caller's view of one call of a task."""
+
+from __future__ import annotations
+
+from time import monotonic
+from typing import Generic, Protocol, TypeVar
+
+from geraft_jobs.records import CANCELLED, Records, Status
+from geraft_jobs.waiting import found_in
+
+R = TypeVar("R")
+
+PAUSE_SECONDS = 5.0
+
+
+class TaskFailed(Exception):
+    """The task raised an exception, or its workers died. The message has the worker's traceback."""
+
+
+class TaskCancelled(TaskFailed):
+    """The run was cancelled."""
+
+
+class HasRecords(Protocol):
+    """Tasks, which finds its store at each use, as the process may have forked."""
+
+    @property
+    def records(self) -> Records: ...
+
+
+class Run(Generic[R]):
+    """One call of a task that runs later. Another process gets it by its id: `task.run(id)`."""
+
+    def __init__(self, tasks: HasRecords, id: str) -> None:
+        self._tasks = tasks
+        self.id = id
+
+    def __repr__(self) -> str:
+        return f"<run {self.id}>"
+
+    @property
+    def is_done(self) -> bool:
+        """Whether get() returns or raises at once."""
+        return self.id in self._tasks.records.results
+
+    @property
+    def status(self) -> Status:
+        """One of "pending" (waits, runs, or waits for a retry), "succeeded", "failed", "cancelled" and "unknown".
+
+        "unknown": there is no such run, or its result has expired.
+        """
+        return self._tasks.records.status(self.id)
+
+    def cancel(self) -> bool:
+        """Keep workers from starting the task. Returns False if the run has ended or is unknown.
+
+        A task that is already running is not interrupted. It is not retried, and if it succeeds or fails for good, that
+        outcome replaces "cancelled".
+        """
+        return self._tasks.records.cancel(self.id)
+
+    def get(self, timeout_seconds: float | None = None) -> R:
+        """Block until the task has ended, and return its result.
+
+        Raises TaskFailed, which includes TaskCancelled. Raises TimeoutError if the task does not end in time, or if its
+        result has expired.
+        """
+        deadline = None if timeout_seconds is None else monotonic() + timeout_seconds
+        pause = PAUSE_SECONDS if timeout_seconds is None else max(min(PAUSE_SECONDS, timeout_seconds), 0.001)
+        records = self._tasks.records
+        for found in found_in(records.store, records.results, [self.id], self.id, pause):
+            if self.id in found:
+                value, error = found[self.id]
+                if error:
+                    raise TaskCancelled(error) if value == CANCELLED else TaskFailed(error)
+                result: R = value
+                return result
+            if deadline is not None and monotonic() >= deadline:
+                raise TimeoutError(f"the task has not run within {timeout_seconds} s")
+        raise AssertionError("the search has no end")

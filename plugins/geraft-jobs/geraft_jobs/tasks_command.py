@@ -1,0 +1,207 @@
+"""geraft tasks: shows the queues and the failed tasks of a cluster, and queues failed tasks again."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import islice
+from typing import Any
+
+import click
+
+from geraft.cli.command import (
+    Failed,
+    TextParam,
+    Verb,
+    VerbGroup,
+    client_of,
+    cluster_options,
+    current_site,
+    for_terminal,
+    make_app,
+    timeout_option,
+)
+from geraft.cli.data import ITEMS_SHOWN, structures_over
+from geraft.names import printable
+from geraft.structures import Sizes, Structures
+from geraft_jobs.overview import CELERY, DECORATOR, DJANGO, FailedTask, Overview
+
+
+class TasksGroup(VerbGroup):
+    """A group whose default verb is `queues`."""
+
+    def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
+        if not args or (args[0].startswith("-") and args[0] not in context.help_option_names):
+            args = ["queues", *args]
+        return super().parse_args(context, args)
+
+
+@click.group(cls=TasksGroup)
+def tasks() -> None:
+    """Show the queues and the failed tasks of geraft_jobs.task, django.tasks and Celery, and queue failed tasks again.
+
+    Without a command, it shows the queues.
+
+    \b
+    Example
+      geraft tasks
+      geraft tasks failed
+      geraft tasks requeue --all --task shop.tasks.send_mail
+    """
+
+
+def json_option(verb: Verb) -> Verb:
+    return click.option("--json", "as_json", is_flag=True, help="Print JSON.")(verb)
+
+
+def selection_options(verb: Verb) -> Verb:
+    """IDS, --kind, --app, --queue and --task, which select failed tasks."""
+    for option in (
+        click.option("--task", type=TextParam(), help="Only tasks of this name."),
+        click.option("--queue", type=TextParam(), help="Only tasks of this queue."),
+        click.option("--app", type=TextParam(), help="Only tasks of this application."),
+        click.option("--kind", type=click.Choice([DECORATOR, DJANGO, CELERY]), help="Only tasks of this kind."),
+        click.argument("ids", nargs=-1, type=TextParam(), metavar="[ID]..."),
+    ):
+        verb = option(verb)
+    return cluster_options(timeout_option(json_option(verb)))
+
+
+@tasks.command()
+@cluster_options
+@timeout_option
+@json_option
+def queues(as_json: bool, **options: Any) -> None:
+    """Show the numbers of ready, delayed, taken and failed tasks of each queue that is in use.
+
+    \b
+    Example
+      geraft tasks queues --seeds 10.0.0.1:7001
+    """
+    with _connected(options) as store:
+        overview = Overview(store)
+        sizes = {place: store.queue(name).sizes() for name, place in overview.queues().items()}
+        failures = Counter(one.place for one in overview.failed())
+    columns = ("kind", "app", "queue", "ready", "delayed", "taken", "failed")
+    rows = [
+        (*place, *sizes.get(place, Sizes(0, 0, 0, 0))[:3], failures[place]) for place in sorted({*sizes, *failures})
+    ]
+    if as_json:
+        click.echo(json.dumps([dict(zip(columns, row, strict=True)) for row in rows], indent=2))
+    else:
+        _print_table(columns, rows)
+
+
+@tasks.command()
+@selection_options
+@click.option(
+    "--limit", type=click.IntRange(min=0), default=ITEMS_SHOWN, show_default=True, help="Number of tasks; 0 for all."
+)
+def failed(as_json: bool, limit: int, **options: Any) -> None:
+    """List the failed tasks with the last line of their errors, or show the tracebacks of those with these ids.
+
+    For Celery these are the dead letters.
+
+    \b
+    Example
+      geraft tasks failed --queue mails
+    """
+    with _connected(options) as store:
+        found = list(islice(_selected(store, options), limit + 1 if limit and not options["ids"] else None))
+    if not options["ids"] and 0 < limit < len(found):
+        found.pop()
+        click.echo(f"these are the first {limit} tasks: geraft tasks failed has the option --limit", err=True)
+    described = [_describe(one) for one in found]
+    if as_json:
+        click.echo(json.dumps(described, indent=2))
+        return
+    columns = ("id", "kind", "app", "queue", "task", "failed_at", "error")
+    if not options["ids"]:
+        brief = [{**one, "error": one["error"].rstrip().rpartition("\n")[2][:200]} for one in described]
+        _print_table(columns, [[one[column] or "-" for column in columns] for one in brief])
+        return
+    for one in described:
+        click.echo("  ".join(printable(one[column] or "-") for column in columns[:-1]))
+        for line in for_terminal(one["error"].rstrip().encode()).split("\n"):
+            click.echo(f"  {line}")
+
+
+@tasks.command()
+@selection_options
+@click.option("--all", "is_all", is_flag=True, help="All failed tasks that the other options select.")
+def requeue(**options: Any) -> None:
+    """Queue failed tasks again, with their ids, arguments and priorities.
+
+    \b
+    Example
+      geraft tasks requeue --all --queue mails
+    """
+    _change("requeued", lambda one: one.requeue(), options)
+
+
+@tasks.command()
+@selection_options
+@click.option("--all", "is_all", is_flag=True, help="All failed tasks that the other options select.")
+def forget(**options: Any) -> None:
+    """Delete failed tasks, which then can't be queued again.
+
+    \b
+    Example
+      geraft tasks forget --all --kind celery
+    """
+    _change("forgotten", lambda one: one.forget(), options)
+
+
+def _change(done: str, change: Callable[[FailedTask], object], options: dict[str, Any]) -> None:
+    if options["is_all"] == bool(options["ids"]):
+        raise click.UsageError("give either the ids of failed tasks or --all")
+    with _connected(options) as store:
+        # A list, so that a task that fails again meanwhile is not selected twice.
+        changed = [(one.id, change(one)) for one in list(_selected(store, options))]
+    ids = [id for id, is_changed in changed if is_changed]
+    click.echo(json.dumps({done: ids}, indent=2) if options["as_json"] else f"{done}: {len(ids)}")
+    if len(ids) < len(changed):
+        left = ", ".join(id for id, is_changed in changed if not is_changed)
+        raise Failed(f"these tasks have changed meanwhile, or their arguments were too large to keep: {left}")
+
+
+@contextmanager
+def _connected(options: dict[str, Any]) -> Iterator[Structures]:
+    with client_of(options["seeds"], options["timeout_seconds"], options["group"]) as client:
+        site = current_site()
+        if site is not None:
+            kind = getattr(make_app(site.app), "kind", None)
+        else:
+            held = client.status().app
+            word, _, class_name = held.partition(" ")
+            if word != "object":
+                raise Failed(f"the cluster holds a {held}, which has no tasks")
+            kind = type(class_name, (Structures,), {})
+        yield structures_over(kind, client).with_options(timeout_seconds=options["timeout_seconds"])
+
+
+def _selected(store: Structures, options: dict[str, Any]) -> Iterator[FailedTask]:
+    """Yield the failed tasks that the options select. Raises Failed at the end if one of the ids was not among them."""
+    ids = set(options["ids"])
+    missing = set(ids)
+    for one in Overview(store).failed():
+        fields = {**one.place._asdict(), "task": one.task}
+        if (not ids or one.id in ids) and all(options[name] in (None, value) for name, value in fields.items()):
+            missing.discard(one.id)
+            yield one
+    if missing:
+        raise Failed(f"there is no failed task with the id {', '.join(sorted(missing))}")
+
+
+def _describe(one: FailedTask) -> dict[str, Any]:
+    failed_at = one.failed_at and one.failed_at.isoformat(timespec="seconds")
+    return {"id": one.id, **one.place._asdict(), "task": one.task, "failed_at": failed_at, "error": one.error}
+
+
+def _print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+    lines = [[one.upper() for one in columns], *([printable(str(cell)) for cell in row] for row in rows)]
+    widths = [max(map(len, cells)) for cells in zip(*lines, strict=True)]
+    for line in lines:
+        click.echo("  ".join(map(str.ljust, line, widths)).rstrip())

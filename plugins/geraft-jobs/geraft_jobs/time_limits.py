@@ -1,0 +1,100 @@
+"""Interrupts a task at its time limit, by the best means that the calling thread has."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import inspect
+import signal
+import threading
+from collections.abc import Callable, Coroutine
+from time import monotonic
+from typing import Any
+
+import gevent
+from gevent import monkey
+
+
+class TimeLimitExceeded(BaseException):
+    """Raised once inside a task at its time limit. Like KeyboardInterrupt, it passes `except Exception`."""
+
+    def __str__(self) -> str:
+        return "the task has exceeded its time limit"
+
+
+def call_with_limit(function: Callable[[], Any], seconds: float | None) -> Any:
+    """Call the function, and run the coroutine that it may return. Raises TimeLimitExceeded.
+
+    function: may be a functools.partial. seconds: None for no limit.
+    """
+
+    def call() -> Any:
+        value = function()
+        return asyncio.run(value) if inspect.iscoroutine(value) else value
+
+    if seconds is None:
+        return call()
+    if inspect.iscoroutinefunction(function):
+        return asyncio.run(_limit_coroutine(function(), seconds))
+    if monkey.is_module_patched("threading"):  # a signal would interrupt whichever greenlet runs
+        with gevent.Timeout(seconds, TimeLimitExceeded()):
+            return call()
+    if threading.current_thread() is threading.main_thread():
+        return _limit_by_signal(call, seconds)
+    return _limit_by_timer(call, seconds)
+
+
+async def _limit_coroutine(coroutine: Coroutine[Any, Any, Any], seconds: float) -> Any:
+    """Cancel the coroutine at its next `await`."""
+    limit = asyncio.timeout(seconds)
+    try:
+        async with limit:
+            return await coroutine
+    except TimeoutError as error:
+        if limit.expired():
+            raise TimeLimitExceeded from error
+        raise
+
+
+def _limit_by_signal(call: Callable[[], Any], seconds: float) -> Any:
+    """Interrupt Python code, and the system calls that Python repeats after a signal: sleep, sockets, locks."""
+
+    def interrupt(*_: Any) -> None:
+        raise TimeLimitExceeded
+
+    started_at = monotonic()
+    other_seconds, other_interval_seconds = signal.setitimer(signal.ITIMER_REAL, 0)
+    other_handler = signal.signal(signal.SIGALRM, interrupt)
+    try:
+        try:
+            signal.setitimer(signal.ITIMER_REAL, seconds)
+            return call()
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+    finally:  # a block of its own, as the signal may interrupt the inner one
+        signal.signal(signal.SIGALRM, signal.SIG_DFL if other_handler is None else other_handler)
+        if other_seconds:
+            left_seconds = max(other_seconds - (monotonic() - started_at), 0.001)
+            signal.setitimer(signal.ITIMER_REAL, left_seconds, other_interval_seconds)
+
+
+def _limit_by_timer(call: Callable[[], Any], seconds: float) -> Any:
+    """Interrupt the calling thread as soon as it executes Python code."""
+    thread = ctypes.c_ulong(threading.get_ident())
+    lock = threading.Lock()  # keeps the exception from being set after this function has returned
+    is_running = True
+
+    def interrupt() -> None:
+        with lock:
+            if is_running:
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(TimeLimitExceeded))
+
+    timer = threading.Timer(seconds, interrupt)
+    timer.daemon = True
+    try:
+        timer.start()
+        return call()
+    finally:
+        with lock:
+            is_running = False
+        timer.cancel()  # a call of Python code, which also raises an exception that was set just before
