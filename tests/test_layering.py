@@ -1,4 +1,4 @@
-"""Imports point one way: node -> runtime -> core. This file checks every import in geraft/."""
+"""Imports point one way: node -> runtime -> core. This file checks every import in geraft/ and in the plugins."""
 
 from __future__ import annotations
 
@@ -333,10 +333,10 @@ def complaints(source: str, module: str, known: set[str]) -> list[str]:
     return wrong
 
 
-def modules() -> dict[str, Path]:
+def modules(root: Path = ROOT, pattern: str = "geraft/**/*.py") -> dict[str, Path]:
     found = {}
-    for path in sorted((ROOT / "geraft").rglob("*.py")):
-        parts = path.relative_to(ROOT).with_suffix("").parts
+    for path in sorted(root.glob(pattern)):
+        parts = path.relative_to(root).with_suffix("").parts
         found[".".join(parts[:-1] if parts[-1] == "__init__" else parts)] = path
     return found
 
@@ -377,14 +377,18 @@ def circles(graph: dict[str, set[str]]) -> list[set[str]]:
     return found
 
 
+def graph_of(known: dict[str, Path]) -> dict[str, set[str]]:
+    """Return those of the modules that each one imports, also within functions or for type checking only."""
+    graph = {}
+    for module, path in known.items():
+        importer = f"{module}.__init__" if path.stem == "__init__" else module  # for relative imports
+        graph[module] = {one for one, _ in imports_of(path.read_text(), importer, set(known)) if one in known}
+    return graph
+
+
 @cache
 def import_graph() -> dict[str, set[str]]:
-    """Return the modules of geraft that each one imports, also within functions or for type checking only."""
-    known = modules()
-    return {
-        module: {imported for imported, _ in imports_of(path.read_text(), module, set(known)) if imported in known}
-        for module, path in known.items()
-    }
+    return graph_of(modules())
 
 
 def test_no_two_modules_of_the_core_import_each_other() -> None:
@@ -401,6 +405,17 @@ def test_core_does_not_import_the_dispatch() -> None:
 def test_no_modules_import_each_other() -> None:
     """Neither directly, nor through others, nor for type checking."""
     assert circles(import_graph()) == []
+
+
+def test_no_modules_of_the_plugins_import_each_other() -> None:
+    known: dict[str, Path] = {}
+    for plugin in sorted(ROOT.glob("plugins/geraft-*")):
+        found = modules(plugin, "geraft_*.py") | modules(plugin, "geraft_*/**/*.py")
+        assert found, plugin
+        known |= found
+    graph = graph_of(known)
+    assert "geraft_jobs.mail" in graph["geraft_jobs.transport"]
+    assert circles(graph) == []
 
 
 def test_cycle_is_detected() -> None:

@@ -14,6 +14,9 @@ command       `geraft worker`; frameworks provides the context of Flask and Djan
 tasks_command `geraft tasks`; overview finds the queues and the failed tasks of all kinds
 celery        for Celery: registers the transport, and has GeraftScheduler, of whose beats one is active
 transport     the cluster as a broker for kombu: receiving takes messages beside its event loop, mail broadcasts
+settling      acknowledges and returns the messages of kombu; background does so in a thread
+transient     sends the events and replies of a worker in the background
+celery_hooks  what the transport needs from a worker of Celery: mingle, and why a task is requeued
 outbox        messages of kombu that share one log entry
 sending       how Celery sends tasks: a group in one entry, and from a worker through an outage
 outages       how a worker of Celery waits for the cluster

@@ -19,7 +19,6 @@ from kombu.utils.json import loads
 
 from geraft.errors import GeraftError
 from geraft.structures import Structures
-from geraft_jobs.receiving import Bell
 
 log = get_logger(__name__)
 
@@ -31,6 +30,8 @@ ARRIVED_MAX = 10_000
 """Limit for received broadcasts that wait for consumers of one connection; further ones are dropped."""
 LOOK_SECONDS = 60.0
 """Interval at which the watching thread checks whether the connection was closed."""
+RENEWAL_LOOK_SECONDS = 10.0
+"""Interval at which a thread checks whether bindings expire soon."""
 TROUBLE_SECONDS = 0.5
 
 Binding = list[Any]
@@ -42,10 +43,12 @@ class Mailboxes:
 
     short_lived: queues declared on this connection that end with their consumer. own: those of them that receive
     broadcasts. known: all queues of the cluster that receive broadcasts, as far as this process has read their
-    bindings. queue_name: returns the name of a queue in the cluster.
+    bindings. queue_name: returns the name of a queue in the cluster. ring: called when broadcasts have arrived.
     """
 
-    def __init__(self, store: Structures, name: str, queue_name: Callable[[str], str]) -> None:
+    def __init__(
+        self, store: Structures, name: str, queue_name: Callable[[str], str], ring: Callable[[], None]
+    ) -> None:
         self.short_lived: set[str] = set()
         self.known: set[str] = set()
         self.own: set[str] = set()
@@ -53,16 +56,15 @@ class Mailboxes:
         self._bindings = store.dict(f"{name} bindings")
         self._mail = store.dict(f"{name} mail")
         self._queue_name = queue_name
-        self._bound: dict[tuple[str, str, str], tuple[str, bool, float]] = {}
-        """(pattern, by_mail, time of the last write) by (exchange, routing key, queue), for short-lived queues of this
+        self._bound: dict[tuple[str, str, str], list[Any]] = {}
+        """[pattern, by_mail, time of the last write] by (exchange, routing key, queue), for short-lived queues of this
         connection."""
         self._arrived: list[tuple[int, int, str, dict[str, Any]]] = []
         """Heap of received broadcasts: by priority, then in the order of arrival."""
         self._count = 0
-        self._news = threading.Event()
-        self._ring: Callable[[], None] = self._news.set
-        self._bell: Bell | None = None
+        self._ring = ring
         self._reader: threading.Thread | None = None
+        self._renewer: threading.Thread | None = None
         self._ended = threading.Event()
 
     # Bindings
@@ -74,12 +76,19 @@ class Mailboxes:
             self._watch()  # before the binding exists, so that no message is missed
             self.known.add(queue)
             self.own.add(queue)
-        until = time() + BINDING_SECONDS if is_short_lived else 0
         if is_short_lived:
-            self._bound[exchange, routing_key, queue] = pattern, by_mail, time()
-        elif key_of(routing_key, queue) in (self._bindings.get(exchange) or {}):
-            return
-        binding = [routing_key, pattern, queue, until, is_short_lived and by_mail]
+            began_at = time()
+            self._write(exchange, [routing_key, pattern, queue, began_at + BINDING_SECONDS, by_mail])
+            self._bound[exchange, routing_key, queue] = [pattern, by_mail, began_at]
+            if self._renewer is None:
+                self._renewer = threading.Thread(target=self._keep_bound, name="geraft bindings", daemon=True)
+                self._renewer.start()
+        elif key_of(routing_key, queue) not in (self._bindings.get(exchange) or {}):
+            self._write(exchange, [routing_key, pattern, queue, 0, False])
+
+    def _write(self, exchange: str, binding: Binding) -> None:
+        """Store the binding, and delete the expired ones of the exchange with their queues."""
+        routing_key, _, queue, *_ = binding
         abandoned: list[str] = []
 
         def change(transaction: Any) -> None:
@@ -95,7 +104,7 @@ class Mailboxes:
 
     def unbind(self, exchange: str, queue: str, routing_key: str | None = None) -> None:
         """Remove the queue's binding with this routing key, or all its bindings without one."""
-        for bound in [one for one in self._bound if (one[0], one[2]) == (exchange, queue)]:
+        for bound in [one for one in list(self._bound) if (one[0], one[2]) == (exchange, queue)]:
             if routing_key in (None, bound[1]):
                 self._bound.pop(bound, None)
 
@@ -111,10 +120,22 @@ class Mailboxes:
         self._store.transact(change)
 
     def renew(self) -> None:
-        """Renew the bindings of short-lived queues that expire soon. Cheap, so it may be called often."""
-        for (exchange, routing_key, queue), (pattern, by_mail, written_at) in list(self._bound.items()):
-            if time() - written_at > BINDING_SECONDS / 3:
-                self.bind(exchange, routing_key, pattern, queue, by_mail=by_mail)
+        """Renew the bindings of short-lived queues that expire soon."""
+        for (exchange, routing_key, queue), bound in list(self._bound.items()):
+            pattern, by_mail, written_at = bound
+            if (now := time()) - written_at > BINDING_SECONDS / 3:
+                self._write(exchange, [routing_key, pattern, queue, now + BINDING_SECONDS, by_mail])
+                bound[2] = now
+
+    def _keep_bound(self) -> None:
+        pause_seconds = RENEWAL_LOOK_SECONDS
+        while not self._ended.wait(pause_seconds):
+            try:
+                self.renew()
+                pause_seconds = RENEWAL_LOOK_SECONDS
+            except Exception as error:
+                log_trouble("bindings can't be renewed", error)
+                pause_seconds = TROUBLE_SECONDS
 
     def table(self, exchange: str) -> list[tuple[str, str, str]]:
         """Return routing key, pattern and queue of each binding."""
@@ -131,9 +152,18 @@ class Mailboxes:
         """Broadcast the message to these queues. Queues without a living consumer miss it."""
         self._mail.set(uuid4().bytes, [queues, payload], ttl_seconds=MAIL_SECONDS)
 
+    def send_many(self, broadcasts: list[tuple[list[str], str]]) -> None:
+        """Broadcast each message to its queues, with one write."""
+
+        def change(transaction: Any) -> None:
+            mail = transaction.dict(self._mail.name)
+            for queues, payload in broadcasts:
+                mail.set(uuid4().bytes, [queues, payload], ttl_seconds=MAIL_SECONDS)
+
+        self._store.transact(change)
+
     def read(self) -> Iterator[tuple[str, dict[str, Any]]]:
         """Remove and yield the received broadcasts, each with the name of its queue."""
-        self._news.clear()
         while self._arrived:
             yield heappop(self._arrived)[2:]
 
@@ -146,26 +176,12 @@ class Mailboxes:
                 return one[3]
         return None
 
-    def wait(self, timeout_seconds: float) -> None:
-        """Block until a broadcast has arrived, at most for this time."""
-        self.ring_by(self._news.set)
-        self._news.wait(timeout_seconds)
-
-    def ring_by(self, ring: Callable[[], None]) -> None:
-        """Call this function when broadcasts arrive, and at once if some are waiting. Replaces the earlier one."""
-        self._ring = ring
-        if self._arrived:
-            ring()
-
-    def deliver_in(self, loop: Any, deliver: Callable[[Iterator[tuple[str, dict[str, Any]]]], object]) -> None:
-        """Pass broadcasts to `deliver` in this event loop from now on."""
-        self._bell = Bell(loop, lambda: deliver(self.read()))
-        self.ring_by(self._bell.ring)
+    @property
+    def has_arrivals(self) -> bool:
+        return bool(self._arrived)
 
     def close(self) -> None:
         self._ended.set()
-        if self._bell is not None:
-            self._bell.close()
 
     def _watch(self) -> None:
         if self._reader is None:
@@ -181,9 +197,8 @@ class Mailboxes:
                         self._sort(*change.value)
                     if self._ended.is_set():
                         break
-                self.renew()
-            except GeraftError as error:
-                log.info("mail waits for the cluster: %s", error)
+            except Exception as error:  # the watch continues after the broadcast that caused it
+                log_trouble("broadcasts can't be read", error)
                 self._ended.wait(TROUBLE_SECONDS)
 
     def _sort(self, queues: list[str], text: str) -> None:
@@ -196,6 +211,13 @@ class Mailboxes:
                 heappush(self._arrived, (-int(payload["properties"].get("priority") or 0), self._count, queue, payload))
         if ours:
             self._ring()
+
+
+def log_trouble(what: str, error: Exception) -> None:
+    if isinstance(error, GeraftError):
+        log.info("%s, trying again: %s", what, error)
+    else:
+        log.error("%s, trying again", what, exc_info=error)
 
 
 def key_of(routing_key: str, queue: str) -> str:

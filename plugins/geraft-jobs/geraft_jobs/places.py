@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 import geraft
-from geraft import PerProcess
 from geraft.errors import ConfigError
 from geraft.sites import Site
 from geraft.structures import Structures
+from geraft.threads.per_process import ProcessLocal
 from geraft_jobs.stores import for_schedulers, store_of
 
 log = logging.getLogger(__name__)
@@ -60,7 +60,8 @@ class Place(NamedTuple):
     members: tuple[tuple[str, str], ...] = ()
     tls: str = ""
 
-    def open(self) -> Structures:
+    def open(self, attach_seconds: float = OPEN_SECONDS) -> Structures:
+        """Open the store. attach_seconds: time limit for finding the node, if this process never runs it."""
         if self.store is not None:
             return store_of(self.store).get()
         if self.seeds:
@@ -74,18 +75,18 @@ class Place(NamedTuple):
             members=site.members,
             tls=self.tls or None,
             role="" if self.members else "attach",
-            timeout_seconds=OPEN_SECONDS,
+            timeout_seconds=OPEN_SECONDS if self.members else attach_seconds,
         )
         return for_schedulers(opened).with_options(timeout_seconds=CALL_SECONDS)
 
 
-_opened: dict[Place, PerProcess[Structures]] = {}
+_opened: dict[Place, ProcessLocal[Structures]] = {}
 
 
-def store_at(place: Place) -> Structures:
+def store_at(place: Place, attach_seconds: float = OPEN_SECONDS) -> Structures:
     """Return the store at the place, which all connections of a process share. Opens it at its first use in each
     process."""
-    return _opened.setdefault(place, PerProcess(place.open)).get()
+    return _opened.setdefault(place, ProcessLocal()).get(lambda: place.open(attach_seconds))
 
 
 def place_of(urls: Sequence[str], options: Mapping[str, Any]) -> Place:

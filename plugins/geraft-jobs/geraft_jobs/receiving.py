@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from queue import Empty
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from kombu.log import get_logger
 
 from geraft.common.platform import WakeUp
 from geraft.errors import GeraftError
 from geraft.structures import Message, QueueGroup
-
-if TYPE_CHECKING:
-    from geraft_jobs.transport import Channel
+from geraft_jobs.background import Background
+from geraft_jobs.settling import acknowledge, release
 
 log = get_logger(__name__)
 
@@ -25,9 +24,34 @@ MAIL_LOOK_SECONDS = 5.0
 them."""
 TROUBLE_SECONDS = 0.5
 END_SECONDS = 10.0
-"""Time limit for the end of the threads when a connection is closed."""
+"""Time limit for the end of each thread when a channel is closed."""
 TAKEN_MAX = 100
 """Largest number of messages taken with one call."""
+
+Payload = dict[str, Any]
+
+
+class Consumers(Protocol):
+    """What a Receiver uses of its channel."""
+
+    held: dict[str, Message[str]]
+
+    @property
+    def room(self) -> int: ...
+
+    @property
+    def consumed(self) -> list[str]: ...
+
+    @property
+    def consumes_only_mail(self) -> bool: ...
+
+    def group(self) -> QueueGroup[str] | None: ...
+
+    def stop_waiting(self) -> None: ...
+
+    def name_of(self, message: Message[str]) -> str: ...
+
+    def open_message(self, message: Message[str]) -> Payload | None: ...
 
 
 class Bell:
@@ -60,120 +84,142 @@ class Bell:
 
 
 class Receiver:
-    """Takes messages while the channel has room, delivers them in the event loop, and acknowledges them in batches."""
+    """Takes messages while the channel has room, and settles them in the background, so that the event loop never
+    waits for the cluster. Any thread.
 
-    def __init__(self, channel: Channel, loop: Any) -> None:
+    ring: called when messages have arrived. While there is a backlog, each take also carries the acknowledgements since
+    the last one. While the taking thread waits for messages, a second thread sends them.
+    """
+
+    def __init__(self, channel: Consumers, ring: Callable[[], None]) -> None:
+        self.settling = Background("the settling of messages")
         self._channel = channel
-        self._arrived: deque[tuple[str, dict[str, Any]]] = deque()
-        self._bell = Bell(loop, self._deliver)
-        self._group: QueueGroup[str] | None = None
+        self._ring = ring
+        self._lock = threading.RLock()  # Celery cancels its consumers in a signal handler
+        self._arrived: deque[tuple[str, Payload]] = deque()
+        self._done: list[Message[str]] = []
+        """Messages that wait for their acknowledgement."""
+        self._takes_soon = False
+        """Whether the taking thread will see `_done` without waiting for a message first."""
+        self._has_backlog = False
         self._woken = threading.Event()
-        self._settling: deque[Message[str]] = deque()
-        self._to_settle = threading.Event()
         self._closed = False
-        self._threads = [
-            threading.Thread(target=run, name=f"geraft {name}", daemon=True)
-            for run, name in ((self._take, "receiver"), (self._settle, "acknowledgements"))
-        ]
-        self._started = False
+        self._thread: threading.Thread | None = None
 
     def consumers_changed(self) -> None:
-        if not self._started and self._channel.consumed:
-            self._started = True
-            for thread in self._threads:
-                thread.start()
-        if self._group is not None:
-            self._group.stop()
-        self._woken.set()
+        self._release_unwanted()
+        if self._thread is None and self._channel.consumed and not self._closed:
+            self._thread = threading.Thread(target=self._run, name="geraft receiver", daemon=True)
+            self._thread.start()
+        self.wake()
 
     def wake(self) -> None:
         """Check again whether the channel has room."""
         self._woken.set()
 
-    def settle(self, messages: list[Message[str]]) -> None:
-        """Acknowledge the messages in the background."""
-        if self._started and not self._closed:
-            self._settling += messages
-            self._to_settle.set()
-        else:
-            self._acknowledge(messages)
+    @property
+    def has_arrivals(self) -> bool:
+        return bool(self._arrived)
+
+    def next_arrival(self) -> tuple[str, Payload] | None:
+        """Remove and return the next message with the name of its queue; None if there is none."""
+        with self._lock:
+            found = self._arrived.popleft() if self._arrived else None
+        if found is not None and not self._arrived:
+            self.wake()
+        return found
+
+    def acknowledge(self, message: Message[str]) -> None:
+        """Acknowledge the message in the background."""
+        with self._lock:
+            self._done.append(message)
+            if not self._takes_soon and len(self._done) == 1:
+                self.settling.add(self._acknowledge_done)
+        self.wake()
 
     def close(self) -> None:
         """Stop taking messages, acknowledge the processed ones, and return undelivered ones to their queues."""
         self._closed = True
+        self._channel.stop_waiting()
         self.consumers_changed()
-        self._to_settle.set()
-        for thread in self._threads:
-            if thread.is_alive():
-                thread.join(END_SECONDS)
-        self._acknowledge_all()
-        while self._arrived:
-            _, payload = self._arrived.popleft()
-            self._give_back(payload)
-        self._bell.close()
+        if self._thread is not None:
+            self._thread.join(END_SECONDS)
+        self._hand_over()
+        if not self.settling.wait_until_done(END_SECONDS):
+            log.warning("the cluster has not confirmed all acknowledgements: their messages may come again")
 
-    # In the threads
+    def _release_unwanted(self) -> None:
+        """Return the arrived messages whose consumers have been cancelled."""
+        with self._lock:
+            wanted: Collection[str] = () if self._closed else self._channel.consumed
+            tags = [payload["properties"]["delivery_tag"] for name, payload in self._arrived if name not in wanted]
+            if tags:
+                self._arrived = deque(one for one in self._arrived if one[0] in wanted)
+                messages = [self._channel.held.pop(tag) for tag in tags]
+                self.settling.add(lambda: release(messages))
 
-    def _take(self) -> None:
-        channel = self._channel
+    def _pop_done(self) -> list[Message[str]]:
+        with self._lock:
+            done, self._done = self._done, []
+        return done
+
+    def _acknowledge_done(self) -> None:
+        acknowledge(self._pop_done())
+
+    def _hand_over(self) -> None:
+        """Leave present and further acknowledgements to the second thread."""
+        with self._lock:
+            self._takes_soon = False
+            if self._done:
+                self.settling.add(self._acknowledge_done)
+
+    # In the taking thread
+
+    def _run(self) -> None:
         while not self._closed:
             self._woken.clear()
-            channel.connection.mailboxes.renew()
-            names, room = channel.consumed, channel.room - len(self._arrived) * (not channel.qos.prefetch_count)
-            if not names or room <= 0:
-                self._woken.wait(WAIT_SECONDS)
-                continue
-            group = self._group = QueueGroup([channel.queue(name) for name in names])
-            if names != channel.consumed or self._closed:
-                continue  # consumers_changed() stopped the earlier group, not this one
-            only_mail = channel.connection.mailboxes.own.issuperset(names)
             try:
-                messages = group.take_many(min(room, TAKEN_MAX), timeout=0.001 if only_mail else WAIT_SECONDS)
-            except Empty:
-                if only_mail:
-                    self._woken.wait(MAIL_LOOK_SECONDS)
-                continue
-            except GeraftError as error:
-                log.warning("messages wait for the cluster: %s", error)
-                self._woken.wait(TROUBLE_SECONDS)
-                continue
-            name = names[[queue.name for queue in group.queues].index(messages[0].queue.name)]
-            for message in messages:
-                payload = channel.open_message(message)
-                if payload is not None:
-                    self._arrived.append((name, payload))
-            self._bell.ring()
+                self._step()
+            except Exception as error:
+                if not self._closed:
+                    log.warning("messages can't be taken: %s", error, exc_info=not isinstance(error, GeraftError))
+                    self._hand_over()
+                    self._woken.wait(TROUBLE_SECONDS)
 
-    def _settle(self) -> None:
-        while not self._closed:
-            self._to_settle.wait()
-            self._to_settle.clear()
-            self._acknowledge_all()
+    def _step(self) -> None:
+        channel = self._channel
+        group = channel.group()
+        room = min(channel.room, TAKEN_MAX)
+        if self._closed:
+            return  # close() may have stopped an earlier group, and not this one
+        if group is None or room <= 0:
+            self._hand_over()
+            self._takes_soon = True
+            self._woken.wait(WAIT_SECONDS)
+        elif channel.consumes_only_mail:
+            self._hand_over()
+            if not self._take(group, room, block=False):
+                self._woken.wait(MAIL_LOOK_SECONDS)
+        else:
+            self._takes_soon = self._has_backlog
+            self._has_backlog = self._take(group, room, block=not self._has_backlog) == room
 
-    def _acknowledge_all(self) -> None:
-        while self._settling:
-            self._acknowledge([self._settling.popleft() for _ in range(len(self._settling))])
-
-    def _acknowledge(self, messages: list[Message[str]]) -> None:
-        from geraft_jobs.transport import acknowledge
-
-        acknowledge(messages)
-
-    # In the loop
-
-    def _deliver(self) -> None:
-        transport = self._channel.connection
-        while self._arrived and not self._closed:
-            name, payload = self._arrived.popleft()
-            if name in transport._callbacks:
-                transport._callbacks[name](payload)
-            else:
-                self._give_back(payload)  # the consumer was cancelled after the message was taken
-
-    def _give_back(self, payload: dict[str, Any]) -> None:
-        message = self._channel.held.pop(payload["properties"]["delivery_tag"], None)
-        if message is not None:
-            try:
-                message.give_back()
-            except GeraftError as error:
-                log.warning("a message comes again once its lease has ended: %s", error)
+    def _take(self, group: QueueGroup[str], count: int, *, block: bool) -> int:
+        """Take messages, and acknowledge the processed ones in the same write. Returns the number taken."""
+        done = self._pop_done()
+        try:
+            messages = group.take_many(count, block, WAIT_SECONDS, acknowledge=done)
+        except Empty:
+            return 0
+        finally:
+            if left := [one for one in done if not one.is_settled]:
+                self.settling.add(lambda: acknowledge(left))
+        if self._closed:
+            release(messages)
+            return 0
+        opened = [(self._channel.name_of(one), self._channel.open_message(one)) for one in messages]
+        with self._lock:
+            self._arrived += [(name, payload) for name, payload in opened if payload is not None]
+            self._release_unwanted()
+        self._ring()
+        return len(messages)

@@ -9,22 +9,34 @@ again. Short-lived queues, such as those for remote control and events, also rec
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from math import inf
 from queue import Empty
-from time import monotonic, time
+from threading import Event
+from time import monotonic, sleep, time
 from typing import Any
+from urllib.parse import quote, urlsplit
 
+from kombu.exceptions import OperationalError
 from kombu.log import get_logger
 from kombu.transport import virtual
 from kombu.utils.json import dumps, loads
 
-from geraft.errors import GeraftError, LeaseLost, NothingHappened, OutcomeUnknown
+from geraft import errors
+from geraft.errors import CommandTooLarge, ConfigError, NothingHappened, OutcomeUnknown
 from geraft.structures import Message, Queue, QueueGroup, Structures
+from geraft.structures.handle import checked_seconds
+from geraft.structures.queues import describe_error
+from geraft_jobs.celery_hooks import adapt_worker
 from geraft_jobs.mail import Mailboxes
 from geraft_jobs.outbox import collect
-from geraft_jobs.places import SCHEME, Place, place_of, store_at
-from geraft_jobs.receiving import Receiver
+from geraft_jobs.places import SCHEME, Place, check_options, name_of, place_of, store_at
+from geraft_jobs.receiving import Bell, Payload, Receiver
+from geraft_jobs.settling import acknowledge, give_back, release, requeue
+from geraft_jobs.transient import Transient, TransientSender
 
 log = get_logger(__name__)
 
@@ -36,46 +48,93 @@ AT_ONCE = 10
 """Number of messages taken with one call for consumers without a prefetch limit."""
 SLICE_SECONDS = 0.1
 """Interval at which a connection checks whether its consumers have room again."""
+MAIL_SLICE_SECONDS = 0.9
+"""Longest wait on queues with broadcasts. A longer one would stand in line, which costs two writes."""
+CONNECT_SECONDS = 5.0
+"""Time limit of a producer's call if the connection has none."""
+LAST_PAUSE_SECONDS = 0.5
+"""A call that fails ends at most so long before its time limit."""
+TRANSIENT = 1
+"""The delivery mode of events and of replies to remote control."""
 
-Payload = dict[str, Any]
+OPTIONS = (
+    *("lease_seconds", "attempts_max", "queue_order_strategy"),
+    # kombu reads these, and adds those of a retry policy itself.
+    *("body_encoding", "deadletter_queue", "polling_interval", "connect_retries_timeout", "callback", "errback"),
+    *("max_retries", "interval_start", "interval_step", "interval_max", "on_revive", "retry_errors"),
+)
+ORDERS = ("round_robin", "priority", "sorted")
+
+_in_loops: dict[Transport, int] = {}
+"""Open connections that belong to an event loop, each with the id of its process."""
+
+
+class MessageTooLarge(CommandTooLarge, OperationalError):  # type: ignore[misc]
+    """A message exceeds the size limit of the cluster, and was not stored."""
+
+
+class QoS(virtual.QoS):  # type: ignore[misc]
+    """Returns the unacknowledged messages of a channel together."""
+
+    def restore_unacked(self) -> list[Any]:
+        self._flush()
+        tags = list(self._delivered)
+        self._delivered.clear()
+        self.channel.release(tags)
+        return []
 
 
 class Channel(virtual.Channel):  # type: ignore[misc]
     """A channel of kombu that keeps the leases of messages until they are acknowledged."""
 
     supports_fanout = True
+    QoS = QoS
 
     def __init__(self, connection: Transport, **kwargs: Any) -> None:
         self.held: dict[str, Message[str]] = {}
         """Messages that were taken and neither acknowledged nor returned, by delivery tag."""
         self.receiver: Receiver | None = None
         """Takes messages in threads if the connection belongs to an event loop; else None."""
+        self._group: tuple[list[str], QueueGroup[str]] | None = None
         super().__init__(connection, **kwargs)
-        options = connection.client.transport_options
-        self._lease_seconds = float(options.get("lease_seconds", LEASE_SECONDS))
-        self._attempts_max = int(options.get("attempts_max", ATTEMPTS_MAX))
 
     # Messages
 
     def queue(self, name: str) -> Queue[str]:
-        """Return the queue in the cluster for a queue of kombu."""
-        store: Structures = self.connection.store
-        name = f"{self.connection.name} queue {name}"
-        return store.queue(name, lease_seconds=self._lease_seconds, attempts_max=self._attempts_max)
+        """Return the queue in the cluster for a queue of kombu, with the time limit of a producer."""
+        queue: Queue[str] = self.connection.queue(name, self.connection.limited_store)
+        return queue
+
+    def name_of(self, message: Message[str]) -> str:
+        """Return kombu's name of the queue of a message."""
+        return message.queue.name.removeprefix(self.connection.queue_name(""))
+
+    def basic_publish(self, message: Payload, exchange: str, routing_key: str, **kwargs: Any) -> None:
+        """Store the message. A process with an event loop sends its events and replies in the background."""
+        is_transient = message["properties"].get("delivery_mode") == TRANSIENT and "task" not in message["headers"]
+        if not (exchange and is_transient and has_event_loop()):
+            super().basic_publish(message, exchange, routing_key, **kwargs)
+            return
+        self._inplace_augment_message(message, exchange, routing_key)
+        text, priority = dumps(with_end(message)), -self._get_message_priority(message)
+        self.connection.transients.add(Transient(exchange, self.typeof(exchange), routing_key, text, priority))
 
     def _put(self, queue: str, message: Payload, **_: Any) -> None:
         if queue in self.connection.mailboxes.known:
-            self.connection.mailboxes.send([queue], dumps(with_end(message)))
+            with publishing():
+                self.connection.mailboxes.send([queue], dumps(with_end(message)))
             return
         text, priority = dumps(with_end(message)), -self._get_message_priority(message)
-        if not collect(self.connection.store, self.queue(queue).name, text, priority):
-            self.queue(queue).put(text, priority=priority)
+        if not collect(self.connection.store, self.connection.queue_name(queue), text, priority):
+            with publishing():
+                self.queue(queue).put(text, priority=priority)
 
     def _put_fanout(self, exchange: str, message: Payload, routing_key: str, **_: Any) -> None:
         queues = {queue for _, _, queue in self.get_table(exchange)}
         mailboxes = queues & self.connection.mailboxes.known
         if mailboxes:
-            self.connection.mailboxes.send(sorted(mailboxes), dumps(with_end(message)))
+            with publishing():
+                self.connection.mailboxes.send(sorted(mailboxes), dumps(with_end(message)))
         for queue in queues - mailboxes:
             self._put(queue, message)
 
@@ -89,17 +148,25 @@ class Channel(virtual.Channel):  # type: ignore[misc]
                 return payload
 
     def open_message(self, message: Message[str]) -> Payload | None:
-        """Return the payload of a taken message for kombu; None if the message has expired. Any thread."""
+        """Return the payload of a taken message for kombu; None if it has expired or is malformed. Any thread."""
         message.ends_with_object = True  # `held` refers to it until it is acknowledged or returned
-        payload: Payload = loads(message.value)
-        if payload.pop("ends_at", inf) < time():
-            self._settle([message])
+        try:
+            payload: Payload = loads(message.value)
+            has_expired = payload.pop("ends_at", inf) < time()
+            properties = payload["properties"]
+            properties["delivery_tag"] = tag = self._next_delivery_tag()
+            if message.attempt > 1 or payload.get("redelivered"):
+                payload["redelivered"] = properties["delivery_info"]["redelivered"] = True
+            self.Message(payload, channel=self)  # would otherwise raise in the event loop, and end the worker
+        except Exception as error:
+            why = f"it is no message of kombu: {describe_error(error)}"
+            log.error("a message of %r is put back, attempt %d: %s", message.queue.name, message.attempt, why)
+            self._settle(partial(give_back, message, why, is_delayed=True))
             return None
-        properties = payload["properties"]
-        properties["delivery_tag"] = tag = self._next_delivery_tag()
-        if message.attempt > 1:
-            payload["redelivered"] = properties["delivery_info"]["redelivered"] = True
         self.held[tag] = message
+        if has_expired:
+            self._acknowledge(tag)
+            return None
         return payload
 
     def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
@@ -117,25 +184,35 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self._acknowledge(delivery_tag)
 
     def _restore(self, message: Any) -> None:
+        """Return a message that its consumer has rejected. celery_hooks sets `failure`."""
         held = self.held.pop(message.delivery_tag, None)
-        if held is not None:
-            try:
-                held.give_back()
-            except (NothingHappened, OutcomeUnknown) as error:
-                log.warning("a message comes again once its lease has ended: %s", error)
-            self._wake()
+        if held is None:
+            return
+        if failure := getattr(message, "failure", ""):
+            self._settle(partial(give_back, held, failure))
+        else:
+            self._settle(partial(requeue, held, -self._get_message_priority({"properties": message.properties})))
+
+    def release(self, delivery_tags: Iterable[str]) -> None:
+        """Return messages that were not processed."""
+        messages = [message for tag in delivery_tags if (message := self.held.pop(tag, None)) is not None]
+        self._settle(partial(release, messages))
 
     def _acknowledge(self, delivery_tag: str) -> None:
         message = self.held.pop(delivery_tag, None)
-        if message is not None:
-            self._settle([message])
-            self._wake()
-
-    def _settle(self, messages: list[Message[str]]) -> None:
+        if message is None:
+            return
         if self.receiver is not None:
-            self.receiver.settle(messages)
+            self.receiver.acknowledge(message)
         else:
-            acknowledge(messages)
+            acknowledge([message])
+
+    def _settle(self, call: Callable[[], None]) -> None:
+        if self.receiver is not None:
+            self.receiver.settling.add(call)
+            self.receiver.wake()
+        else:
+            call()
 
     def _wake(self) -> None:
         if self.receiver is not None:
@@ -147,12 +224,31 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     def room(self) -> int:
         """Number of messages that the consumers can take now."""
         limit = self.qos.prefetch_count
-        return max(limit - len(self.held), 0) if limit else AT_ONCE
+        if limit:
+            return max(int(limit) - len(self.held), 0)
+        return 0 if self.receiver is not None and self.receiver.has_arrivals else AT_ONCE
 
     @property
     def consumed(self) -> list[str]:
         """Names of the queues that have consumers."""
         return list(dict.fromkeys(self._active_queues))
+
+    @property
+    def consumes_only_mail(self) -> bool:
+        return bool(self.connection.mailboxes.own.issuperset(self.consumed))
+
+    def group(self) -> QueueGroup[str] | None:
+        """Return the queues that have consumers, as a group that is stopped when they change; None without any."""
+        while names := self.consumed:
+            if self._group is None or self._group[0] != names or self._group[1].is_stopped:
+                self._group = names, self.connection.group_of(names)
+            if names == self.consumed:  # else another thread may have stopped the earlier group, and not this one
+                return self._group[1]
+        return None
+
+    def stop_waiting(self) -> None:
+        if self._group is not None:
+            self._group[1].stop()
 
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callable[[Any], Any], consumer_tag: str, **kwargs: Any
@@ -161,6 +257,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             self._acknowledge(message.delivery_tag)
             return callback(message)
 
+        self.connection.warn_of_unprefixed(queue)
         super().basic_consume(queue, no_ack, acknowledged if no_ack else callback, consumer_tag, **kwargs)
         self._consumers_changed()
 
@@ -174,11 +271,13 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def _consumers_changed(self) -> None:
         if self.receiver is not None:
+            self.stop_waiting()
             self.receiver.consumers_changed()
 
     def close(self) -> None:
         if self.receiver is not None:
             self.receiver.close()  # before kombu returns the messages in `held`
+            self.receiver = None
         super().close()
 
     # Queues and exchanges
@@ -190,8 +289,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     def queue_bind(
         self, queue: str, exchange: str | None = None, routing_key: str = "", arguments: Any = None, **kwargs: Any
     ) -> None:
-        super().queue_bind(queue, exchange, routing_key, arguments, **kwargs)
-        self.connection.mailboxes.renew()
+        try:
+            super().queue_bind(queue, exchange, routing_key, arguments, **kwargs)
+        except errors.GeraftError:
+            self.state.binding_delete(queue, exchange or "amq.direct", routing_key)  # or kombu skips the next attempt
+            raise
 
     def _has_queue(self, queue: str, **_: Any) -> bool:
         held = self.queue(queue).sizes()
@@ -206,12 +308,12 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def _delete(self, queue: str, exchange: str, *_: Any, **__: Any) -> None:
         self.connection.mailboxes.unbind(exchange, queue)
-        self.connection.store.delete(self.queue(queue).name)
+        self.connection.limited_store.delete(self.queue(queue).name)
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any) -> None:
         super().queue_delete(queue, if_unused, if_empty, **kwargs)
         if not (if_empty and self._size(queue)):
-            self.connection.store.delete(self.queue(queue).name)  # kombu deletes only queues with a binding
+            self.connection.limited_store.delete(self.queue(queue).name)  # kombu deletes only queues with a binding
 
     def queue_unbind(
         self, queue: str, exchange: str | None = None, routing_key: str = "", arguments: Any = None, **kwargs: Any
@@ -235,18 +337,36 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     polling_interval = None
     driver_type = driver_name = SCHEME
-    connection_errors = (*virtual.Transport.connection_errors, NothingHappened)
+    connection_errors = (
+        *virtual.Transport.connection_errors,
+        *(NothingHappened, OutcomeUnknown, errors.StartRefused, errors.StorageError, errors.AccessDenied),
+    )
+    channel_errors = (*virtual.Transport.channel_errors, errors.Refused, errors.ReadFailed, errors.CommandFailed)
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
     )
 
     store: Structures
+    limited_store: Structures
+    """The store with the time limit of the connection, for all calls but those of consumers."""
     mailboxes: Mailboxes
+    transients: TransientSender
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
-        self.name = str(client.transport_options.get("name", NAME))
-        self._loop: Any = None
+        options = client.transport_options
+        check_options(options, OPTIONS)
+        self.name = name_of(options, NAME)
+        self.seconds = float(client.connect_timeout or CONNECT_SECONDS)
+        self._unprefixed_name = name_of({**options, "global_keyprefix": ""}, NAME)
+        self._lease_seconds, self._attempts_max, self._order = queue_settings(options)
+        self._bell: Bell | None = None
+        self._news = Event()
+        """Set when messages or broadcasts have arrived."""
+        self._group: tuple[list[str], QueueGroup[str]] | None = None
+        """The queues from which drain_events takes messages, without an event loop."""
+        self._groups_made = 0
+        adapt_worker(self.driver_type)
 
     @property
     def default_connection_params(self) -> dict[str, Any]:
@@ -258,22 +378,68 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         return __version__
 
     def establish_connection(self) -> Transport:
-        self.store = store_at(place_of_client(self.client))
-        seconds = float(self.client.connect_timeout or 5)
-        self.store.with_options(timeout_seconds=seconds).names("nothing")  # raises if no server answers
-        self.mailboxes = Mailboxes(self.store, self.name, lambda queue: f"{self.name} queue {queue}")
+        deadline = monotonic() + self.seconds
+        try:
+            self.store = store_at(place_of_client(self.client), self.seconds)
+            self.limited_store = self.store.with_options(timeout_seconds=self.seconds)
+            if not has_event_loop():  # which connects for its replies, and must not wait
+                self.limited_store.names("nothing")  # raises if no server answers
+        except NothingHappened:
+            # kombu pauses and tries once more if its own limit, which is the same, has not quite passed.
+            if 0 < (left_seconds := deadline - monotonic()) < LAST_PAUSE_SECONDS:
+                sleep(left_seconds)
+            raise
+        self.mailboxes = Mailboxes(self.limited_store, self.name, self.queue_name, self._ring)
+        self.transients = TransientSender(self.mailboxes, partial(self.queue, store=self.limited_store))
         super().establish_connection()
         return self
 
     def create_channel(self, connection: Transport) -> Any:
         channel = super().create_channel(connection)
-        if self._loop is not None and channel.receiver is None:
-            channel.receiver = Receiver(channel, self._loop)
+        if self._bell is not None and channel.receiver is None:
+            channel.receiver = Receiver(channel, self._ring)
         return channel
 
     def close_connection(self, connection: Transport) -> None:
-        super().close_connection(connection)
-        self.mailboxes.close()
+        _in_loops.pop(self, None)
+        try:
+            super().close_connection(connection)
+        finally:
+            self.transients.close(self.seconds)
+            self.mailboxes.close()
+            if self._bell is not None:
+                self._bell.close()
+
+    # Queues
+
+    def queue_name(self, name: str) -> str:
+        return f"{self.name} queue {name}"
+
+    def queue(self, name: str, store: Structures) -> Queue[str]:
+        return store.queue(self.queue_name(name), lease_seconds=self._lease_seconds, attempts_max=self._attempts_max)
+
+    def group_of(self, names: list[str]) -> QueueGroup[str]:
+        """Return a new group of these queues, in the order of queue_order_strategy."""
+        if self._order == "round_robin":
+            first = self._groups_made % len(names)  # so that the queues take turns even if each group is used once
+            names = names[first:] + names[:first]
+        self._groups_made += 1
+        queues = [self.queue(name, self.store) for name in (sorted(names) if self._order == "sorted" else names)]
+        return QueueGroup(queues, take_turns=self._order == "round_robin")
+
+    def warn_of_unprefixed(self, queue: str) -> None:
+        """Log messages that were sent by release 0.2.0, which ignores global_keyprefix."""
+        if self._unprefixed_name != self.name and queue not in self.mailboxes.short_lived:
+            name = f"{self._unprefixed_name} queue {queue}"
+            if count := sum(self.limited_store.queue(name).sizes()[:3]):
+                log.warning(
+                    "%d messages are in %r, which lacks the global_keyprefix. If they belong to this application, run a"
+                    " worker without that option until they are done",
+                    count,
+                    name,
+                )
+
+    # Delivery
 
     def drain_events(self, connection: Transport, timeout: float | None = None) -> None:
         """Deliver waiting messages to the consumers, or block until there are some, at most for `timeout` seconds.
@@ -282,36 +448,65 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         continue.
         """
         deadline = inf if timeout is None else monotonic() + timeout
-        self.mailboxes.renew()
         while True:
+            self._news.clear()
+            if self._deliver_arrivals():
+                return
             left = max(deadline - monotonic(), 0.0)
-            if self.deliver(self.mailboxes.read()) or self.deliver(self._take(left)):
+            channels = [channel for channel in self.channels if channel.consumed and channel.room]
+            if self._bell is not None:  # the receivers take the messages
+                self._news.wait(None if timeout is None else left)
+            elif not channels:
+                self._news.wait(min(left, SLICE_SECONDS))
+                if monotonic() < deadline:
+                    self._deliver_arrivals()
+                    return
+            elif self._take_and_deliver(channels, left):
                 return
             if monotonic() >= deadline:
                 raise TimeoutError
-            if not any(channel.room for channel in self.channels if channel.consumed):
-                self.mailboxes.wait(min(max(deadline - monotonic(), 0.0), SLICE_SECONDS))
-                if monotonic() < deadline:
-                    return
 
-    def _take(self, timeout_seconds: float) -> Iterator[tuple[str, Payload]]:
-        """Yield messages for consumers that have room. Blocks until there are some, a broadcast arrives, or the time is
-        up."""
-        wanted = [(channel, name) for channel in self.channels if channel.room for name in channel.consumed]
-        if not wanted:
-            return
-        group = QueueGroup([channel.queue(name) for channel, name in wanted])
-        self.mailboxes.ring_by(group.stop)
+    def _take_and_deliver(self, channels: list[Any], timeout_seconds: float) -> bool:
+        """Block until there are messages for these channels, a broadcast arrives, or the time is up. Returns whether
+        messages were delivered."""
+        by_name = {name: channel for channel in channels for name in channel.consumed}
+        names = list(by_name)
+        if self._group is None or self._group[0] != names or self._group[1].is_stopped:
+            self._group = names, self.group_of(names)
+        if self.mailboxes.has_arrivals:
+            return False  # they may have stopped the earlier group, and not this one
+        if all(channel.consumes_only_mail for channel in channels):
+            timeout_seconds = min(timeout_seconds, MAIL_SLICE_SECONDS)
+        count = min(AT_ONCE, *(channel.room for channel in channels))
         try:
-            count = min(AT_ONCE, *(channel.room for channel, _ in wanted))
-            messages = group.take_many(count, timeout=None if timeout_seconds == inf else timeout_seconds)
+            messages = self._group[1].take_many(count, timeout=None if timeout_seconds == inf else timeout_seconds)
         except Empty:
-            return
-        channel, name = wanted[[queue.name for queue in group.queues].index(messages[0].queue.name)]
-        for message in messages:
-            payload = channel.open_message(message)
-            if payload is not None:
-                yield name, payload
+            return False
+        name = channels[0].name_of(messages[0])
+        has_delivered = False
+        try:
+            while messages and name in self._callbacks:
+                payload = by_name[name].open_message(messages.pop(0))
+                if payload is not None:
+                    self._deliver(payload, name)
+                    has_delivered = True
+        finally:
+            release(messages)  # a callback has raised, or has cancelled its consumer
+        return has_delivered
+
+    def _deliver_arrivals(self) -> bool:
+        """Deliver the received broadcasts, and one message of each receiver. Returns whether there were any.
+
+        The solo pool runs a task during its delivery. Celery acknowledges it, and handles signals, only in the next
+        round of the event loop.
+        """
+        count = self.deliver(self.mailboxes.read())
+        for receiver in [channel.receiver for channel in self.channels if channel.receiver is not None]:
+            if (arrival := receiver.next_arrival()) is not None:
+                if receiver.has_arrivals:
+                    self._ring()
+                count += self.deliver([arrival])
+        return count > 0
 
     def deliver(self, messages: Iterable[tuple[str, Payload]]) -> int:
         """Pass the messages to the consumers of their queues; return their number."""
@@ -321,29 +516,56 @@ class Transport(virtual.Transport):  # type: ignore[misc]
             count += 1
         return count
 
+    def _ring(self) -> None:
+        """Wake the thread that delivers messages. Any thread."""
+        self._news.set()
+        if self._bell is not None:
+            self._bell.ring()
+        elif self._group is not None:
+            self._group[1].stop()
+
     def register_with_event_loop(self, connection: Transport, loop: Any) -> None:
         """Take messages in threads from now on, and deliver them in the event loop."""
-        self._loop = loop
+        if self._bell is not None:
+            self._bell.close()
+        self._bell = Bell(loop, self._deliver_arrivals)
+        _in_loops[self] = os.getpid()
         for channel in {*self.channels, *self._avail_channels}:
             if channel.receiver is None:
-                channel.receiver = Receiver(channel, loop)
+                channel.receiver = Receiver(channel, self._ring)
                 channel.receiver.consumers_changed()
-        self.mailboxes.deliver_in(loop, self.deliver)
+        self._ring()
 
 
-def acknowledge(messages: list[Message[str]]) -> None:
-    """Acknowledge messages of any queues. Logs those that could not be acknowledged, which will be delivered again."""
-    by_queue: dict[str, list[Message[str]]] = {}
-    for message in messages:
-        by_queue.setdefault(message.queue.name, []).append(message)
-    for name, some in by_queue.items():
-        try:
-            late = some[0].queue.acknowledge_many(some)
-        except (LeaseLost, GeraftError) as error:
-            log.warning("%d messages of %r come again: %s", len(some), name, error)
-            continue
-        if late:
-            log.warning("%d messages of %r come again, as their leases had ended", len(late), name)
+def has_event_loop() -> bool:
+    """Return whether an event loop of this process has an open connection."""
+    return bool(_in_loops) and os.getpid() in list(_in_loops.values())
+
+
+@contextmanager
+def publishing() -> Iterator[None]:
+    """Raise OperationalError, which ends kombu's retries, if the write in the block must not be repeated."""
+    try:
+        yield
+    except OutcomeUnknown as error:
+        raise OperationalError(f"the message may have been stored, so it is not sent again: {error}") from error
+    except CommandTooLarge as error:
+        raise MessageTooLarge(str(error)) from error
+
+
+def queue_settings(options: Mapping[str, Any]) -> tuple[float, int, str]:
+    """Return lease_seconds, attempts_max and queue_order_strategy. Raises ConfigError."""
+    seconds, attempts = options.get("lease_seconds", LEASE_SECONDS), options.get("attempts_max", ATTEMPTS_MAX)
+    order = options.get("queue_order_strategy") or ORDERS[0]
+    try:
+        seconds = checked_seconds(float(seconds), "it")
+    except (TypeError, ValueError) as error:
+        raise ConfigError(f"lease_seconds must be a number of seconds, such as 30, not {seconds!r}: {error}") from None
+    if not str(attempts).removesuffix(".0").isdecimal():
+        raise ConfigError(f"attempts_max must be a whole number, or 0 for no limit, not {attempts!r}")
+    if order not in ORDERS:
+        raise ConfigError(f"queue_order_strategy must be one of {', '.join(ORDERS)}, not {order!r}")
+    return seconds, int(float(attempts)), order
 
 
 def with_end(message: Payload) -> Payload:
@@ -354,12 +576,19 @@ def with_end(message: Payload) -> Payload:
 
 def place_of_client(client: Any) -> Place:
     """Return the place of the cluster that a connection of kombu leads to. Raises ConfigError."""
-    return place_of([url for url in client.alt if "://" in url] or [url_of(client)], client.transport_options)
+    urls = [url for url in client.alt if "://" in url] or [url_of(client)]
+    for part in map(urlsplit, urls if client.transport_options.get("store") is None else ()):
+        if part.netloc and (number := part.path.strip("/")).isdecimal() and int(number):
+            raise ConfigError(
+                f"a cluster has no numbered databases: remove /{number} from the URL of the broker, and keep the"
+                f' applications apart with broker_transport_options = {{"name": "app{number}"}}'
+            )
+    return place_of(urls, client.transport_options)
 
 
 def url_of(client: Any) -> str:
     """Return the URL of a connection from the parts that kombu keeps."""
-    directory = (client.virtual_host or "").strip("/")
-    if directory or not client.hostname:
-        return f"{SCHEME}:///{directory}"
-    return f"{SCHEME}://{client.hostname}:{client.port}"
+    host = client.hostname or ""
+    host = f"[{host}]" if ":" in host else host
+    port = f":{client.port}" if host and client.port else ""
+    return f"{SCHEME}://{host}{port}/{quote((client.virtual_host or '').strip('/'))}"

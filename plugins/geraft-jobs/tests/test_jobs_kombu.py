@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -17,12 +18,14 @@ import geraft_jobs.celery  # noqa: F401  registers the transport
 from celery import Celery, chain, chord, group
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import ChordError, TimeoutError
-from geraft_jobs import mail, places
+from geraft_jobs import mail, places, receiving
+from geraft_jobs.transport import place_of_client
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 from kombu.asynchronous.hub import Hub
+from kombu.exceptions import OperationalError
 
 import geraft
-from geraft.errors import ConfigError, NoLeader
+from geraft.errors import AddressInUse, CommandTooLarge, ConfigError, NoLeader, OutcomeUnknown
 from geraft.security.secret import new_secret
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
@@ -199,6 +202,282 @@ def test_urls_name_a_directory_or_members(monkeypatch: pytest.MonkeyPatch) -> No
     for members in ("n1", "n1=a:1,n1=b:2", "=a:1"):
         with pytest.raises(ConfigError, match="with different ids"):
             places.members_of(members)
+
+
+# Attempts -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def hub() -> Iterator[Hub]:
+    hub = Hub()
+    hub.call_repeatedly(0.01, lambda: None)  # so that run_once returns soon
+    yield hub
+    hub.close()
+
+
+def run_until(hub: Hub, what: str, condition: Callable[[], object]) -> None:
+    wait_until(what, lambda: condition() or hub.run_once())
+
+
+def sizes(cluster: OneCluster) -> tuple[int, ...]:
+    return cluster.object().queue("kombu queue tasks").sizes()
+
+
+def test_closed_connection_returns_its_messages_in_one_write_without_an_attempt(
+    cluster: OneCluster, connect: Callable[..., Connection]
+) -> None:
+    put(connect(), *range(20))
+    for _ in range(3):
+        connection = connect(attempts_max=1, lease_seconds=600)
+        assert [one.payload for one in consume(connection, 20)] == list(range(20))
+        before = cluster.index
+        connection.release()
+        assert (cluster.index - before, sizes(cluster)) == (1, (20, 0, 0, 0))
+
+
+def test_requeued_message_goes_to_the_end_without_an_attempt(connect: Callable[..., Connection]) -> None:
+    connection = connect(attempts_max=1)
+    put(connection, "a", "b", priority=5)
+    put(connection, "low")
+    seen = []
+    for _ in range(4):
+        message = TASKS(connection).get()
+        seen.append((message.payload, message.delivery_info.get("redelivered", False)))
+        message.requeue()
+    assert seen == [("a", False), ("b", False), ("a", True), ("b", True)]
+
+
+def test_cancelled_consumer_returns_undelivered_messages_without_an_attempt(
+    hub: Hub, cluster: OneCluster, connect: Callable[..., Connection]
+) -> None:
+    connection = connect(attempts_max=1)
+    put(connect(), *range(3))
+    connection.register_with_event_loop(hub)
+    with Consumer(connection, [TASKS], on_message=pytest.fail):
+        wait_until("they are taken", lambda: sizes(cluster) == (0, 0, 3, 0))
+    wait_until("they are back", lambda: sizes(cluster) == (3, 0, 0, 0))
+
+
+@pytest.mark.parametrize("in_loop", [False, True])
+def test_malformed_messages_block_nothing_and_end_as_dead_letters(
+    hub: Hub, cluster: OneCluster, connect: Callable[..., Connection], in_loop: bool
+) -> None:
+    queue = cluster.object().queue("kombu queue tasks")
+    queue.put_many([5, "{", "[]", "{}", '{"body": "a", "properties": {"body_encoding": "base64"}}'])
+    connection = connect(attempts_max=1)
+    put(connection, "good")
+    if in_loop:
+        connection.register_with_event_loop(hub)
+    assert [one.payload for one in consume(connection, 1)] == ["good"]
+    wait_until("they are dead", lambda: sizes(cluster) == (0, 0, 1, 5))
+    assert all("no message of kombu" in letter.why for letter in queue.dead_letters())
+
+
+# Outages --------------------------------------------------------------------------------------------------------------
+
+
+def test_publish_with_an_unknown_outcome_is_not_repeated(
+    cluster: OneCluster, connect: Callable[..., Connection], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    apply = cluster.apply
+
+    def lose_answer(command: bytes, *limit: float) -> bytes:
+        answer = apply(command, *limit)
+        if b"delivery_tag" in command:
+            raise OutcomeUnknown("no answer")
+        return answer
+
+    monkeypatch.setattr(cluster, "apply", lose_answer)
+    with pytest.raises(OperationalError, match="may have been stored"):
+        put(connect(), "once", retry=True, retry_policy={"max_retries": 3})
+    assert sizes(cluster) == (1, 0, 0, 0)
+
+
+@pytest.mark.parametrize("error", [NoLeader("no"), OutcomeUnknown("no"), AddressInUse("no"), CommandTooLarge("no")])
+def test_errors_of_the_cluster_reach_callers_as_operational_error(
+    cluster: OneCluster, connect: Callable[..., Connection], error: Exception
+) -> None:
+    connection = connect()
+    put(connection, "declares the queue")
+    cluster.unreachable = error
+    with pytest.raises(OperationalError):
+        Producer(connection).publish("", routing_key="tasks", retry=True, retry_policy={"max_retries": 0})
+
+
+def test_binding_that_failed_is_written_by_the_next_attempt(
+    cluster: OneCluster, connect: Callable[..., Connection]
+) -> None:
+    queue = TASKS(connect())
+    queue.exchange.declare()
+    cluster.unreachable = NoLeader("no leader")
+    with pytest.raises(NoLeader):
+        queue.queue_bind()
+    cluster.unreachable = None
+    queue.queue_bind()
+    assert connect().default_channel.get_table("tasks") == [("tasks", "", "tasks")]
+
+
+@pytest.mark.parametrize("error", [NoLeader("no leader"), RuntimeError("a fault")])
+def test_threads_log_errors_and_go_on(
+    hub: Hub,
+    cluster: OneCluster,
+    connect: Callable[..., Connection],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    error: Exception,
+) -> None:
+    caplog.set_level("INFO")
+    monkeypatch.setattr(mail, "RENEWAL_LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(mail, "TROUBLE_SECONDS", 0.01)
+    monkeypatch.setattr(receiving, "TROUBLE_SECONDS", 0.01)
+    connection, messages, news = connect(), [], Exchange("news", "fanout")
+    connection.register_with_event_loop(hub)
+    with Consumer(connection, [TASKS, Queue("reader", news, auto_delete=True)], on_message=messages.append):
+        cluster.unreachable = error
+        later = time.time() + mail.BINDING_SECONDS + 1
+        monkeypatch.setattr(mail, "time", lambda: later)
+        run_until(hub, "a renewal fails", lambda: "bindings can't be renewed" in caplog.text)
+        cluster.unreachable = None
+        wait_until("it is renewed", lambda: connection.default_channel.get_table("news"))
+        cluster.pass_time(5)  # a take that failed may have left its claim in line
+        cluster.object().dict("kombu mail")[b"malformed"] = [["reader"], "{"]
+        Producer(connect(), exchange=news).publish("broadcast")
+        put(connect(), "task")
+        run_until(hub, "both arrive", lambda: sorted(one.payload for one in messages) == ["broadcast", "task"])
+
+
+def test_event_loop_does_not_wait_for_events_and_replies(
+    hub: Hub, cluster: OneCluster, connect: Callable[..., Connection], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_back, read = threading.Event(), cluster.read
+
+    def read_when_back(*given: Any, **options: Any) -> bytes:
+        assert is_back.is_set() or threading.current_thread() is not threading.main_thread()
+        assert is_back.wait(60)
+        return read(*given, **options)
+
+    reader, news = connect(), Exchange("news", "topic")
+    queues = [Queue("kept", news, "a.*"), Queue("mailbox", news, "a.*", auto_delete=True)]
+    for queue in queues:
+        queue(reader).declare()
+    connect().register_with_event_loop(hub)
+    monkeypatch.setattr(cluster, "read", read_when_back)
+    events, before = connect(), cluster.index
+    for number in range(50):
+        Producer(events, exchange=news).publish(number, routing_key="a.b" if number else "b", delivery_mode=1)
+    is_back.set()
+    events.release()
+    wait_until("they are sent", lambda: cluster.object().queue("kombu queue kept").qsize() == 49)
+    assert cluster.index - before <= 4  # two batches
+    assert [one.payload for one in consume(connect(), 49, queues[0])] == list(range(1, 50))
+    assert [one.payload for one in consume(reader, 49, queues[1], no_ack=True)] == list(range(1, 50))
+
+
+# Fairness -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("in_loop", [False, True])
+@pytest.mark.parametrize(("order", "expected"), [(None, "bababa"), ("priority", "bbbaaa"), ("sorted", "aaabbb")])
+def test_queues_are_served_in_the_configured_order(
+    hub: Hub, connect: Callable[..., Connection], in_loop: bool, order: str | None, expected: str
+) -> None:
+    connection, seen = connect(queue_order_strategy=order), []
+    for name in "aaabbb":
+        Producer(connection).publish(name, routing_key=name)
+    callbacks = [lambda body, message: (seen.append(body), message.ack())]
+    with Consumer(connection, [Queue("b"), Queue("a")], callbacks=callbacks, prefetch_count=1):
+        if in_loop:
+            connection.register_with_event_loop(hub)
+        while len(seen) < 6:
+            connection.drain_events(timeout=30)
+    assert "".join(seen) == expected
+
+
+def test_acknowledgement_shares_an_entry_with_the_next_take(
+    hub: Hub, cluster: OneCluster, connect: Callable[..., Connection]
+) -> None:
+    connection, messages = connect(lease_seconds=600), []
+    put(connection, *range(21))
+    connection.register_with_event_loop(hub)
+    before = cluster.index
+    with Consumer(connection, [TASKS], on_message=messages.append, prefetch_count=1):
+        for _ in range(20):
+            run_until(hub, "one arrives", lambda: messages)
+            messages.pop().ack()
+        wait_until("all but one are acknowledged", lambda: sizes(cluster) == (0, 0, 1, 0))
+        assert cluster.index - before < 30  # 41 without sharing
+
+
+def test_event_loop_delivers_one_message_in_each_round(
+    hub: Hub, cluster: OneCluster, connect: Callable[..., Connection]
+) -> None:
+    connection, messages = connect(), []
+    put(connection, *range(3))
+    connection.register_with_event_loop(hub)
+    with Consumer(connection, [TASKS], on_message=messages.append):
+        for count in (1, 2, 3):
+            run_until(hub, "one arrives", lambda: len(messages) >= count)  # noqa: B023
+            assert len(messages) == count
+
+
+# Settings -------------------------------------------------------------------------------------------------------------
+
+
+def test_global_keyprefix_keeps_applications_apart(
+    connect: Callable[..., Connection], caplog: pytest.LogCaptureFixture
+) -> None:
+    for prefix in ("", "shop:", "blog:"):
+        put(connect(global_keyprefix=prefix), prefix or "unprefixed")
+    assert [one.payload for one in consume(connect(global_keyprefix="shop:"), 1)] == ["shop:"]
+    assert "1 messages are in 'kombu queue tasks', which lacks the global_keyprefix" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("options", "remedy"),
+    [
+        ({"lease_second": 5}, "did you mean 'lease_seconds'"),
+        ({"global_key_prefix": "a"}, "did you mean 'global_keyprefix'"),
+        ({"region": "eu"}, "remove it"),
+        *(({"lease_seconds": value}, "such as 30") for value in (0, "soon", None, float("nan"), float("inf"))),
+        *(({"attempts_max": value}, "0 for no limit") for value in (-1, 1.5, "many", None)),
+        ({"queue_order_strategy": "random"}, "round_robin, priority, sorted"),
+        ({"global_keyprefix": b"a"}, "must be text"),
+        ({"name": ["a"]}, "must be text"),
+    ],
+)
+def test_wrong_option_is_refused_with_the_remedy(cluster: OneCluster, options: dict[str, Any], remedy: str) -> None:
+    with pytest.raises(ConfigError, match=remedy):
+        put(Connection("geraft://", transport_options={"store": cluster.object, **options}), "never")
+    assert not cluster.object().names()
+
+
+def test_options_of_kombu_and_harmless_ones_of_redis_are_accepted(
+    connect: Callable[..., Connection], caplog: pytest.LogCaptureFixture
+) -> None:
+    places._log_idle.cache_clear()
+    connection = connect(visibility_timeout=3600, polling_interval=1, lease_seconds="5", attempts_max="3")
+    put(connection, "a", retry=True, retry_policy={"max_retries": 1, "interval_max": 1, "retry_errors": ()})
+    with connection.clone() as clone:  # has the retry policy among its options
+        assert TASKS(clone).get().payload == "a"
+    assert [record.args[0] for record in caplog.records] == ["visibility_timeout"]
+
+
+def test_url_with_a_host_never_names_a_directory() -> None:
+    for url, seeds in {
+        "geraft://a:7001/0": ("a:7001",),
+        "geraft://[::1]:7001/": ("[::1]:7001",),
+        "geraft://a:1/0;geraft://b:2/0": ("a:1", "b:2"),
+    }.items():
+        assert place_of_client(Connection(url)) == places.Place(seeds=seeds)
+    for url, remedy in {
+        "geraft://a:7001/2": "remove /2",
+        "geraft://a:7001/srv/n1": "must name a directory",
+        "geraft://srv/shop/n1": "must name a directory",
+    }.items():
+        with pytest.raises(ConfigError, match=remedy):
+            place_of_client(Connection(url))
+    for url in ("geraft:///srv/a%20b", "geraft://localhost/srv/a%20b"):
+        assert place_of_client(Connection(url)).directory == "/srv/a b"
 
 
 # Celery ---------------------------------------------------------------------------------------------------------------

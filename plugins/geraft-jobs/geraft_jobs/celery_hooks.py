@@ -1,0 +1,34 @@
+"""What the transport needs from a worker of Celery. Imports no part of Celery, as kombu is also used without it."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from typing import Any
+
+
+def adapt_worker(driver_type: str) -> None:
+    """Prepare the worker of this process, if there is one, for the transport. May be called again."""
+    mingle = sys.modules.get("celery.worker.consumer.mingle")
+    if mingle is not None:
+        # A new worker asks the others for the revoked tasks only with the brokers in this set.
+        mingle.Mingle.compatible_transports.add(driver_type)
+        sys.modules["celery.signals"].task_received.connect(note_failure)
+
+
+def note_failure(request: Any, **_: Any) -> None:
+    """Set `failure` of the request's message if its task fails other than by Reject.
+
+    Celery requeues a task whose process died, or that ran out of time, with the same call as a task that asks for it.
+    """
+    if not request.task.acks_late:
+        return
+    message, on_failure = request.message, weakref.WeakMethod(request.on_failure)
+
+    def noting(info: Any, *args: Any, **kwargs: Any) -> Any:
+        if not issubclass(info.type, sys.modules["celery.exceptions"].Reject):
+            message.failure = info.type.__name__
+        method = on_failure()
+        return method and method(info, *args, **kwargs)
+
+    request.on_failure = noting

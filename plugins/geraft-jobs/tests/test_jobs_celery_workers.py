@@ -1,0 +1,133 @@
+"""Workers of Celery as processes, on one node: deployments, shutdowns, and tasks that come back."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
+pytest.importorskip("celery")
+
+import geraft_jobs.celery  # noqa: F401  registers the transport
+from celery import Celery
+
+import geraft
+from geraft.structures import Structures
+from geraft.testing.cluster import free_addresses, wait_until
+
+pytestmark = pytest.mark.slow
+
+SITE = """
+import os, time
+from pathlib import Path
+import geraft_jobs.celery
+from celery import Celery
+from celery.app.control import Control
+from celery.exceptions import Reject
+from celery.signals import worker_ready
+
+class PatientControl(Control):
+    def inspect(self, **options):
+        # Mingle waits one second for its neighbours, which is too short on a loaded machine.
+        return super().inspect(**{**options, "timeout": 60, "limit": 1})
+
+app = Celery("shop", broker="geraft://" + os.path.abspath("n1"), control=PatientControl)
+app.conf.broker_transport_options = {"attempts_max": 2}
+
+def note(word):
+    with open("notes", "a") as file:
+        print(word, file=file)
+
+@app.task
+def work(word, until="."):
+    note(word)
+    while not Path(until).exists():
+        time.sleep(0.01)
+
+@app.task(acks_late=True, reject_on_worker_lost=True)
+def deadly():
+    note("deadly")
+    os._exit(1)
+
+@app.task(acks_late=True)
+def hesitant():
+    note("hesitant")
+    if Path("notes").read_text().count("hesitant") < 5:
+        raise Reject(requeue=True)
+
+worker_ready.connect(lambda sender, **_: note(sender.hostname), weak=False)
+"""
+
+
+class Shop:
+    def __init__(self, folder: Path, store: Structures) -> None:
+        self.folder = folder
+        self.queue = store.queue("kombu queue celery")
+        self.app = Celery("shop", broker="geraft://", set_as_current=False)
+        self.app.conf.update(broker_transport_options={"store": store}, broker_connection_timeout=60)
+        self.workers: list[subprocess.Popen[bytes]] = []
+        (folder / "shop.py").write_text(SITE)
+        (folder / "notes").touch()
+
+    def notes(self) -> list[str]:
+        return (self.folder / "notes").read_text().split()
+
+    def start(self, name: str, *options: str) -> subprocess.Popen[bytes]:
+        command = [sys.executable, "-m", "celery", "-A", "shop", "worker", "-n", name, *options]
+        self.workers.append(subprocess.Popen(command, cwd=self.folder, start_new_session=True))
+        wait_until("the worker is ready", lambda: name in self.notes(), 120)
+        return self.workers[-1]
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Iterator[Shop]:
+    with geraft.open(tmp_path / "n1", Structures, members={"n1": free_addresses(1)[0]}) as store:
+        shop = Shop(tmp_path, store)
+        try:
+            yield shop
+        finally:
+            shop.app.close()
+            for worker in shop.workers:
+                with suppress(ProcessLookupError):
+                    os.killpg(worker.pid, signal.SIGKILL)
+                worker.wait()
+
+
+def test_new_worker_learns_which_tasks_are_revoked(shop: Shop) -> None:
+    old = shop.start("old@here", "-P", "solo", "--without-mingle")
+    assert shop.app.control.revoke("revoked", reply=True, limit=1, timeout=60)
+    shop.start("new@here", "-P", "solo")
+    old.terminate()
+    assert old.wait(60) == 0
+    shop.app.send_task("shop.work", ["revoked"], task_id="revoked")
+    shop.app.send_task("shop.work", ["wanted"])
+    wait_until("the second task runs", lambda: "wanted" in shop.notes(), 60)
+    assert "revoked" not in shop.notes()
+    assert shop.app.control.ping(limit=1, timeout=60) == [{"new@here": {"ok": "pong"}}]
+
+
+def test_solo_pool_acknowledges_as_it_goes_and_stops_between_tasks(shop: Shop) -> None:
+    for number in range(8):
+        shop.app.send_task("shop.work", [number, "go" if number == 2 else "."])
+    worker = shop.start("solo@here", "-P", "solo", "-c", "4", "--without-mingle")
+    wait_until("two are acknowledged", lambda: "2" in shop.notes() and sum(shop.queue.sizes()) <= 6, 60)
+    worker.terminate()
+    (shop.folder / "go").touch()
+    assert worker.wait(60) == 0
+    assert (shop.notes(), shop.queue.sizes()) == (["solo@here", "0", "1", "2"], (5, 0, 0, 0))
+
+
+def test_lost_process_counts_as_an_attempt_and_reject_does_not(shop: Shop) -> None:
+    shop.app.send_task("shop.hesitant")
+    shop.app.send_task("shop.deadly")
+    shop.start("prefork@here", "-c", "1", "--without-mingle")
+    wait_until("one is done, and one is dead", lambda: shop.queue.sizes() == (0, 0, 0, 1), 120)
+    assert (shop.notes().count("hesitant"), shop.notes().count("deadly")) == (5, 2)
+    assert [letter.why for letter in shop.queue.dead_letters()] == ["WorkerLostError"]
