@@ -18,6 +18,7 @@ import geraft
 from geraft.client import Client
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
+from geraft.threads.native import own_thread_name
 from geraft.watches import listener, notifications
 from geraft.watches.notifications import notify, wait_for
 
@@ -71,6 +72,9 @@ def cluster(running: Cluster, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(notifications, "PAUSE_SECONDS_FAR", 3600.0)
     # The short pauses stay for callers whose request has failed.
     monkeypatch.setattr(notifications, "PAUSE_SECONDS", 3600.0)
+    end = notifications._end
+    # The follower in this process applies the same entries, and would make up for a wake-up that the leader omits.
+    monkeypatch.setattr(notifications, "_end", lambda waits: own_thread_name() == "geraft applier" or end(waits))
     return running
 
 
@@ -172,7 +176,7 @@ def test_expiry_and_deletion_wake_callers(cluster: Cluster, calls: Calls) -> Non
         with store.lock(lock, lease_seconds=600.0):  # a renewal would find the claim gone as well
             return True
 
-    for end in (lambda: writer.claims_renew([(lock, b"holder", 0.01)]), lambda: writer.delete(lock)):
+    for end in (lambda: writer.claim("lock", lock, b"holder", 0.01), lambda: writer.delete(lock)):
         writer.claim("lock", lock, b"holder", 600.0)
         taken = calls.waiting(lock, take_lock)
         end()
