@@ -82,8 +82,6 @@ else:
 
     @app.task(bind=True, name="act")
     def act(self: Any, name: str, how: str) -> str:
-        while self.request.retries and self.AsyncResult(self.request.id).state != "RETRY":
-            time.sleep(0.05)  # Celery stores RETRY after it has sent the retry, and might overwrite its result
         try:
             return carry_out(name, how)
         except ValueError:
