@@ -6,7 +6,7 @@ import os
 from _queue import Empty, SimpleQueue
 from collections.abc import Iterable
 from math import inf
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 from weakref import ref
 
 import gevent
@@ -14,8 +14,8 @@ import gevent
 from geraft import signals
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError, GeraftError, LeaseLost, NodeForked, NodeStopped, NothingHappened, OutcomeUnknown
-from geraft.structures.lease_state import BROKEN, GONE, ClaimStatus, LeaseCommands
-from geraft.structures.queue_state import QueueCommands
+from geraft.structures.lease_state import BROKEN, GONE, WAITING, ClaimStatus, LeaseCommands
+from geraft.structures.queue_state import QueueState
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
 from geraft.threads.native import fork_generation, fork_lock, monotonic, native_lock, start_native_thread
 from geraft.threads.waiters import Waiter, finish
@@ -34,7 +34,7 @@ IDLE_SECONDS = 5.0
 ATTEMPT_SECONDS = 2.0
 """Time limit of one attempt to renew."""
 END_AGAIN_SECONDS = 0.5
-"""Pause after a failed attempt to end leases that outlast outages."""
+"""Pause after a failed attempt to end leases of messages."""
 INTERRUPTED_WAIT_SECONDS = 1.0
 """How long an exception of a signal handler is delayed until the cluster has ended what the interrupted call may have
 taken.
@@ -76,14 +76,16 @@ class Lease:
         """A reference to an object that exists while the lease is wanted; None if there is no such object."""
         self.token: Token | None = None
         self.gone = False
-        self.user: ref[Any] | None = None
-        """For a lease that outlasts outages, a reference to the object that uses it; else None."""
-        self.was_doubtful = False
-        """Whether its time has run out on this side, while the cluster may have kept it."""
+        self.outlasts_outages = False
+        """Whether it is renewed after its time has run out here, until the cluster answers that it has ended.
+
+        Log time stands still without a leader, so the cluster may still have it. Only for a holder that is sure to end
+        the lease: others may rely on its expiry after they got LeaseLost.
+        """
         self.is_reported = False
-        """Whether the signal lease_lost was sent."""
-        self.is_processed = False
-        """Whether the end of this lease acknowledges its message."""
+        """Whether the signal lease_lost was sent since it last held."""
+        self.ending: tuple[Any, ...] = ("claim_end",)
+        """The command that ends it in the background, and its arguments after name and claim."""
         self.renew_at = 0.0
         self._safe_until = 0.0
         self._forks = fork_generation()
@@ -103,19 +105,10 @@ class Lease:
         """Record that the claim, which waited, is held. seconds: the duration of its lease from the next renewal on."""
         self.token, self.seconds = Token(*standing), seconds
 
-    def outlast_outages(self, user: object) -> None:
-        """Keep renewing the lease after its time has run out here, until the cluster answers that it has ended.
-
-        Log time stands still without a leader, so the cluster may still have it. user: after the time has run out, the
-        lease ends with this object, as a caller that got LeaseLost may drop the object without ending the lease.
-        """
-        self.user = ref(user)
-
     @property
     def is_abandoned(self) -> bool:
         """Whether its holder no longer exists: an exception prevented the release."""
-        holder = self.holder or (self.user if self.was_doubtful else None)
-        return holder is not None and holder() is None
+        return self.holder is not None and self.holder() is None
 
     @property
     def holds(self) -> bool:
@@ -129,7 +122,6 @@ class Lease:
     def check(self) -> None:
         """Raises LeaseLost unless the lease holds."""
         if not self.holds:
-            self.was_doubtful = True
             raise LeaseLost(f"the {self.kind} {self.name!r} may be held by another process: its lease has ended")
 
 
@@ -287,26 +279,23 @@ class LeaseRenewer:
         return max(self._wakes_at - now, 0.0)
 
     def _end_pending(self) -> None:
-        """End the leases in _ending. Those that outlast outages stay there until the cluster has answered."""
+        """End the leases in _ending. Those of messages stay there until the cluster has answered."""
         ending, self._ending = self._ending, []
-        for is_processed in (True, False):
-            leases = [one for one in ending if one.is_processed == is_processed]
-            if not leases:
-                continue
-            store = cast("QueueCommands", self._quickly(ATTEMPT_SECONDS))
-            end = store.queue_acknowledge if is_processed else store.claim_end
+        for command in dict.fromkeys(one.ending[0] for one in ending):
+            leases = [one for one in ending if one.ending[0] == command]
             try:
-                end.many([(one.name, one.claim) for one in leases])
+                end = getattr(self._quickly(ATTEMPT_SECONDS), command)
+                end.many([(one.name, one.claim, *one.ending[1:]) for one in leases])
             except GeraftError as error:
-                self._ending += [one for one in leases if one.user is not None and is_outage(error)]
+                self._ending += [one for one in leases if one.kind == QueueState.kind and is_outage(error)]
                 log.info("%d leases could not be ended, the first of %r: %s", len(leases), leases[0].name, error)
 
     def _renew(self, due: list[Lease]) -> None:
         if not due:
             return
         asked_at = monotonic()
-        left_seconds = min(ATTEMPT_SECONDS if one.was_doubtful else one.seconds_left for one in due)
-        claims = [(one.name, one.claim, one.seconds) for one in due]
+        left_seconds = min(one.seconds_left if one.holds else ATTEMPT_SECONDS for one in due)
+        claims, tokens = [(one.name, one.claim, one.seconds) for one in due], [one.token for one in due]
         standings: Iterable[ClaimStatus | None]
         may_recover = True
         try:
@@ -314,17 +303,22 @@ class LeaseRenewer:
         except GeraftError as error:
             log.info("%d leases could not be renewed, trying again: %s", len(due), error)
             standings, may_recover = [None] * len(due), is_outage(error)
-        for lease, (_, _, seconds), standing in zip(due, claims, standings, strict=True):
-            if standing is not None:
-                lease.renewed(asked_at, standing, seconds)
-            else:
+        for lease, (_, _, seconds), token, standing in zip(due, claims, tokens, standings, strict=True):
+            # After the end of the lease, a delayed take may have used its claim for another message.
+            held = token if standing == WAITING else lease.token
+            if standing is None:
                 lease.renew_at = monotonic() + min(lease.seconds / 20, 1.0)
-            if not lease.holds and self._leases.get(lease.claim) is lease:
+            elif lease.kind == QueueState.kind and held is not None and standing != list(held):
+                lease.gone = True
+            else:
+                lease.renewed(asked_at, standing, seconds)
+            if lease.holds:
+                lease.is_reported = False
+            elif self._leases.get(lease.claim) is lease:
                 # It stays in _leases until its holder releases it, and gets LeaseLost.
-                lease.gone = lease.gone or lease.user is None or not may_recover
+                lease.gone = lease.gone or not (lease.outlasts_outages and may_recover)
                 if lease.token is not None and not lease.is_reported:
                     self._tell(lease)
-                lease.was_doubtful = True
 
     def _quickly(self, timeout_seconds: float) -> LeaseCommands:
         return self._store.with_options(timeout_seconds=timeout_seconds)

@@ -83,11 +83,14 @@ class QueueGroup(Generic[T]):
 
         store = self.queues[0].store
         try:
-            if not take.found and deadline != 0:
+            take.doubt()
+            if self.is_stopped:
+                take.end()
+            elif not take.found and deadline != 0:
                 wait_for(look, take.topics | {self._stop_topic}, deadline, store)
-            elif not take.found and not self.is_stopped:
+            elif not take.found:
                 retry_idempotent(take.write, answer_deadline(store, deadline))
-            if take.found and not self.is_stopped:
+            if take.found:
                 if self._takes_turns:
                     self._first = (self.queues.index(take.found[0].queue) + 1) % len(self.queues)
                 return messages_of(take)

@@ -184,6 +184,7 @@ class QueueState(Leased):
             log.warning(
                 "message %d of the queue %r is a dead letter after %d attempts: %s", number, name, attempts, why
             )
+            self.notify_if_done(name)
         else:
             self.delay(state, name, number, delay_seconds)
 

@@ -16,7 +16,7 @@ from geraft.structures.lease_renewer import Lease, LeasedItem, renewer_of
 from geraft.structures.pages import read_pages
 from geraft.structures.queue_exchange import Claim, ExchangeCommands
 from geraft.structures.queue_state import Sizes
-from geraft.structures.settling import Carrier, acknowledge_all, release_all, return_all
+from geraft.structures.settling import Carrier, acknowledge_all, release_all, return_all, through_outage
 from geraft.structures.state import check_seconds
 from geraft.structures.takes import Take
 from geraft.structures.transactions import TRANSACTION_SECONDS, Transaction, transact
@@ -54,8 +54,7 @@ class Message(LeasedItem, Generic[T]):
         self.attempt = attempt
         """The number of this delivery, from 1 on; without deliveries that were released."""
         self.queue = queue
-        self.ends_with_object = False
-        """Whether the message is released when this object is deleted, also after its value was read."""
+        self._ends_with_object = False
         self.is_settled = False
         """Whether the message was acknowledged, given back or released."""
 
@@ -74,6 +73,18 @@ class Message(LeasedItem, Generic[T]):
     def value(self, value: T) -> None:
         self._value = value
 
+    @property
+    def ends_with_object(self) -> bool:
+        """Whether the message is released when this object is deleted, also after its value was read.
+
+        Such a message, like one in a `with` block, stays with this process through an outage of any length.
+        """
+        return self._ends_with_object
+
+    @ends_with_object.setter
+    def ends_with_object(self, ends: bool) -> None:
+        self._ends_with_object = self._lease.outlasts_outages = ends
+
     def acknowledge(self, change: Callable[[Transaction], object] | None = None) -> None:
         """Mark the message as processed, and delete it. Raises LeaseLost if the lease had ended before.
 
@@ -82,7 +93,8 @@ class Message(LeasedItem, Generic[T]):
         Worker that entry also takes the next message, so make this call last.
 
         If the cluster does not answer for as long as a lease lasts, this raises OutcomeUnknown. When the cluster is
-        back, this process acknowledges the message; with `change` it releases the message. A Worker waits instead.
+        back, this process acknowledges the message; with `change` it gives the message back. A Worker waits instead.
+        If an answer is lost and the lease ends before the next attempt, this returns, and the message comes again.
         """
         take = self._carrier.next_take() if self._carrier is not None and change is not None else None
         self._acknowledge(change, take)
@@ -98,7 +110,10 @@ class Message(LeasedItem, Generic[T]):
         if change is None:
             commit(None)
         else:
-            transact(self.queue.store, change, TRANSACTION_SECONDS, commit)
+            through_outage(  # the reads of the function may fail too
+                lambda: transact(self.queue.store, change, TRANSACTION_SECONDS, commit),
+                lambda: not self.is_settled and self._carrier is not None and self._carrier.waits_for_cluster(),
+            )
         if late:
             raise self._lost()
 
@@ -130,6 +145,7 @@ class Message(LeasedItem, Generic[T]):
     def give_back(self, *, delay_seconds: float = 0, why: str = "") -> None:
         """Return the message after a failed attempt, for delivery after delay_seconds. why: for its dead letter."""
         check_seconds(delay_seconds)
+        self._lease.ending = "queue_give_back", delay_seconds, why if type(why) is str else ""
         return_all([self], lambda store: call_store(store.queue_give_back, *self._claim, delay_seconds, why))
 
     def release(self, *, delay_seconds: float = 0) -> None:
@@ -140,6 +156,7 @@ class Message(LeasedItem, Generic[T]):
         release_all([self], delay_seconds)
 
     def __enter__(self) -> Self:
+        self._lease.outlasts_outages = True
         block = pending_exit(self)
         if block is not None:  # a variable may refer to the message after the block has ended
             renewer_of(self.queue.store).hold(self._lease, block)
@@ -158,7 +175,7 @@ class Message(LeasedItem, Generic[T]):
         try:
             self.give_back(why=describe_error(error))
         except (NothingHappened, OutcomeUnknown):
-            pass  # it is released when the cluster is back
+            pass  # it is given back when the cluster is back
 
 
 class Queue(StructureHandle[ExchangeCommands], Generic[T]):
@@ -355,7 +372,7 @@ def messages_of(take: Take) -> list[Message[Any]]:
     """Return the messages that the take has found. Each is released if its object is deleted unread."""
     messages = [Message(*one) for one in take.found]
     for message in messages:
-        message._lease.outlast_outages(message)
+        message._lease.outlasts_outages = False
         renewer_of(message.queue.store).hold(message._lease, message)
     return messages
 

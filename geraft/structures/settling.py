@@ -5,19 +5,25 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
 
+from geraft.common.logs import Logger
 from geraft.errors import AnswerLost, FeatureLevelTooLow, NothingHappened, OutcomeUnknown, Rejected
 from geraft.structures.claims import retry_idempotent
 from geraft.structures.handle import call_store
 from geraft.structures.lease_renewer import Lease, is_outage, renewer_of
 from geraft.structures.queue_exchange import Claim, ExchangeCommands
 from geraft.structures.state import check_seconds
-from geraft.structures.takes import Source, Take
+from geraft.structures.takes import Source, Take, release_claims
 from geraft.structures.transactions import Transaction
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter
 
+log = Logger(__name__)
+
+R = TypeVar("R")
+
+UNSTORED = "the changes of its acknowledgement could not be stored"
 OUTAGE_PAUSE_SECONDS = 0.1
-"""Pause between two rounds of attempts to acknowledge."""
+"""Pause between two calls during an outage."""
 
 
 class Carrier(Protocol):
@@ -47,6 +53,21 @@ class Held(Protocol):
 M = TypeVar("M", bound=Held)
 
 
+def through_outage(call: Callable[[], R], waits: Callable[[], bool]) -> R:
+    """Repeat an idempotent call until the cluster answers. Raises the call's last error once waits() is false."""
+    is_logged = False
+    while True:
+        try:
+            return call()
+        except (NothingHappened, OutcomeUnknown) as error:
+            if not is_outage(error) or not waits():
+                raise
+            if not is_logged:
+                log.warning("the worker waits for the cluster: %s", error)
+                is_logged = True
+        Waiter().wait(OUTAGE_PAUSE_SECONDS)
+
+
 def acknowledge_all(
     messages: Sequence[M], take: Take | None = None, transaction: Transaction | None = None
 ) -> list[M] | None:
@@ -69,28 +90,22 @@ def acknowledge_all(
             return [True] * len(claims)
         return [True] * len(claims) if may_be_applied and is_held is not None else is_held
 
-    def wait_for_answer() -> list[bool] | None:
-        while True:
-            try:
-                return retry_idempotent(attempt, monotonic() + min(message._lease.seconds for message in messages))
-            except (NothingHappened, OutcomeUnknown) as error:
-                if carrier is None or not is_outage(error) or not carrier.waits_for_cluster():
-                    raise
-            Waiter().wait(OUTAGE_PAUSE_SECONDS)
+    def attempt_for_a_lease() -> list[bool] | None:
+        return retry_idempotent(attempt, monotonic() + min(message._lease.seconds for message in messages))
 
     try:
-        is_held = wait_for_answer()
+        is_held = through_outage(attempt_for_a_lease, lambda: carrier is not None and carrier.waits_for_cluster())
         for message in messages if is_held is not None else ():
             message.is_settled = True
             renewer.forget(message._lease)
     except BaseException as error:
         if transaction is not None and isinstance(error, Rejected):
             raise
-        is_postponed = transaction is None and is_outage(error)
         for message in messages:
-            message.is_settled, message._lease.is_processed = True, is_postponed
+            message.is_settled = True
+            message._lease.ending = ("queue_acknowledge",) if transaction is None else ("queue_give_back", 0, UNSTORED)
             renewer.end(message._lease)
-        if is_postponed and isinstance(error, NothingHappened):
+        if transaction is None and is_outage(error) and isinstance(error, NothingHappened):
             raise OutcomeUnknown(f"the acknowledgement is sent when the cluster is back: {error}") from error
         raise
     return None if is_held is None else [one for one, held in zip(messages, is_held, strict=True) if not held]
@@ -106,8 +121,8 @@ def _send_acknowledgements(
         if transaction is not None:
             return call_store(store.queues_exchange, claims, *transaction.parts(), [], 0)[0]
     except FeatureLevelTooLow:
-        is_due = transaction is not None and all(store.claim_standing(*claim) for claim in claims)
-        if is_due and transaction is not None and not transaction.commit_in_steps():
+        standing = store.with_options(consistency="linearizable").claim_standing
+        if transaction is not None and all(standing(*claim) for claim in claims) and not transaction.commit_in_steps():
             return None
     if len(claims) == 1:
         return [call_store(store.queue_acknowledge, *claims[0])]
@@ -115,21 +130,13 @@ def _send_acknowledgements(
 
 
 def release_all(messages: Sequence[Held], delay_seconds: float) -> None:
-    """Return messages of one cluster in one log entry. Below feature level 3 this counts as an attempt."""
+    """Return unprocessed messages of one cluster in one log entry."""
     check_seconds(delay_seconds)
-    calls = [(*message._claim, delay_seconds, "") for message in messages]
-
-    def release(store: ExchangeCommands) -> None:
-        try:
-            call_store(store.queue_give_back.many, [(*call, False) for call in calls])
-        except FeatureLevelTooLow:
-            call_store(store.queue_give_back.many, calls)
-
-    return_all(messages, release)
+    return_all(messages, lambda store: release_claims(store, [message._claim for message in messages], delay_seconds))
 
 
 def return_all(messages: Sequence[Held], write: Callable[[ExchangeCommands], object]) -> None:
-    """Stop renewing the leases, and write. If that fails, the messages are released in the background."""
+    """Stop renewing the leases, and write. If that fails, the leases are ended in the background."""
     store = messages[0].queue.store
     try:
         for message in messages:

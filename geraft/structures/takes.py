@@ -66,7 +66,11 @@ class Take:
         """The claims that stand in line, by the position of their queue."""
         self._is_unsure = False
         """Whether a write without an answer may have taken messages."""
+        self._may_be_overtaken = False
+        """Whether a write without an answer may yet be applied, and choose another queue than a read has."""
         self._has_written = False
+        self._resumes_at = 0
+        """The position of the queue that _take_from_each asks first: its answer is missing."""
 
     @property
     def topics(self) -> frozenset[Hashable]:
@@ -100,6 +104,7 @@ class Take:
         wait_seconds = min(ASSIGNED_SECONDS, *(one.lease_seconds for one in self._queues)) * self._stands_in_line
         parts = ([], [], []) if transaction is None else transaction.parts()
         was_unsure, self._is_unsure, asked_at = self._is_unsure, True, monotonic()
+        self._may_be_overtaken |= was_unsure and len(wanted) > 1
         try:
             is_held, place, answers = call_store(self._store.queues_exchange, finished, *parts, wanted, wait_seconds)
         except FeatureLevelTooLow:
@@ -133,6 +138,13 @@ class Take:
             pass  # the next attempt has the same claims, and gets the messages that this one may have taken
         return self.found or None
 
+    def doubt(self) -> None:
+        """Let the next step ask for the messages again if their leases have run out since they were found."""
+        if not all(one.lease.holds for one in self.found):
+            for one in self.found:
+                renewer_of(one.queue.store).forget(one.lease)
+            self.found, self._is_unsure = [], True
+
     def end(self) -> None:
         """End all claims. Messages that were found, or assigned meanwhile, go to the next caller."""
         for store, leases in self._give_up():
@@ -143,7 +155,7 @@ class Take:
         for store, leases in self._give_up():
             if isinstance(error, AnswerLost):  # a value has a class that only other processes know
                 with suppress(GeraftError):
-                    store.queue_give_back.many((one.name, one.claim, UNREADABLE_SECONDS, "", False) for one in leases)
+                    release_claims(store, [(one.name, one.claim) for one in leases], UNREADABLE_SECONDS)
             renewer_of(store).end_failed(leases, error)
 
     def _give_up(self) -> list[tuple[ExchangeCommands, list[Lease]]]:
@@ -173,7 +185,7 @@ class Take:
         for place, lease in list(self._waiting.items()):
             # The lease counts from this process's last write for the claim, which precedes the assignment in the log.
             # The time of a read proves nothing: an entry gets its time before it is applied.
-            if len(answers[place] or ()) > 1 and lease.holds:
+            if len(answers[place] or ()) > 1 and lease.holds and not self._may_be_overtaken:
                 standing, value, attempt = answers[place]
                 lease.granted(standing, self._queues[place].lease_seconds)
                 self.found = [Taken(self._queues[place], lease, value, attempt)]
@@ -185,7 +197,8 @@ class Take:
 
     def _take_from_each(self) -> None:
         """Take with one entry for each queue, until one has messages."""
-        for place, queue in enumerate(self._queues):
+        for place in [*range(self._resumes_at, len(self._queues)), *range(self._resumes_at)]:
+            queue, self._resumes_at = self._queues[place], place
             calls = [(queue.name, claim, queue.lease_seconds, queue.attempts_max) for claim in self._claims[place]]
             self._is_unsure, asked_at = True, monotonic()
             take = queue.store.queue_take
@@ -193,7 +206,7 @@ class Take:
             if any(answers):
                 self._keep(place, answers, asked_at)
                 break
-        self._is_unsure = False
+        self._is_unsure, self._resumes_at = False, 0
 
     def _keep(self, place: int, answers: list[Any], asked_at: float) -> None:
         """Renew the leases of the messages from now on, and return those that did not fit into the answer."""
@@ -224,8 +237,16 @@ class Take:
     def _lease(self, place: int, claim: bytes, seconds: float) -> Lease:
         queue = self._queues[place]
         lease = Lease(QueueState.kind, queue.name, seconds, True, queue, claim)
-        lease.outlast_outages(self)
+        lease.outlasts_outages = True
         return lease
+
+
+def release_claims(store: ExchangeCommands, claims: list[Claim], delay_seconds: float) -> None:
+    """Return the messages of the claims in one entry. Only below feature level 3 this counts as an attempt."""
+    try:
+        call_store(store.queue_give_back.many, [(*claim, delay_seconds, "", False) for claim in claims])
+    except FeatureLevelTooLow:
+        call_store(store.queue_give_back.many, [(*claim, delay_seconds) for claim in claims])
 
 
 def end_now(store: ExchangeCommands, leases: list[Lease]) -> None:

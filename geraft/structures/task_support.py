@@ -1,22 +1,17 @@
-"""What the workers of geraft-jobs and geraft-django share: unknown tasks, outages, and tracebacks as stored text."""
+"""What the workers of geraft-jobs and geraft-django share: unknown tasks, and tracebacks as stored text."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from traceback import format_exception
-from typing import Any, TypeVar
+from typing import Any
 
 from geraft.common.logs import Logger
 from geraft.errors import NothingHappened, OutcomeUnknown
-from geraft.structures.lease_renewer import is_outage
 from geraft.structures.queues import Message
 from geraft.threads.native import monotonic
-from geraft.threads.waiters import Waiter
 
 log = Logger(__name__)
-
-R = TypeVar("R")
 
 TRACEBACK_CHARACTERS = 50_000
 """The longest traceback that is stored; a longer one loses its beginning."""
@@ -27,7 +22,6 @@ SPACING_FACTOR = 5
 SPACING_SECONDS_MAX = 0.5
 REMINDER_SECONDS = 3600.0
 """Interval between two log lines about the same unknown task."""
-OUTAGE_PAUSE_SECONDS = 0.5
 
 
 class UnknownTasks:
@@ -63,21 +57,6 @@ def release(message: Message[Any], delay_seconds: float = 0) -> None:
         message.release(delay_seconds=delay_seconds)
     except (NothingHappened, OutcomeUnknown):
         pass  # the process completes the release in the background
-
-
-def until_answered(call: Callable[[], R], waits: Callable[[], bool]) -> R:
-    """Repeat an idempotent call until the cluster answers. Raises the call's last error once waits() is false."""
-    is_logged = False
-    while True:
-        try:
-            return call()
-        except (NothingHappened, OutcomeUnknown) as error:
-            if not is_outage(error) or not waits():
-                raise
-            if not is_logged:
-                log.warning("the worker waits for the cluster: %s", error)
-                is_logged = True
-        Waiter().wait(OUTAGE_PAUSE_SECONDS)
 
 
 def traceback_of(error: BaseException) -> str:

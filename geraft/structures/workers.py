@@ -45,7 +45,7 @@ class Worker(Generic[T]):
     queues: earlier ones take precedence, unless they take_turns. threads: how many messages are processed at a time;
     with one, run() uses the calling thread.
 
-    While the cluster can't be reached, the worker keeps its messages and waits, after stop() for five more minutes.
+    While the cluster can't be reached, the worker keeps its messages and waits, after stop() for about five minutes.
     """
 
     def __init__(
@@ -131,6 +131,10 @@ class Worker(Generic[T]):
 
     def _run(self, until_empty: bool) -> None:
         deadline = 0 if until_empty else None
+        if type(self).run_next is not Worker.run_next:  # the code of a subclass must not delay a message that is taken
+            while not self.is_stopped and (self.run_next(deadline) is not None or not until_empty):
+                pass
+            return
         take = self._group._new_take(1, deadline)
         try:
             while True:
@@ -161,7 +165,7 @@ class Worker(Generic[T]):
                     delay_seconds = 0 if is_the_end else retry_delay_seconds(message.attempt)
                     message.give_back(delay_seconds=delay_seconds, why=describe_error(error))
             except (NothingHappened, OutcomeUnknown):
-                pass  # it is released when the cluster is back
+                pass  # it is given back when the cluster is back
             if is_the_end:
                 raise
             return

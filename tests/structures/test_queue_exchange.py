@@ -23,6 +23,7 @@ from geraft.objects import link
 from geraft.structures import Message, QueueGroup, Structures, Transaction, Worker
 from geraft.structures.lease_renewer import renewer_of
 from geraft.structures.queue_exchange import ANSWER_BYTES_MAX
+from geraft.structures.settling import UNSTORED
 from geraft.structures.takes import UNREADABLE_SECONDS, Take
 from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
@@ -102,24 +103,26 @@ def test_take_is_bounded_in_bytes_and_the_rest_uses_no_attempt(store: Structures
     assert [[one.attempt for one in batch] for batch in batches] == [[1], [1, 1], [1]]
 
 
+@pytest.mark.parametrize(("level", "attempt"), [(2, 2), (3, 1)])
 def test_worker_goes_on_after_a_message_that_it_cannot_decode(
-    cluster: Any, store: Structures, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch, level: int, attempt: int
 ) -> None:
-    read = link.read_answer
+    cluster = MemoryCluster(Structures, feature_level=level)
+    store, read = cluster.object(), link.read_answer
 
     def read_without_the_class(answer: bytes) -> Any:
         if b"of a newer class" in answer:
             raise AnswerLost("the answer can't be read here")
         return read(answer)
 
-    queue, done = store.queue("tasks", attempts_max=1), []
+    queue, done = store.queue("tasks", attempts_max=3), []
     queue.put_many(["first", "of a newer class", "last"])
     with monkeypatch.context() as patch:
         patch.setattr(link, "read_answer", read_without_the_class)
         Worker([queue], lambda message: done.append(message.value)).run(until_empty=True)
     assert done == ["first", "last"]
     cluster.pass_time(UNREADABLE_SECONDS)
-    assert queue.take(block=False).attempt == 1
+    assert queue.take(block=False).attempt == attempt
 
 
 # Fairness
@@ -199,50 +202,66 @@ def test_late_renewal_does_not_shorten_a_lease(cluster: Any, store: Structures) 
 def test_message_is_kept_through_an_outage_that_outlasts_its_lease(cluster: Any, store: Structures) -> None:
     queue = store.queue("tasks", lease_seconds=SHORT_LEASE_SECONDS)
     queue.put("a task")
+    with queue.take() as message:
+        cluster.unreachable = NoLeader("nobody leads")
+        wait_until("the renewer has reported the lease", lambda: message._lease.is_reported)
+        assert is_lost(message)
+        cluster.unreachable = None
+        wait_until("the lease is renewed", lambda: not is_lost(message))
+
+
+def test_lease_is_not_revived_by_a_delayed_take_of_another_message(cluster: Any, store: Structures) -> None:
+    queue = store.queue("tasks", lease_seconds=SHORT_LEASE_SECONDS)
+    queue.put("first")
     message = queue.take()
-    cluster.unreachable = NoLeader("nobody leads")
-    wait_until("the renewer has reported the lease", lambda: message._lease.is_reported)
-    assert is_lost(message)
-    cluster.unreachable = None
-    wait_until("the lease is renewed", lambda: not is_lost(message))
-    message.acknowledge()
+    message.ends_with_object = True
+    token = message.token
+    renewer_of(store).forget(message._lease)
+    cluster.pass_time(1)
+    store.queue_take("tasks", b"of another worker", 60.0)
+    queue.put("second")
+    store.queue_take("tasks", message._lease.claim, 60.0)
+    renewer_of(store).add(message._lease, message)
+    wait_until("the lease is gone", lambda: message._lease.gone)
+    assert message.token == token
 
 
-def test_message_that_is_dropped_after_an_outage_is_released(cluster: Any, store: Structures) -> None:
+def test_message_outside_a_block_expires_after_its_holder_got_lease_lost(cluster: Any, store: Structures) -> None:
+    """Such a holder may go on to the next message, and leave this one to the expiry of its lease."""
     queue = store.queue("tasks", lease_seconds=SHORT_LEASE_SECONDS)
     queue.put("a task")
     message = queue.take()
-    assert message.value == "a task"
     cluster.unreachable = NoLeader("nobody leads")
-    wait_until("the lease has run out here", lambda: is_lost(message))  # noqa: F821
-    cluster.unreachable = None
-    del message
-    assert queue.take(timeout=30).attempt == 1
+    wait_until("the lease is no longer renewed", lambda: message._lease.gone)
 
 
 def test_acknowledgement_and_release_are_completed_after_an_outage(cluster: Any, store: Structures) -> None:
     queue = store.queue("tasks", lease_seconds=SHORT_LEASE_SECONDS, attempts_max=1)
-    queue.put_many(["processed", "unprocessed", "with a result"])
-    processed, unprocessed, with_result = queue.take_many(3)
+    queue.put_many(["processed", "unprocessed", "failed", "with a result"])
+    processed, unprocessed, failed, with_result = queue.take_many(4)
     cluster.unreachable = NoLeader("nobody leads")
     with pytest.raises(OutcomeUnknown, match="when the cluster is back"):
         processed.acknowledge()
     with pytest.raises(NoLeader):
         unprocessed.release()
     with pytest.raises(NoLeader):
+        failed.give_back(why="it raised")
+    with pytest.raises(NoLeader):
         with_result.acknowledge(lambda transaction: transaction.put("next", 1))
     cluster.unreachable = None
-    wait_until("all are settled", lambda: queue.sizes() == (2, 0, 0, 0))
-    assert [one.value for one in queue.take_many(3)] == ["unprocessed", "with a result"]
+    wait_until("all are settled", lambda: queue.sizes() == (1, 0, 0, 2))
+    assert queue.take().value == "unprocessed"
+    assert {one.value: one.why for one in queue.dead_letters()} == {"failed": "it raised", "with a result": UNSTORED}
 
 
-def test_worker_keeps_its_result_through_an_outage(cluster: Any, store: Structures) -> None:
+@pytest.mark.parametrize("change", [store_result, lambda transaction: transaction.put("next", "without a read")])
+def test_worker_keeps_its_result_through_an_outage(cluster: Any, store: Structures, change: Any) -> None:
     queue, runs = cluster.object().queue("tasks", lease_seconds=SHORT_LEASE_SECONDS), []
 
     def carry_out(message: Message[str]) -> None:
         runs.append(message)
         cluster.unreachable = NoLeader("nobody leads")
-        message.acknowledge(lambda transaction: transaction.put("results", "done"))
+        message.acknowledge(change)
 
     queue.put("a task")
     worker = Worker([queue], carry_out)
@@ -254,7 +273,8 @@ def test_worker_keeps_its_result_through_an_outage(cluster: Any, store: Structur
     wait_until("several leases have passed", lambda: monotonic() > until)
     cluster.unreachable = None
     running.join(30)
-    assert (running.is_alive(), len(runs), store.names()) == (False, 1, {"results": "queue"})
+    assert (running.is_alive(), len(runs), store.queue("next").qsize()) == (False, 1, 1)
+    assert "tasks" not in store.names()
 
 
 def test_error_that_ends_a_thread_of_a_worker_is_raised(cluster: Any, store: Structures) -> None:
@@ -263,7 +283,74 @@ def test_error_that_ends_a_thread_of_a_worker_is_raised(cluster: Any, store: Str
         Worker([store.queue("tasks")], print, threads=3).run()
 
 
+def lose_answer(cluster: Any, part: bytes) -> list[bytes]:
+    """Lose the answer to the first command that contains these bytes. Returns a list that gets the command."""
+    apply, lost = cluster.apply, list[bytes]()
+
+    def apply_and_lose(command: bytes, timeout_seconds: float = 0.0) -> bytes:
+        answer: bytes = apply(command, timeout_seconds)
+        if part in command and not lost:
+            lost.append(command)
+            raise OutcomeUnknown("the answer was lost")
+        return answer
+
+    cluster.apply = apply_and_lose
+    return lost
+
+
+def test_delayed_write_of_a_take_does_not_end_the_claim_of_its_message(cluster: Any, store: Structures) -> None:
+    delayed = lose_answer(cluster, b"queues_exchange")
+    take = stand_in_line(cluster, "a", "b")
+    assert take.look() is None
+    renewer_of(take._store).end = lambda lease: None  # type: ignore[method-assign]  # the background is slow
+    store.queue("b").put("running")
+    (taken,) = take.look() or ()
+    store.queue("a").put("later")
+    cluster.apply(delayed[0])
+    assert store.claim_standing("b", taken.lease.claim) == list(taken.lease.token or ())
+
+
+def test_take_below_feature_level_3_resumes_at_the_queue_whose_answer_was_lost() -> None:
+    cluster = MemoryCluster(Structures, feature_level=2)
+    cluster.object().queue("second").put("taken")
+    lose_answer(cluster, b"second")
+    store = cluster.object()
+    take = Take([store.queue("first"), store.queue("second")], 1)
+    assert take.look() is None
+    store.queue("first").put("later")
+    assert values_of(take) == ["taken"]
+
+
 # Shared entries
+
+
+def test_worker_does_not_start_a_next_message_whose_lease_has_ended(cluster: Any, store: Structures) -> None:
+    queue, runs = store.queue("tasks"), []
+    queue.put_many("ab")
+
+    def carry_out(message: Message[str]) -> None:
+        runs.append(message.value)
+        message.acknowledge(lambda transaction: None)
+        cluster.pass_time(queue.lease_seconds)
+        for lease in [*renewer_of(store)._leases.values()]:
+            lease._safe_until = 0.0
+        store.queue_take("tasks", b"of another worker", 60.0)
+
+    Worker([queue], carry_out).run(until_empty=True)
+    assert runs == ["a"]
+
+
+def test_worker_calls_run_next_of_a_subclass(store: Structures) -> None:
+    returned = []
+
+    class Counting(Worker[str]):
+        def run_next(self, timeout: float | None = None) -> Message[str] | None:
+            returned.append(super().run_next(timeout))
+            return returned[-1]
+
+    store.queue("tasks").put_many("ab")
+    Counting([store.queue("tasks")], lambda message: None).run(until_empty=True)
+    assert [one and one.value for one in returned] == ["a", "b", None]
 
 
 def test_result_acknowledgement_and_next_take_share_one_entry(cluster: Any, store: Structures) -> None:
@@ -318,16 +405,7 @@ def test_changes_are_applied_only_while_the_message_is_held(level: int) -> None:
 
 
 def test_changes_are_applied_once_if_their_answer_is_lost(cluster: Any) -> None:
-    apply, lost = cluster.apply, []
-
-    def lose_answer(command: bytes, timeout_seconds: float = 0.0) -> bytes:
-        answer: bytes = apply(command, timeout_seconds)
-        if b"results" in command and not lost:
-            lost.append(command)
-            raise OutcomeUnknown("the answer was lost")
-        return answer
-
-    cluster.apply = lose_answer
+    lost = lose_answer(cluster, b"results")
     store, runs = cluster.object(), []
     store.queue("tasks").put_many("ab")
 

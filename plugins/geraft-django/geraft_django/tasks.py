@@ -28,7 +28,8 @@ from geraft.common.logs import Logger
 from geraft.errors import NothingHappened, OutcomeUnknown, Rejected
 from geraft.structures import Cache, Message, Queue, Structures, Worker
 from geraft.structures.queues import describe_error
-from geraft.structures.task_support import UnknownTasks, release, traceback_of, until_answered
+from geraft.structures.settling import through_outage
+from geraft.structures.task_support import UnknownTasks, release, traceback_of
 from geraft_django.opened import own_name, store
 
 log = Logger(__name__)
@@ -130,7 +131,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
 
     def _deal_with(self, message: Message[str], worker: Worker[str]) -> None:
         def keep(found: TaskResult, **fields: Any) -> None:
-            until_answered(partial(self._keep, found, **fields), worker.waits_for_cluster)
+            through_outage(partial(self._keep, found, **fields), worker.waits_for_cluster)
 
         self.is_running = True
         try:

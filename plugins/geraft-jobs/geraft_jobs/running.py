@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 from geraft.errors import LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown, Rejected
 from geraft.names import printable
 from geraft.structures import Message, Once, Transaction, Worker
-from geraft.structures.task_support import UnknownTasks, release, traceback_of, until_answered
+from geraft.structures.task_support import UnknownTasks, release, traceback_of
 from geraft.structures.workers import retry_delay_seconds
 from geraft_jobs.records import Records, TaskCall, new_call
 from geraft_jobs.time_limits import TimeLimitExceeded, call_with_limit
@@ -180,7 +180,7 @@ class TaskWorker(Worker[Any]):
             release(message)  # after the outage another worker may hold it
             return
         if reason:
-            self._acknowledge(message, lambda transaction: records.end(transaction, call["id"]))
+            message.acknowledge(lambda transaction: records.end(transaction, call["id"]))
             log.info("task %s %s is skipped: it %s", printable(call["task"]), printable(call["id"]), reason)
             return
         task = self._known.get(call["task"])
@@ -193,12 +193,8 @@ class TaskWorker(Worker[Any]):
         else:
             outcome = attempt(task, call, self._context, self._time_limit_seconds)
         try:
-            conclude(records, self._queue_names[message.queue.name], call, outcome, partial(self._acknowledge, message))
+            conclude(records, self._queue_names[message.queue.name], call, outcome, message.acknowledge)
         except LeaseLost:  # this worker was cut off from the cluster, which has returned the call to its queue
             log.warning("task %s %s has outlasted its lease, and may run twice", printable(task.name), call["id"])
             if not outcome.error:
                 records.succeed_late(call["id"], outcome.value)
-
-    def _acknowledge(self, message: Message[TaskCall], change: Callable[[Transaction], None]) -> None:
-        """Acknowledge the message with the change, whose reads must outlast an outage as the acknowledgement does."""
-        until_answered(lambda: message.acknowledge(change), lambda: self.waits_for_cluster() and not message.is_settled)
