@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from _queue import Empty, SimpleQueue
+from collections import Counter
 from collections.abc import Iterable
 from math import inf
 from typing import Any, NamedTuple
@@ -298,6 +299,7 @@ class LeaseRenewer:
         claims, tokens = [(one.name, one.claim, one.seconds) for one in due], [one.token for one in due]
         standings: Iterable[ClaimStatus | None]
         may_recover = True
+        lost: Counter[tuple[str, str, bool]] = Counter()
         try:
             standings = self._quickly(min(max(left_seconds, 0.1), ATTEMPT_SECONDS)).claims_renew(claims)
         except GeraftError as error:
@@ -318,17 +320,21 @@ class LeaseRenewer:
                 # It stays in _leases until its holder releases it, and gets LeaseLost.
                 lease.gone = lease.gone or not (lease.outlasts_outages and may_recover)
                 if lease.token is not None and not lease.is_reported:
+                    lost[lease.kind, lease.name, lease.gone] += 1
                     self._tell(lease)
+        for (kind, name, is_gone), count in lost.items():
+            if not is_gone:
+                log.warning("%d messages of the queue %r wait for the renewal of their leases", count, name)
+            elif count > 1:
+                log.warning("%d leases of the %s %r are lost: they have ended", count, kind, name)
+            else:
+                log.warning("the %s %r is lost: its lease has ended", kind, name)
 
     def _quickly(self, timeout_seconds: float) -> LeaseCommands:
         return self._store.with_options(timeout_seconds=timeout_seconds)
 
     def _tell(self, lease: Lease) -> None:
         lease.is_reported = True
-        if lease.gone:
-            log.warning("the %s %r is lost: its lease has ended", lease.kind, lease.name)
-        else:
-            log.warning("a message of the queue %r may be lost: its lease could not be renewed in time", lease.name)
         if signals.lease_lost.receivers:
             told: dict[str, Any] = {"kind": lease.kind, "name": lease.name, "token": lease.token}
 
