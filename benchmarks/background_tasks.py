@@ -2,9 +2,10 @@
 
     python benchmarks/background_tasks.py [--redis redis://127.0.0.1:6379] [--only group] [--repeats 20] [--nodes 3]
 
-Prints the time in which a group of tasks is sent, carried out by one worker of two processes, and its results are read;
-with Redis, the repeats alternate. For single tasks without results, prints the time from delay() to the start, tasks
-per second, and the CPU time of idle workers. No time includes the start of a process or its first connection.
+Prints the time in which a group of tasks is sent and carried out by one worker of two processes: with results, which
+the sender reads, and without. With Redis, the repeats alternate. For single tasks without results, prints the time from
+delay() to the start, tasks per second, and the CPU time of idle workers. No time includes the start of a process or its
+first connection.
 
 Redis must run already: `redis-server --appendonly yes --appendfsync always` stores tasks as safely as one machine can.
 Needs `pip install redis` for it.
@@ -44,6 +45,10 @@ def double(number):
     return 2 * number
 
 @app.task(ignore_result=True)
+def count():
+    note("counted", "")
+
+@app.task(ignore_result=True)
 def begin(sent_at):
     note(os.environ["BEGUN"], time.time() - sent_at)
 
@@ -71,14 +76,20 @@ for _ in range(count):
 print(time.monotonic() - began)
 """
 SEND_GROUPS = """
-import sys, time
+import os, sys, time
 from celery import group
-from site_of_tasks import double
+from site_of_tasks import count, double
 for line in sys.stdin:
-    numbers, began = range(int(line)), time.monotonic()
-    result = group(double.s(number) for number in numbers)()
+    size, has_results = map(int, line.split())
+    open("counted", "w").close()
+    began = time.monotonic()
+    result = group(double.s(number) if has_results else count.s() for number in range(size))()
     sent = time.monotonic()
-    assert result.get(timeout=600) == [2 * number for number in numbers]
+    if has_results:
+        assert result.get(timeout=600) == [2 * number for number in range(size)]
+    while not has_results and os.path.getsize("counted") < size:
+        assert time.monotonic() < sent + 600
+        time.sleep(0.005)
     times = sent - began, time.monotonic() - began
     del result  # with Redis this ends the subscriptions, which must not slow the next measurement
     print(*times, flush=True)
@@ -136,34 +147,34 @@ class Site:
         return float(subprocess.check_output(command, cwd=self.folder, env=self.environment))
 
     @contextmanager
-    def group_sender(self) -> Iterator[Callable[[int], list[float]]]:
+    def group_sender(self) -> Iterator[Callable[[int, bool], list[float]]]:
         """Yield a function that runs a group of this size, and returns the seconds until it was sent and was done."""
         command, pipe = [sys.executable, "-c", SEND_GROUPS], subprocess.PIPE
         with subprocess.Popen(
             command, cwd=self.folder, env=self.environment, stdin=pipe, stdout=pipe, text=True
         ) as one:
 
-            def run(size: int) -> list[float]:
+            def run(size: int, has_results: bool) -> list[float]:
                 assert one.stdin is not None and one.stdout is not None
-                print(size, file=one.stdin, flush=True)
+                print(size, int(has_results), file=one.stdin, flush=True)
                 sent, done = one.stdout.readline().split()
                 return [float(sent), float(done)]
 
             yield run
 
 
-def measure_groups(sites: dict[str, Site], size: int, repeats: int) -> None:
+def measure_groups(sites: dict[str, Site], size: int, repeats: int, has_results: bool) -> None:
     times: dict[str, list[list[float]]] = {name: [] for name in sites}
     with ExitStack() as stack:
         senders = {}
         for name, site in sites.items():
             stack.enter_context(site.workers(1))
             senders[name] = stack.enter_context(site.group_sender())
-            senders[name](size)  # not counted: all processes start and connect
+            senders[name](size, has_results)  # not counted: all processes start and connect
         for repeat in range(repeats):
             for name in sorted(sites, reverse=repeat % 2 == 1):
-                times[name].append(senders[name](size))
-    print(f"A group of {size} tasks with results (medians of {repeats}), {load()}")
+                times[name].append(senders[name](size, has_results))
+    print(f"A group of {size} tasks {'with' if has_results else 'without'} results (medians of {repeats}), {load()}")
     for name, pairs in times.items():
         sent, done = zip(*pairs, strict=True)
         print(
@@ -235,7 +246,8 @@ def main() -> None:
                 Path(folder, name).mkdir()
                 sites[name] = Site(Path(folder, name), url)
         if given.only != "single":
-            measure_groups(sites, given.group, given.repeats)
+            for has_results in (True, False):
+                measure_groups(sites, given.group, given.repeats, has_results)
         if given.only != "group":
             for name, site in sites.items():
                 print(f"Single tasks with {name}, {load()}")
