@@ -18,7 +18,7 @@ from celery import states
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
 from celery.exceptions import BackendError, BackendGetMetaError, BackendStoreError, ChordError, Reject, TimeoutError
-from celery.result import GroupResult, allow_join_result
+from celery.result import GroupResult, ResultSet, allow_join_result
 from celery.utils.functional import _regen
 from celery.utils.log import get_logger
 from kombu.utils.encoding import bytes_to_str
@@ -79,7 +79,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         """Key and value of the last stored state of a running task, which its next state probably replaces."""
         self._chord_size: tuple[str, int] = "", 0
         """Id and size of the chord of the last part."""
-        limit_get(app.AsyncResult)
+        adapt_get(app.AsyncResult)
 
     @cached_property
     def place(self) -> Place:
@@ -87,7 +87,8 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     @property
     def store(self) -> Structures:
-        store, limited = store_at(self.place), self._limited
+        deadline = _get_deadline.get()
+        store, limited = store_at(self.place, self._seconds_until(inf if deadline is None else deadline)), self._limited
         if limited is None or limited[0] is not store:
             limited = self._limited = store, store.with_options(timeout_seconds=self._call_seconds)
         return limited[1]
@@ -104,6 +105,10 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     # Calls
 
+    def _seconds_until(self, deadline: float) -> float:
+        """Return the time limit of a call."""
+        return min(max(deadline - monotonic(), CALL_SECONDS_MIN), self._call_seconds)
+
     def _read(self, query: Callable[[Dict[bytes, Any]], R]) -> R:
         """Return query(results). Raises BackendGetMetaError, or TimeoutError within get()."""
         deadline = _get_deadline.get()
@@ -112,8 +117,8 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
                 return outages.read(lambda: query(self._results))
 
             def attempt() -> R:
-                seconds = min(max(deadline - monotonic(), CALL_SECONDS_MIN), self._call_seconds)
-                return query(self.store.with_options(timeout_seconds=seconds).dict(self._results.name))
+                store = self.store.with_options(timeout_seconds=self._seconds_until(deadline))
+                return query(store.dict(self._results.name))
 
             return until(deadline, attempt)
 
@@ -303,7 +308,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         if not left:
             return
         prefix = next(iter(left)) if len(left) == 1 else self.task_keyprefix
-        with raising(BackendGetMetaError):
+        with raising(BackendGetMetaError), ending_at(deadline):
             store = until(deadline, lambda: self.store)
         changes = found_in(store, self._results, left, prefix, pause, deadline)
         looked_at = monotonic()
@@ -334,10 +339,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         """Id and result of each task of a group. Raises the error of a task before the group, which then never runs."""
 
         def look() -> None:
-            before = result.parent
-            while before is not None:
-                before.maybe_throw()
-                before = before.parent
+            raise_error_of_parents(result)
             if on_interval is not None:
                 on_interval()
 
@@ -562,8 +564,31 @@ def until(deadline: float, attempt: Callable[[], R]) -> R:
         sleep(min(outages.PAUSE_SECONDS, max(deadline - monotonic(), 0)))
 
 
-def limit_get(result_class: Any) -> None:
-    """Apply the timeout of get() to the results of earlier tasks too, which Celery reads before it calls the backend.
+def raise_error_of_parents(result: Any) -> None:
+    """Raise the error of the earliest failed task before this result. Reads all their states with one call."""
+    parents: list[Any] = []
+    while (result := result.parent) is not None:
+        parents.insert(0, result)
+    tasks = list(tasks_of(parents))
+    backend = tasks[0].backend if tasks else None
+    unknown = [one for one in tasks if one._cache is None and one.backend is backend]
+    if unknown and isinstance(backend, GeraftBackend):
+        for one, value in zip(unknown, backend.mget(backend.get_key_for_task(one.id) for one in unknown), strict=True):
+            one._maybe_set_cache(value and backend.decode_result(value))
+        tasks = [one for one in tasks if one._cache is not None or one.backend is not backend]
+    for one in tasks:
+        one.maybe_throw()
+
+
+def tasks_of(results: Iterable[Any]) -> Iterator[Any]:
+    """Yield the results, with each group replaced by the results of its tasks."""
+    for one in results:
+        yield from tasks_of(one.results) if isinstance(one, ResultSet) else [one]
+
+
+def adapt_get(result_class: Any) -> None:
+    """Let get() read the results of earlier tasks together, and within its timeout. Celery reads them one by one,
+    before it passes the timeout to the backend.
 
     result_class: app.AsyncResult, which is a subclass for that app alone.
     """
@@ -577,3 +602,4 @@ def limit_get(result_class: Any) -> None:
             return get(self, timeout, *args, **kwargs)
 
     result_class.get = result_class.wait = limited
+    result_class._maybe_reraise_parent_error = raise_error_of_parents

@@ -244,6 +244,18 @@ def test_get_takes_one_call_and_one_more_if_it_waits(app: Celery, cluster: Count
     assert cluster.calls_of(app.AsyncResult("late").get) == (1, 2)
 
 
+def test_get_reads_all_earlier_tasks_with_one_call(app: Celery, cluster: Counting) -> None:
+    def body() -> Any:
+        return app.AsyncResult("body", parent=app.GroupResult("g", [app.AsyncResult(f"t{n}") for n in range(50)]))
+
+    app.backend.mark_as_done("body", 1)
+    body().get()
+    assert cluster.calls_of(body().get) == (0, 2)
+    app.backend.mark_as_failure("t30", LookupError("a fault"))
+    with pytest.raises(LookupError, match="a fault"):
+        body().get()
+
+
 @pytest.mark.parametrize("is_group", [False, True])
 def test_on_message_gets_each_state_once(app: Celery, is_group: bool) -> None:
     seen = []
