@@ -1,0 +1,170 @@
+"""Workers of Celery, as processes, whose tasks end while the majority of three nodes is away."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
+pytest.importorskip("celery")
+
+import geraft_jobs.celery  # noqa: F401
+from celery import Celery, chord, group
+from celery.exceptions import TimeoutError
+
+from geraft.testing.cluster import free_addresses, wait_until
+
+OUTAGE_SECONDS = float(os.environ.get("OUTAGE_SECONDS", "9"))
+LIMIT_SECONDS = 8
+"""The time limit of one task, which ends within the outage."""
+
+NODE = """
+import sys, geraft
+from geraft.structures import Structures
+with geraft.open(sys.argv[1], Structures, id=sys.argv[1], members=dict(one.split("=") for one in sys.argv[2:])):
+    sys.stdin.read()
+"""
+SITE = """
+import os, time
+from celery import Celery
+import geraft_jobs.celery, geraft_jobs.outages
+from geraft import open as _  # once, instead of in each process of the pool
+
+geraft_jobs.outages.END_SECONDS = 1
+url = "geraft://" + os.path.abspath("n1")
+app = Celery("site", broker=url, backend=url)
+app.conf.update(
+    task_acks_late=True,
+    worker_prefetch_multiplier=1,
+    broker_connection_timeout=1,
+    result_backend_transport_options={"retry_policy": {"timeout": 1}},
+)
+
+@app.task(name="work", bind=True)
+def work(self, *given, name, waits=True):
+    with open("ran", "a") as file:
+        file.write(name + "\\n")
+    while waits and not os.path.exists("away"):
+        time.sleep(0.05)
+    if name == "failure":
+        raise LookupError("a fault")
+    if name == "progress":
+        self.update_state(state="PROGRESS")
+    if name == "retry" and not self.request.retries:
+        raise self.retry(countdown=0)
+    return [*given, name]
+"""
+
+
+class Site:
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.members = [f"n{number}={address}" for number, address in enumerate(free_addresses(3), 1)]
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.app = Celery("site", broker=f"geraft://{folder}/n1", backend=f"geraft://{folder}/n1", set_as_current=False)
+        (folder / "site_of_outages.py").write_text(SITE)
+        (folder / "ran").touch()
+
+    def start(self, name: str, *arguments: str) -> None:
+        with (self.folder / f"{name}.log").open("ab") as log:
+            self.processes[name] = subprocess.Popen(
+                [sys.executable, *arguments],
+                cwd=self.folder,
+                stdin=subprocess.PIPE,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    def start_node(self, id: str) -> None:
+        self.start(id, "-c", NODE, id, *self.members)
+
+    def start_worker(self, queue: str, pool: str, concurrency: int) -> None:
+        options = f"-Q {queue} -n {queue} -P {pool} -c {concurrency} --without-mingle --without-gossip"
+        self.start(queue, "-m", "celery", "-A", "site_of_outages", "worker", *options.split())
+
+    def kill(self, name: str) -> None:
+        process = self.processes.pop(name)
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.communicate()
+
+    def ran(self) -> Counter[str]:
+        return Counter((self.folder / "ran").read_text().split())
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    site = Site(tmp_path)
+    try:
+        yield site
+    finally:
+        for name in [*site.processes]:
+            site.kill(name)
+
+
+@pytest.mark.slow  # starts processes
+@pytest.mark.parametrize(
+    "pool", ["prefork", pytest.param("threads", marks=pytest.mark.long), pytest.param("gevent", marks=pytest.mark.long)]
+)
+def test_tasks_that_end_in_an_outage_end_as_without_it(site: Site, pool: str) -> None:
+    app = site.app
+
+    def work(name: str, waits: bool = True, queue: str = "celery", **options: object) -> object:
+        return app.signature("work", kwargs={"name": name, "waits": waits}, queue=queue, **options)
+
+    for id in ("n1", "n2"):  # n3 stays away, so n2 makes the majority
+        site.start_node(id)
+    site.start_worker("celery", pool, 9)
+    site.start_worker("ending", pool, 1)
+    wait_until("the node runs", lambda: any(site.folder.glob("n1/*")), 60)
+    app.connection_for_write().ensure_connection(max_retries=30, interval_start=0.5, interval_step=0).release()
+    results = {
+        "success": work("success").delay(),
+        "progress": work("progress").delay(),
+        "retry": work("retry").delay(),
+        "chain": (work("chain") | work("next", False)).delay(),
+        "to group": (work("before") | group(work("a", False), work("b", False), app=app)).delay(),
+        "chord": chord([work("part"), work("part")], app=app)(work("body", False)),
+    }
+    failure = work("failure", link_error=work("errback", False)).delay()
+    work("ending", queue="ending").delay()
+    wait_until("the tasks run", lambda: site.ran().total() == 9, 90)
+    results["limited"] = (work("limited", time_limit=LIMIT_SECONDS) | work("after", False)).delay()
+    wait_until("the task with a time limit runs", lambda: site.ran()["limited"], 60)
+
+    site.kill("n2")
+    (site.folder / "away").touch()
+    back_at = time.monotonic() + OUTAGE_SECONDS
+    site.processes["ending"].terminate()
+    for name in ("success", "chain"):
+        with pytest.raises(TimeoutError):
+            results[name].get(timeout=0.5)
+    site.processes["ending"].wait(90)
+    time.sleep(max(back_at - time.monotonic(), 0))  # longer than all time limits of calls and tasks
+    site.start_node("n2")
+
+    assert {name: result.get(timeout=90) for name, result in results.items()} == {
+        "success": ["success"],
+        "progress": ["progress"],
+        "retry": ["retry"],
+        "chain": [["chain"], "next"],
+        "to group": [[["before"], "a"], [["before"], "b"]],
+        "chord": [[["part"], ["part"]], "body"],
+        "limited": [["limited"], "after"],
+    }
+    with pytest.raises(LookupError, match="a fault"):
+        failure.get(timeout=90)
+    queue = app.backend.store.queue("kombu queue celery")
+    wait_until("all is acknowledged", lambda: site.ran()["errback"] and not any(queue.sizes()), 90)
+    assert {name: count for name, count in site.ran().items() if count > 1} == {"part": 2, "retry": 2}
+    assert sum(app.backend.store.queue("kombu queue ending").sizes()) == 1, "a task without a result is not lost"
