@@ -16,11 +16,12 @@ from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 from kombu.utils.functional import retry_over_time
 
-from geraft.errors import NothingHappened, OutcomeUnknown
+from geraft.errors import CommandTooLarge, NothingHappened, OutcomeUnknown
 from geraft.structures import Structures
 from geraft_jobs.outages import UNLIMITED_SECONDS, complete, is_behind, is_outage, is_worker, may_block
 from geraft_jobs.outbox import Outbox, Put, collecting, outbox, put_all
 from geraft_jobs.places import SCHEME
+from geraft_jobs.transport import CONNECT_SECONDS, MessageTooLarge, publishing
 
 log = get_logger(__name__)
 
@@ -29,8 +30,6 @@ IDLE_SECONDS = 0.1
 HELD_SECONDS_MAX = 5.0
 HELD_CHARACTERS_MAX = 8 * 2**20
 """Limits for the age and the size of the messages that a group holds back."""
-CONNECT_SECONDS = 4.0
-"""Celery's default of broker_connection_timeout."""
 ATTEMPT_SECONDS = 30.0
 """How long kombu may try to connect and to declare a queue. A task with less time first checks for an outage."""
 RETRY_OPTIONS = ("max_retries", "interval_start", "interval_step", "interval_max")
@@ -101,7 +100,8 @@ def has_geraft_broker(app: Any) -> bool:
 
 def send_surely(store: Structures, puts: list[Put]) -> None:
     """Put the messages of a worker once, however long the cluster is away."""
-    complete(lambda: put_all(store.with_options(timeout_seconds=UNLIMITED_SECONDS), puts))
+    with publishing():
+        complete(lambda: put_all(store.with_options(timeout_seconds=UNLIMITED_SECONDS), puts))
 
 
 def send_in_time(app: Any, options: dict[str, Any], store: Structures, puts: list[Put]) -> None:
@@ -117,6 +117,8 @@ def send_in_time(app: Any, options: dict[str, Any], store: Structures, puts: lis
             NothingHappened,
             **{name: policy[name] for name in RETRY_OPTIONS if name in policy},
         )
+    except CommandTooLarge as error:
+        raise MessageTooLarge(f"{len(puts)} tasks of the group were not sent: {error}") from error
     except NothingHappened as error:
         raise OperationalError(f"{len(puts)} tasks of the group were not sent: {error}") from error
     except OutcomeUnknown as error:

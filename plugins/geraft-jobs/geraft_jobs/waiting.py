@@ -39,7 +39,7 @@ def found_in(
     a change, also while the cluster can't be reached. A value may be repeated, or be skipped for a newer one.
 
     keys: the caller may remove some meanwhile. prefix: common to all keys. deadline: in monotonic time; no pause lasts
-    beyond it, and a query at most CALL_SECONDS_MIN. Without it, a query may take as long as a pause.
+    beyond it, and a query at most CALL_SECONDS_MIN. Without it, that holds for the end of each pause.
     """
     name = results.name
     position, read_at = _positions.get(name, (None, -inf))
@@ -48,7 +48,7 @@ def found_in(
     has_read_keys = False
 
     def limited() -> Structures:
-        seconds = pause_seconds if deadline is None else deadline - monotonic()
+        seconds = (until if deadline is None else deadline) - monotonic()
         return store.with_options(timeout_seconds=min(max(seconds, CALL_SECONDS_MIN), CALL_SECONDS_MAX))
 
     def read_changes() -> Sequence[Any] | None:

@@ -36,10 +36,10 @@ with geraft.open(sys.argv[1], Structures, id=sys.argv[1], members=dict(one.split
 SITE = """
 import os, time
 from celery import Celery
-import geraft_jobs.celery, geraft_jobs.outages
+import geraft_jobs.celery, geraft_jobs.outages, geraft_jobs.receiving
 from geraft import open as _  # once, instead of in each process of the pool
 
-geraft_jobs.outages.END_SECONDS = 1
+geraft_jobs.outages.END_SECONDS = geraft_jobs.receiving.END_SECONDS = 1
 url = "geraft://" + os.path.abspath("n1")
 app = Celery("site", broker=url, backend=url)
 app.conf.update(
@@ -116,7 +116,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 @pytest.mark.parametrize(
     "pool", ["prefork", pytest.param("threads", marks=pytest.mark.long), pytest.param("gevent", marks=pytest.mark.long)]
 )
-def test_tasks_that_end_in_an_outage_end_as_without_it(site: Site, pool: str) -> None:
+def test_outage_does_not_change_how_tasks_end(site: Site, pool: str) -> None:
     app = site.app
 
     def work(name: str, waits: bool = True, queue: str = "celery", **options: object) -> object:
