@@ -149,6 +149,8 @@ def _through_outages(app: Any, send: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap send_task_message of a worker's app, through which each task is sent."""
 
     def collect_in(box: Outbox, producer: Any, *args: Any, **options: Any) -> None:
+        """Make one attempt. kombu's own retries may have no end, and their pauses block a pool of greenlets."""
+        producer.connection.ensure_connection(max_retries=0)
         count = box.count
         try:
             with collecting(box):
@@ -175,10 +177,10 @@ def _through_outages(app: Any, send: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(send)
     def wrapper(producer: Any, *args: Any, **options: Any) -> Any:
         box = outbox.get()
-        is_chord_body = box is not None and not isinstance(box, GroupOutbox)  # the chord repeats it as a whole
-        is_own = producer.connection.transport_cls == SCHEME
-        if not is_worker() or not is_own or is_chord_body or options.get("retry") is False:
+        if not is_worker() or producer.connection.transport_cls != SCHEME or options.get("retry") is False:
             return send(producer, *args, **options)
+        if box is not None and not isinstance(box, GroupOutbox):  # the body of a chord, which repeats its last step
+            return collect_in(box, producer, *args, **options)
         if not is_behind() and not may_block(ATTEMPT_SECONDS):
             complete(reach_cluster)
         if not is_behind():
