@@ -135,7 +135,7 @@ def test_group_above_the_size_limit_is_a_few_entries(app: Celery, cluster: Count
     cluster.command_bytes_max = 20_000
     assert 2 <= cluster.calls_of(group(tasks(app, 50), app=app))[0] <= 5
     assert sent(cluster) == [f"({number},)" for number in range(50)]
-    with pytest.raises(OperationalError, match="not sent.*more than the limit"):
+    with pytest.raises(OperationalError, match=r"not sent.*more than the limit"):
         group([app.signature("work", ["x" * 20_000])], app=app)()
 
 
