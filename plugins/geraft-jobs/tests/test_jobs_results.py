@@ -12,7 +12,7 @@ pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
 pytest.importorskip("celery")
 
 import geraft_jobs.celery  # noqa: F401
-from celery import Celery, chord, group
+from celery import Celery, chord, group, signals
 from celery.app.task import Context
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import BackendGetMetaError, BackendStoreError, ChordError, TimeoutError
@@ -77,8 +77,13 @@ def cluster() -> Counting:
 
 @pytest.fixture
 def app(cluster: Counting) -> Iterator[Celery]:
+    def keep_logging(**_: Any) -> None:
+        """With a receiver of this signal, a worker leaves the root logger of later tests as it is."""
+
+    signals.setup_logging.connect(keep_logging)
     with app_on(cluster) as app:
         yield app
+    signals.setup_logging.disconnect(keep_logging)
 
 
 @pytest.fixture
@@ -312,7 +317,7 @@ def test_result_that_cannot_be_stored_runs_once_and_reports_the_cause(app: Celer
         ("large error", BackendStoreError, "error is too large.*LookupError"),
         ("object", EncodeError, "not JSON serializable"),
     ]
-    with start_worker(app, pool="solo", perform_ping_check=False, shutdown_timeout=30, loglevel="CRITICAL"):
+    with start_worker(app, pool="solo", perform_ping_check=False, shutdown_timeout=30):
         for kind, error, words in cases:
             with pytest.raises(error, match=words):
                 make.apply_async([kind], priority=1).get(timeout=30)
