@@ -41,7 +41,7 @@ LONGEST_FIRST = (
     *("test_found_mutations.py", "test_hosts.py", "test_situations.py", "test_membership.py", "test_own_or_attach.py"),
     *("test_snapshots.py", "test_exactly_once.py", "test_cluster_crashes.py", "test_patched_host.py", "test_host.py"),
     *("test_docs.py", "test_upgrades.py", "test_structures_under_kills.py", "test_models.py", "test_sqlite_damage.py"),
-    "test_power_loss.py",
+    *("test_power_loss.py", "test_jobs_guarantees.py"),
 )
 """Test files that take from half a minute to minutes. If one began last, all other processes would be idle."""
 

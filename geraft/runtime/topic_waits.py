@@ -99,6 +99,8 @@ class TopicWaits:
         else:
             if len(self._recent_keys) == RECENT_KEYS_MAX:
                 return True
+        if sum(len(prefixes[hashed]) * len(keys[hashed]) for hashed in prefixes) > RECENT_KEYS_MAX:
+            return True  # comparing them would block the node loop
         return any(_matching(prefixes[hashed], keys[hashed]) for hashed in prefixes)
 
     def is_awaited(self, batch: NotifiedBatch) -> bool:

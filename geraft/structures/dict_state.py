@@ -13,7 +13,7 @@ from geraft.objects.values import pack, unpack
 from geraft.structures.copies import IMMUTABLE, STRICT_LEVEL
 from geraft.structures.pages import StructurePage, make_page
 from geraft.structures.state import Collection, StructureState, check_name, check_seconds, last_key, register_structure
-from geraft.watches.changes import KeyChanges, WatchPosition
+from geraft.watches.changes import CHANGES_MAX, KeyChanges, WatchPosition
 from geraft.watches.notifications import notify
 
 WATCHED_MAX = 1000
@@ -42,6 +42,7 @@ class DictState(Collection):
         self.removed = 0
         """The number of keys ever deleted, for reading page by page."""
         self._changes: KeyChanges | None = None
+        self._noted = 0
 
     def is_empty(self) -> bool:
         return not self.items
@@ -91,6 +92,9 @@ class DictState(Collection):
         """Report a changed key to watches. They may read from another node than the one that wakes them."""
         if self._changes is not None:
             self._changes.note(key)
+        self._noted += 1
+        if self._noted % (CHANGES_MAX // 4) == 0:  # watches of other prefixes have to read before they fall behind
+            notify(change_topic(self._name))
         notify(change_topic(self._name), key if type(key) is str or type(key) is bytes else "")
 
     def get_many(self, keys: list[Any]) -> dict[Any, Any]:

@@ -87,7 +87,9 @@ class QueueGroup(Generic[T]):
             if self.is_stopped:
                 take.end()
             elif not take.found and deadline != 0:
-                wait_for(look, take.topics | {self._stop_topic}, deadline, store)
+                # Only one cluster could wake the caller, so a group of several clusters polls.
+                is_one = all(queue.store._geraft_kept() is store._geraft_kept() for queue in self.queues)
+                wait_for(look, take.topics | {self._stop_topic}, deadline, store if is_one else None)
             elif not take.found:
                 retry_idempotent(take.write, answer_deadline(store, deadline))
             if take.found:

@@ -41,8 +41,8 @@ class TopicListener:
         self.index = 0
         """An index that the leader has committed. Every read that begins from now on sees the entries up to it."""
         self._link = link
-        self._requests: dict[frozenset[Hashable], float] = {}
-        """The open requests, each with the time at which it counts as lost."""
+        self._requests: dict[frozenset[Hashable], tuple[float, int]] = {}
+        """The open requests, each with the time at which it counts as lost, and its index."""
         self._retry_at = 0.0
         self._by_entry = AppliedEntryListener(link)
 
@@ -56,7 +56,8 @@ class TopicListener:
         if self._by_entry.is_in_use:
             self._by_entry.listen()
             return True
-        if now < self._requests.get(topics, 0.0):
+        lost_at, asked_after = self._requests.get(topics, (0.0, 0))
+        if now < lost_at and asked_after <= after:  # a request for later entries would miss those in between
             return True
         leader = self._link.leader_elsewhere()
         if leader is None or now < self._retry_at or len(self._requests) >= REQUESTS_MAX:
@@ -69,7 +70,7 @@ class TopicListener:
         lost_at = now + seconds + LOST_SECONDS
         answered = partial(self._answered, topics, lost_at)
         try:
-            self._requests[topics] = lost_at
+            self._requests[topics] = lost_at, after
             leader._wait_for_topics(request, after, seconds, answered)
         except BaseException as error:  # also one of a signal handler: other callers may rely on this request
             answered(0, error)
@@ -84,7 +85,7 @@ class TopicListener:
             self._by_entry.use()
         elif error is not None:
             self._retry_at = monotonic() + RETRY_SECONDS
-        if self._requests.get(topics) == lost_at:
+        if self._requests.get(topics, (0.0, 0))[0] == lost_at:
             self._requests.pop(topics, None)
         wake(topics)  # last: a caller that has seen the request is woken
 

@@ -149,3 +149,10 @@ def test_client_waits_only_for_structures_that_it_may_read(leader: Leader) -> No
 def test_invalid_request_is_rejected(leader: Leader, topics: object) -> None:
     for message in (msgpack.packb(topics), b"", b"\xc1", b"\x91" * 5000, b"\xdd\xff\xff\xff\xff", bytes(40_000)):
         assert isinstance(leader.wait(message=message).error, Rejected)
+
+
+def test_call_whose_check_would_block_the_node_loop_is_answered_unchecked(leader: Leader) -> None:
+    for number in range(RECENT_KEYS_MAX // 2):
+        leader.apply((PRICES, f"us/{number}"))
+    assert not leader.wait(Prefixed(PRICES, "eu/")).done
+    assert leader.wait(*(Prefixed(PRICES, "e" * length) for length in range(1, 9))).done

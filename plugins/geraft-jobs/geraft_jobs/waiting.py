@@ -13,6 +13,7 @@ from geraft.structures.handle import call_store
 from geraft.threads.waiters import Waiter
 from geraft.watches.changes import WatchPosition
 from geraft.watches.notifications import wait_for
+from geraft.watches.topics import Prefixed
 
 CALL_SECONDS_MIN = 1.0
 CALL_SECONDS_MAX = 10.0
@@ -72,7 +73,7 @@ def found_in(
 
     while True:
         until = min(monotonic() + pause_seconds, inf if deadline is None else deadline)
-        found = wait_for(look, change_topic(name), until, store)
+        found = wait_for(look, Prefixed(change_topic(name), prefix or ""), until, store)
         yield found or {}
         if found and len(keys) > 1:
             Waiter().wait(min(len(keys) * GATHER_SECONDS_PER_KEY, GATHER_SECONDS_MAX))
