@@ -49,6 +49,7 @@ takes          how a caller gets messages, and waits in line for them; its comma
 settling       how taken messages are acknowledged or returned, also during an outage
 queue_groups   QueueGroup, which reads several queues as one
 workers        Worker, which processes messages
+postponing     delays and log intervals for messages that a worker leaves to others
 once           Once, a scheduled job that runs in one process; schedules computes its times
 task_support   what the workers of the plugins for background tasks share
 """

@@ -15,13 +15,14 @@ from geraft.errors import AnswerForgotten, AnswerLost, FeatureLevelTooLow, Geraf
 from geraft.structures.handle import call_store
 from geraft.structures.lease_renewer import ATTEMPT_SECONDS, CLAIM_BYTES, Lease, renewer_of
 from geraft.structures.lease_state import WAITING
+from geraft.structures.postponing import Postponer
 from geraft.structures.queue_exchange import NOWHERE, Claim, ExchangeCommands
 from geraft.structures.queue_state import ASSIGNED_SECONDS, QueueState
 from geraft.structures.transactions import Transaction
 from geraft.threads.native import monotonic
 
 UNREADABLE_SECONDS = 5.0
-"""Delay of messages that this process can't decode, so that they do not block those behind them."""
+"""The shortest delay of messages that this process can't decode, so that they do not block those behind them."""
 
 
 class Source(Protocol):
@@ -53,6 +54,8 @@ class Take:
         if type(count) is not int or count < 1:
             raise ValueError(f"count must be a whole number from 1 on, not {count!r}")
         self.found: list[Taken] = []
+        self.postponer: Postponer | None = None
+        """Spaces out the messages that the takes of one worker can't decode."""
         self._store = queues[0].store
         self._shares_entries = all(queue.store._geraft_kept() is self._store._geraft_kept() for queue in queues)
         """Whether one entry can reach all queues: they are in one cluster, which has feature level 3."""
@@ -154,8 +157,8 @@ class Take:
         """End all claims in the background after any error, which may have come from a signal handler."""
         for store, leases in self._give_up():
             if isinstance(error, AnswerLost):  # a value has a class that only other processes know
-                with suppress(GeraftError):
-                    release_claims(store, [(one.name, one.claim) for one in leases], UNREADABLE_SECONDS)
+                with suppress(GeraftError), (self.postponer or Postponer()).delay(UNREADABLE_SECONDS) as seconds:
+                    release_claims(store, [(one.name, one.claim) for one in leases], seconds)
             renewer_of(store).end_failed(leases, error)
 
     def _give_up(self) -> list[tuple[ExchangeCommands, list[Lease]]]:

@@ -14,6 +14,7 @@ from gevent import GreenletExit
 
 from geraft.common.logs import Logger
 from geraft.errors import AnswerLost, LeaseLost, NothingHappened, OutcomeUnknown
+from geraft.structures.postponing import Postponer
 from geraft.structures.queue_groups import QueueGroup
 from geraft.structures.queues import Message, Queue, describe_error
 from geraft.structures.takes import Take
@@ -63,6 +64,7 @@ class Worker(Generic[T]):
         self._threads = threads
         self._insisted = False
         self._gives_up_at = inf
+        self._postponer = Postponer()
 
     @property
     def is_stopped(self) -> bool:
@@ -135,15 +137,16 @@ class Worker(Generic[T]):
             while not self.is_stopped and (self.run_next(deadline) is not None or not until_empty):
                 pass
             return
-        take = self._group._new_take(1, deadline)
+        take = self._new_take(deadline)
         try:
             while True:
                 try:
                     messages = self._group._complete(take, deadline)
                 except AnswerLost as error:
-                    log.error("a message waits for a worker that can decode it: %s", error)
+                    if self._postponer.is_log_due(str(error)):
+                        log.error("a message waits for a worker that can decode it: %s", error)
                     messages = []
-                take = self._group._new_take(1, deadline)
+                take = self._new_take(deadline)
                 if messages:
                     self._deal_with(messages.pop(), _Carrier(self, take))
         except Empty:
@@ -151,6 +154,11 @@ class Worker(Generic[T]):
         except BaseException as error:
             take.fail(error)
             raise
+
+    def _new_take(self, deadline: float | None) -> Take:
+        take = self._group._new_take(1, deadline)
+        take.postponer = self._postponer
+        return take
 
     def _deal_with(self, message: Message[T], carrier: _Carrier) -> None:
         message.ends_with_object, message._carrier = True, carrier

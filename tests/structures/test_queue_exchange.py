@@ -20,7 +20,7 @@ from geraft.errors import (
     WrongKind,
 )
 from geraft.objects import link
-from geraft.structures import Message, QueueGroup, Structures, Transaction, Worker
+from geraft.structures import Message, QueueGroup, Structures, Transaction, Worker, postponing
 from geraft.structures.lease_renewer import renewer_of
 from geraft.structures.queue_exchange import ANSWER_BYTES_MAX
 from geraft.structures.settling import UNSTORED
@@ -123,6 +123,27 @@ def test_worker_goes_on_after_a_message_that_it_cannot_decode(
     assert done == ["first", "last"]
     cluster.pass_time(UNREADABLE_SECONDS)
     assert queue.take(block=False).attempt == attempt
+
+
+def test_backlog_that_a_worker_cannot_decode_is_spaced_out_and_logged_once(
+    cluster: Any, store: Structures, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    read = link.read_answer
+
+    def read_without_the_class(answer: bytes) -> Any:
+        if b"of a newer class" in answer:
+            raise AnswerLost("the backlog can't be read here")
+        return read(answer)
+
+    monkeypatch.setattr(link, "read_answer", read_without_the_class)
+    monkeypatch.setattr(postponing, "SPACING_FACTOR", 10**9)  # each message gets the longest spacing
+    monkeypatch.setattr(postponing, "SPACING_SECONDS_MAX", 1000)
+    queue = store.queue("tasks")
+    queue.put_many(["of a newer class"] * 5)
+    Worker([queue], print).run(until_empty=True)
+    cluster.pass_time(UNREADABLE_SECONDS + 1)
+    flush_logs(60)
+    assert (queue.sizes(), caplog.text.count("the backlog can't be read here")) == ((1, 4, 0, 0), 1)
 
 
 # Fairness

@@ -1,0 +1,44 @@
+"""Delays and log intervals for messages that a worker leaves to other workers, as during a deployment."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from geraft.threads.native import monotonic
+
+SPACING_FACTOR = 5
+"""Postponed messages come back at intervals of this many times the duration of a release."""
+SPACING_SECONDS_MAX = 0.5
+REMINDER_SECONDS = 3600.0
+"""Interval between two log lines about the same cause."""
+
+
+class Postponer:
+    """The postponed messages of one worker. For any thread."""
+
+    def __init__(self) -> None:
+        self._logged_at: dict[str, float] = {}
+        self._last_return_at = -math.inf
+
+    def is_log_due(self, cause: str) -> bool:
+        """Return True once in REMINDER_SECONDS for each cause."""
+        now = monotonic()
+        if now - self._logged_at.get(cause, -math.inf) < REMINDER_SECONDS:
+            return False
+        self._logged_at[cause] = now
+        return True
+
+    @contextmanager
+    def delay(self, seconds_min: float) -> Iterator[float]:
+        """Return the delay for the message that the block releases.
+
+        A released message keeps its place at the head of the queue. So the delays are spaced out: a large backlog would
+        otherwise come back faster than it is released, and starve all other messages.
+        """
+        now = monotonic()
+        seconds = max(self._last_return_at - now, seconds_min)
+        self._last_return_at = now + seconds
+        yield seconds
+        self._last_return_at += min(SPACING_FACTOR * (monotonic() - now), SPACING_SECONDS_MAX)
