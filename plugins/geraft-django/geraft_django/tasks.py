@@ -10,9 +10,11 @@ import math
 import os
 import socket
 from collections.abc import Callable, Mapping
+from copy import deepcopy
 from functools import partial
 from typing import Any
 
+from django.core.exceptions import ImproperlyConfigured
 from django.db import close_old_connections
 from django.dispatch import Signal
 from django.tasks import TaskContext, TaskResult, TaskResultStatus
@@ -29,7 +31,7 @@ from geraft.errors import NothingHappened, OutcomeUnknown, Rejected
 from geraft.structures import Cache, Message, Queue, Structures, Worker
 from geraft.structures.queues import describe_error
 from geraft.structures.settling import through_outage
-from geraft.structures.task_support import UnknownTasks, release, traceback_of
+from geraft.structures.task_support import SPARE_ATTEMPTS, UnknownTasks, refuse, release, result_lock, traceback_of
 from geraft_django.opened import own_name, store
 
 log = Logger(__name__)
@@ -40,8 +42,8 @@ ATTEMPTS_MAX = 3
 """How many workers may die during a task, by default."""
 FINAL = (TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED)
 
-Keep = Callable[..., None]
-"""GeraftTasks._keep, repeated during an outage."""
+Keep = Callable[..., bool]
+"""GeraftTasks._keep_outcome, repeated during an outage."""
 
 
 class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
@@ -62,6 +64,8 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         super().__init__(alias, params)
         seconds = self.options.get("RESULT_SECONDS", RESULT_SECONDS)
+        if seconds is not None and (type(seconds) not in (int, float) or not seconds > 0):
+            raise ImproperlyConfigured(f"RESULT_SECONDS of TASKS[{alias!r}] must be a number above 0, not {seconds!r}")
         self._result_seconds = None if seconds == math.inf else seconds
         self._attempts_max = self.options.get("ATTEMPTS_MAX", ATTEMPTS_MAX)
         self._unknown = UnknownTasks()
@@ -111,10 +115,10 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         object.__setattr__(found, "_return_value", held["return_value"])
         return found
 
-    def worker(self, queue_name: str, *other_names: str, take_turns: bool = True) -> Worker[str]:
+    def worker(self, queue_name: str, *other_names: str, take_turns: bool = False) -> Worker[str]:
         """Return a worker that runs the tasks of these queues in this process, one after the other.
 
-        take_turns: with False, a queue is served only while all earlier ones are empty.
+        A queue is served only while all earlier ones are empty, unless they take_turns.
         """
         queues = [self._queue(name) for name in dict.fromkeys([queue_name, *other_names])]
         worker: Worker[str] = Worker(queues, lambda message: self._deal_with(message, worker), take_turns=take_turns)
@@ -124,15 +128,18 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         """Run the next task of the queue in this process, and return its result. Returns None if there was none within
         the timeout, or if it can't be imported."""
         message = self.worker(queue_name).run_next(timeout_seconds)
-        held = None if message is None else self._results.get(message.value)
+        held = None if message is None or not isinstance(message.value, str) else self._results.get(message.value)
         if message is None or held is None or held["status"] not in FINAL:
             return None
         return self._result_of(message.value, held)
 
     def _deal_with(self, message: Message[str], worker: Worker[str]) -> None:
-        def keep(found: TaskResult, **fields: Any) -> None:
-            through_outage(partial(self._keep, found, **fields), worker.waits_for_cluster)
+        def keep(found: TaskResult, **fields: Any) -> bool:
+            return through_outage(partial(self._keep_outcome, found, **fields), worker.waits_for_cluster)
 
+        if type(message.value) is not str:
+            refuse(message)
+            return
         self.is_running = True
         try:
             found = self._result_to_run(message)
@@ -150,6 +157,9 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         """Return the result of the message's task; None if the task has ended, or if the message was released."""
         try:
             held = self._results.get(message.value)
+            if held is not None and held["status"] == TaskResultStatus.FAILED:  # `geraft tasks` may be requeuing it
+                with result_lock(self._store, self._results.name, message.value):
+                    held = self._results.get(message.value)
         except (NothingHappened, OutcomeUnknown):
             release(message)
             return None
@@ -183,7 +193,8 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         close_old_connections()
         try:
             context = (TaskContext(task_result=found),) if task.takes_context else ()
-            value = normalize_json(task.call(*context, *found.args, **found.kwargs))
+            args, kwargs = deepcopy((found.args, found.kwargs))  # the task may change them, and they are stored again
+            value = normalize_json(task.call(*context, *args, **kwargs))
         except BaseException as error:  # sys.exit() ends the task, not the worker
             if Worker.is_ended_by(error):
                 raise
@@ -206,10 +217,11 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         )
         _set(found, status=TaskResultStatus.FAILED, finished_at=timezone.now(), _return_value=None)
         try:
-            keep(found)
-        except Rejected:  # the arguments leave no room for the error, or the task has changed them
-            keep(found, args=[], kwargs={}, lacks_arguments=True)
-        _tell(task_finished, type(self), found)
+            is_kept = keep(found)
+        except Rejected:  # the arguments leave no room for the error
+            is_kept = keep(found, args=[], kwargs={}, lacks_arguments=True)
+        if is_kept:
+            _tell(task_finished, type(self), found)
 
     # State in the cluster
 
@@ -223,11 +235,20 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         return self._store.cache(own_name(f"django task results {self.alias}", lasting=True))
 
     def _queue(self, name: str) -> Queue[str]:
-        # Without attempts_max: the worker counts the attempts, as a dead letter would leave its task RUNNING.
-        return self._store.queue(self._name_of_queue(name))
+        return self._store.queue(self._name_of_queue(name), attempts_max=self._attempts_max + SPARE_ATTEMPTS)
 
     def _name_of_queue(self, name: str) -> str:
         return own_name(f"django tasks {self.alias} {name}", lasting=True)
+
+    def _keep_outcome(self, found: TaskResult, **fields: Any) -> bool:
+        """Store the final result, unless it is a failure and another attempt has succeeded; return whether it was."""
+        if found.status == TaskResultStatus.FAILED:
+            held = self._results.get(found.id)
+            if held is not None and held["status"] == TaskResultStatus.SUCCESSFUL:
+                log.warning("task %s has failed here, but has succeeded in another worker", found.id)
+                return False
+        self._keep(found, **fields)
+        return True
 
     def _keep(self, found: TaskResult, **fields: Any) -> None:
         """Store the result, with these fields in place of its own."""

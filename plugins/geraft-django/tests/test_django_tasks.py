@@ -21,6 +21,7 @@ from django.test import override_settings
 from django.utils import timezone
 
 from geraft.errors import NoLeader
+from geraft.structures import Cache, Queue
 from geraft.testing.cluster import wait_until
 
 TASKS = {"default": {"BACKEND": "geraft_django.tasks.GeraftTasks"}}
@@ -57,9 +58,18 @@ with override_settings(TASKS=TASKS):
         raise SystemExit("from a coroutine")
 
     @task
-    def spoil(items: list[Any]) -> None:
+    def spoil(items: list[Any]) -> str:
         ran.append("spoiled")
         items.append(object())
+        return "\ud800"
+
+    @task
+    def outlast_lease() -> None:
+        ran.append("attempt")
+        if len(ran) == 1:
+            clusters[-1].pass_time(100)
+            call_command("geraft_worker", "--until-empty")
+            raise ValueError("late")
 
     @task
     def cut_off() -> str:
@@ -211,6 +221,7 @@ def test_task_whose_outcome_cannot_be_stored_runs_once(cluster: Any) -> None:
             cluster.pass_time(60)
         result.refresh()
         assert (result.status, ran) == (TaskResultStatus.FAILED, ["spoiled"])
+        assert spoil.get_result(result.id).args == [[]]
 
 
 def test_task_that_ends_during_an_outage_keeps_its_result(cluster: Any, caplog: pytest.LogCaptureFixture) -> None:
@@ -240,8 +251,8 @@ def test_task_with_a_final_result_does_not_run_again(cluster: Any) -> None:
         assert (ran, queue.sizes()) == (["once"], (0, 0, 0, 0))
 
 
-@pytest.mark.parametrize(("options", "order"), [((), "abab"), (("--in-order",), "aabb")])
-def test_queues_take_turns_by_default(cluster: Any, options: tuple[str, ...], order: str) -> None:
+@pytest.mark.parametrize(("options", "order"), [((), "aabb"), (("--take-turns",), "abab")])
+def test_queues_keep_their_order_unless_they_take_turns(cluster: Any, options: tuple[str, ...], order: str) -> None:
     ran.clear()
     with override_settings(TASKS={"default": {**TASKS["default"], "QUEUES": ["a", "b"]}}):
         for name in "aabb":
@@ -259,8 +270,71 @@ def test_overview_of_geraft_jobs_finds_and_requeues_a_failed_task(cluster: Any) 
         (failed,) = overview.Overview(cluster.object()).failed()
         assert failed[:3] == (("django", "default", "default"), result.id, note.module_path)
         assert failed.error.endswith("ValueError: wrong\n")
-        assert (failed.requeue(), failed.requeue()) == (True, False)
+        assert (failed.requeue(), failed.requeue(), failed.forget()) == (True, False, False)
         assert list(overview.Overview(cluster.object()).queues().values()) == [failed.place]
         assert note.get_result(result.id).status == TaskResultStatus.READY
         call_command("geraft_worker", "--until-empty")
     assert ran == ["wrong", "right", "wrong"]
+
+
+@pytest.mark.parametrize(("kind", "write"), [(Queue, "put"), (Cache, "set")])
+def test_interrupted_requeue_leaves_the_task_failed(
+    cluster: Any, monkeypatch: pytest.MonkeyPatch, kind: type, write: str
+) -> None:
+    overview = pytest.importorskip("geraft_jobs.overview", reason="make .venv/dev installs it")
+    ran.clear()
+    with override_settings(TASKS=TASKS):
+        note.enqueue("wrong")
+        call_command("geraft_worker", "--until-empty")
+        (failed,) = overview.Overview(cluster.object()).failed()
+        with monkeypatch.context() as patch, pytest.raises(SystemExit):
+            patch.setattr(kind, write, lambda *_, **__: sys.exit())
+            failed.requeue()
+        call_command("geraft_worker", "--until-empty")
+        assert failed.requeue()
+        call_command("geraft_worker", "--until-empty")
+    assert ran == ["wrong", "wrong"]
+
+
+def test_worker_and_second_requeue_wait_for_a_requeue(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    overview = pytest.importorskip("geraft_jobs.overview", reason="make .venv/dev installs it")
+    from django.tasks import task_backends
+
+    ran.clear()
+    with override_settings(TASKS=TASKS):
+        note.enqueue("wrong")
+        worker, put = task_backends["default"].worker("default"), Queue.put
+        worker.run(until_empty=True)
+        (failed,) = overview.Overview(cluster.object()).failed()
+        others = [threading.Thread(target=one, daemon=True) for one in (failed.requeue, lambda: worker.run_next(0))]
+
+        def put_and_pause(*args: Any, **kwargs: Any) -> None:
+            monkeypatch.setattr(Queue, "put", put)
+            put(*args, **kwargs)
+            for one in others:
+                one.start()
+                one.join(0.3)  # time to overtake the second write, which the lock must prevent
+
+        monkeypatch.setattr(Queue, "put", put_and_pause)
+        assert failed.requeue()
+        for one in others:
+            one.join(60)
+        assert (ran, cluster.object().queue("django tasks default default").sizes()) == (["wrong"] * 2, (0, 0, 0, 0))
+
+
+def test_late_failure_does_not_replace_a_success(cluster: Any) -> None:
+    ran.clear()
+    clusters.append(cluster)
+    with override_settings(TASKS=TASKS):
+        result = outlast_lease.enqueue()
+        call_command("geraft_worker", "--until-empty")
+        assert (outlast_lease.get_result(result.id).status, len(ran)) == (TaskResultStatus.SUCCESSFUL, 2)
+
+
+def test_message_that_is_no_task_becomes_a_dead_letter(cluster: Any) -> None:
+    with override_settings(TASKS=TASKS):
+        note.enqueue("first")
+        queue = cluster.object().queue("django tasks default default")
+        queue.put(["no id"])
+        call_command("geraft_worker", "--until-empty")
+        assert queue.sizes() == (0, 0, 0, 1)

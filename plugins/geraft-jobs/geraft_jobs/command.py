@@ -23,7 +23,7 @@ from geraft_jobs.tasks import Tasks, tasks
 @click.command()
 @click.argument("modules", nargs=-1, required=True, metavar="MODULE...")
 @click.option("--queue", "queues", multiple=True, help="Run the tasks of this queue only; may be given several times.")
-@click.option("--in-order", is_flag=True, help="Serve a queue only while the earlier ones are empty, not in turns.")
+@click.option("--take-turns", is_flag=True, help="Serve the named queues in turns, not the earlier ones first.")
 @click.option("--threads", type=click.IntRange(1, 1000), default=1, show_default=True, help="Tasks at a time.")
 @click.option(
     "--time-limit",
@@ -37,7 +37,7 @@ from geraft_jobs.tasks import Tasks, tasks
 def worker(
     modules: tuple[str, ...],
     queues: tuple[str, ...],
-    in_order: bool,
+    take_turns: bool,
     threads: int,
     time_limit_seconds: float | None,
     app: str | None,
@@ -64,9 +64,14 @@ def worker(
     imported = [_import(name) for name in modules]
     log.disabled = False  # logging.config disables existing loggers by default
     context = partial(application_context, flask_app or flask_app_in(imported))
+    turns = take_turns or None  # by default, only queues that are not named take turns
     with context():  # the store may be that of the current app
         made = _tasks_of(imported).worker(
-            queues, threads=threads, take_turns=not in_order, time_limit_seconds=time_limit_seconds, context=context
+            queues,
+            threads=threads,
+            take_turns=turns,
+            time_limit_seconds=time_limit_seconds,
+            context=context,
         )
     made.run(until_empty=until_empty)
 

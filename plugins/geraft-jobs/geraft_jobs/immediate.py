@@ -25,10 +25,7 @@ class Immediate:
         """Run the call and its retries, and store the outcome."""
         records = self.records
         records.add(task.queue, call, 0)  # refuses what a cluster would refuse
-        calls = records.store.dict("calls")
-        calls[call["id"]] = call
         for failures in range(task.retries + 1):
-            copy: TaskCall = calls[call["id"]]  # as a worker gets it
-            copy["failures"] = failures
+            copy: TaskCall = {**call, "failures": failures}
             if conclude(records, task.queue, copy, attempt(task, copy), records.store.transact).retry_seconds is None:
                 return

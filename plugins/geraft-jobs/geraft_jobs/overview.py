@@ -1,26 +1,33 @@
 """Finds the queues and the failed tasks of the decorator, of django.tasks and of Celery, by their names in the cluster.
 
-It reads what those store, and imports neither Django nor Celery, nor the code of the application.
+It reads what those store, and imports neither Django nor Celery, nor the code of the application. Other
+structures may have similar names, so only values that have the form of a task count as failed tasks.
 """
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from functools import partial
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from geraft.errors import NothingHappened, OutcomeUnknown
+from geraft.errors import AnswerLost
+from geraft.objects.values import ClassMismatch
 from geraft.structures import Structures
 from geraft.structures.pages import read_pages
-from geraft_jobs.records import FAILED_SUFFIX, NAME, PENDING_SUFFIX, RESULTS_SUFFIX, Records
+from geraft.structures.task_support import NO_TASK, result_lock
+from geraft_jobs.records import FAILED_SUFFIX, NAME, PENDING_SUFFIX, RESULTS_SUFFIX, Records, is_call, is_failure
 
 DECORATOR, DJANGO, CELERY = "task", "django", "celery"
 DJANGO_QUEUES, DJANGO_RESULTS = "django tasks ", "django task results "
 """Prefixes of names in geraft_django.tasks. The alias of the backend follows."""
 CELERY_INFIX = " queue "
+RUN_ID, DJANGO_ID = re.compile("[0-9a-f]{24}"), re.compile("[0-9a-f]{32}")
+UNDECODABLE = AnswerLost, ClassMismatch
+"""What a read raises if a value has a class of the application."""
 
 
 class TaskQueue(NamedTuple):
@@ -51,8 +58,8 @@ class Overview:
         self._kinds: dict[str, str] = {}
         while names := store.names(after=next(reversed(self._kinds), "")):
             self._kinds |= names
-        self._apps = sorted({NAME, *self._owners(PENDING_SUFFIX), *self._owners(FAILED_SUFFIX)}, key=len, reverse=True)
-        self._apps_with_results = sorted(self._owners(RESULTS_SUFFIX), key=len, reverse=True)
+        # Processes of 0.2.0 write only results.
+        self._apps = {one for end in (PENDING_SUFFIX, FAILED_SUFFIX, RESULTS_SUFFIX) for one in self._owners(end)}
 
     def queues(self) -> dict[str, TaskQueue]:
         """Return the queues of tasks by their names in the cluster. A queue exists only while it is in use."""
@@ -70,7 +77,14 @@ class Overview:
 
     def _owners(self, suffix: str) -> list[str]:
         dicts = (name for name, kind in self._kinds.items() if kind == "dict")
-        return [name.removesuffix(suffix) for name in dicts if name.endswith(suffix)]
+        return [name.removesuffix(suffix) for name in dicts if name.endswith(suffix) and self._holds_runs(name)]
+
+    def _holds_runs(self, name: str) -> bool:
+        """Return whether the first key of the dict is the id of a run."""
+        try:
+            return _matches(RUN_ID, next(iter(self._store.dict(name)), None))
+        except UNDECODABLE:
+            return False
 
     def _identify(self, name: str) -> TaskQueue | None:
         if name.startswith(DJANGO_QUEUES):
@@ -79,17 +93,19 @@ class Overview:
         app, infix, queue = name.partition(CELERY_INFIX)
         if infix:
             return TaskQueue(CELERY, app, queue)
-        for app in (*self._apps, *self._apps_with_results):  # processes of 0.2.0 write only results
+        for app in sorted({NAME, *self._apps}, key=len, reverse=True):
             if name.startswith(f"{app} "):
                 return TaskQueue(DECORATOR, app, name.removeprefix(f"{app} "))
         return None
 
     def _failed_runs(self, records: Records) -> Iterator[FailedTask]:
         for id, failure in records.failed.items():
+            if not is_failure(failure):
+                continue
             yield FailedTask(
                 TaskQueue(DECORATOR, records.name, failure["queue"]),
                 id,
-                failure["call"]["task"],
+                failure["task"],
                 datetime.fromtimestamp(failure["at"], UTC),
                 failure["error"],
                 partial(records.requeue, id),
@@ -99,7 +115,7 @@ class Overview:
     def _failed_django_tasks(self, results: str) -> Iterator[FailedTask]:
         alias, space, site = results.removeprefix(DJANGO_RESULTS).partition(" ")
         for id, held in read_pages(partial(self._store.cache_page, results), itemgetter(0)):
-            if held["status"] == "FAILED":
+            if _matches(DJANGO_ID, id) and isinstance(held, dict) and held.get("status") == "FAILED":
                 # Results of 0.2.0 lack the name of their queue in the cluster.
                 queue = held.get("queue") or f"{DJANGO_QUEUES}{alias} {held['using']['queue_name']}{space}{site}"
                 yield FailedTask(
@@ -108,44 +124,71 @@ class Overview:
                     held["task"],
                     held["finished_at"],
                     held["errors"][-1][1],
-                    partial(self._requeue_django_task, results, queue, id),
-                    partial(self._store.cache(results).delete, id),
+                    partial(self._requeue_django_task, results, queue, id, held),
+                    partial(self._forget_django_task, results, id, held),
                 )
 
-    def _requeue_django_task(self, results_name: str, queue: str, id: str) -> bool:
-        """Queue the task again. This takes two writes, as transactions do not cover caches."""
+    def _requeue_django_task(self, results_name: str, queue: str, id: str, held: dict[str, Any]) -> bool:
+        """Queue the task again, if its result is still `held`.
+
+        This takes two writes, as transactions do not cover caches. After only the first one the task is still FAILED,
+        and workers drop the message. A worker that finds a FAILED task waits for the lock, and looks again.
+        """
         results = self._store.cache(results_name)
-        held = results.get(id)
-        if held is None or held["status"] != "FAILED" or held.get("lacks_arguments"):
-            return False
-        results.set(id, {**held, "status": "READY", "finished_at": None})
-        try:
+        with result_lock(self._store, results_name, id):
+            if held.get("lacks_arguments") or not _is_same_failure(results.get(id), held):
+                return False
             self._store.queue(queue).put(id, priority=-held["using"]["priority"])
-        except (NothingHappened, OutcomeUnknown) as error:
-            raise OutcomeUnknown(f"task {id} is READY, but may be in no queue: enqueue it anew. {error}") from error
-        return True
+            results.set(id, {**held, "status": "READY", "finished_at": None})
+            return True
+
+    def _forget_django_task(self, results_name: str, id: str, held: dict[str, Any]) -> bool:
+        results = self._store.cache(results_name)
+        with result_lock(self._store, results_name, id):
+            return _is_same_failure(results.get(id), held) and results.delete(id)
 
     def _dead_letters(self, name: str, place: TaskQueue) -> Iterator[FailedTask]:
         queue = self._store.queue(name)
-        for letter in queue.dead_letters():
-            id, task = _id_and_task(place.kind, letter.value)
-            yield FailedTask(
-                place,
-                id or f"{name} {letter.number}",
-                task,
-                None,
-                f"dead letter after {letter.attempts} attempts: {letter.why}",
-                partial(queue.retry_dead, letter.number),
-                partial(queue.bury_dead, letter.number),
-            )
+        try:
+            letters = list(queue.dead_letters())
+        except UNDECODABLE as error:
+            if place.kind == DECORATOR and place.app in self._apps:
+                why = f"all {queue.sizes().dead} dead letters of the queue, as some can't be decoded here: {error}"
+                yield FailedTask(place, f"{name} all", "", None, why, queue.retry_dead, queue.bury_dead)
+            return
+        for letter in letters:
+            found = ("", "") if letter.why == NO_TASK else _id_and_task(place.kind, letter.value)
+            if found is not None:
+                yield FailedTask(
+                    place,
+                    found[0] or f"{name} {letter.number}",
+                    found[1],
+                    None,
+                    f"dead letter after {letter.attempts} attempts: {letter.why}",
+                    partial(queue.retry_dead, letter.number),
+                    partial(queue.bury_dead, letter.number),
+                )
 
 
-def _id_and_task(kind: str, value: Any) -> tuple[str, str]:
-    """Return the id and the name of the task in a message; "" for what it lacks."""
+def _is_same_failure(now: dict[str, Any] | None, before: dict[str, Any]) -> bool:
+    return now is not None and (now["status"], now["finished_at"]) == ("FAILED", before["finished_at"])
+
+
+def _matches(pattern: re.Pattern[str], value: Any) -> bool:
+    return isinstance(value, str) and pattern.fullmatch(value) is not None
+
+
+def _id_and_task(kind: str, value: Any) -> tuple[str, str] | None:
+    """Return the id and the name of the task in a message, "" for what it lacks; None if it is no message of `kind`."""
     if kind == DJANGO:
-        return str(value), ""
+        return (value, "") if _matches(DJANGO_ID, value) else None
+    if kind == DECORATOR:
+        return (value["id"], value["task"]) if is_call(value) else None
     try:
-        fields = json.loads(value)["headers"] if kind == CELERY else value
-        return str(fields["id"]), str(fields["task"])
-    except (ValueError, TypeError, KeyError):  # a message of kombu that is no task, or one of Celery's protocol 1
-        return "", ""
+        fields = json.loads(value)
+        if "body" not in fields or "delivery_tag" not in fields["properties"]:
+            return None
+        headers = fields.get("headers") or {}  # without id and task in plain kombu, and in Celery's protocol 1
+        return str(headers.get("id", "")), str(headers.get("task", ""))
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+        return None

@@ -1,29 +1,38 @@
 """What the cluster stores about the tasks of the decorator, and the transactions that change it.
 
     NAME QUEUE           a queue of calls
-    NAME pending runs    PENDING or CANCELLED by id, for each run whose call is in a queue
+    NAME:pending-runs    PENDING or CANCELLED by id, for each run whose call is in a queue
     NAME results         [value, ""] or [None, traceback] by id; [CANCELLED, text] for a cancelled run
-    NAME failed runs     the call and the error by id, so that it can be queued again
-    NAME queued slots    the latest slots of each schedule
+    NAME:failed-runs     a Failure by id, so that the call can be queued again
+    NAME:queued-slots    the latest slots of each schedule
 
 Processes of release 0.2.0 share the queues and the results, so the form of both is fixed. They ignore the other dicts:
-a result therefore takes precedence over PENDING, and PENDING expires.
+a result therefore takes precedence over PENDING, and PENDING expires. The names of those dicts have no space after
+NAME, so that no queue can have them.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Any, Literal, NotRequired, TypedDict
 
-from geraft.errors import FeatureLevelTooLow
+import msgpack
+
+from geraft.errors import FeatureLevelTooLow, NothingHappened, OutcomeUnknown, WrongKind
+from geraft.objects.values import pack
 from geraft.structures import Dict, Queue, Structures, Transaction
+from geraft.structures.task_support import SPARE_ATTEMPTS
 
 NAME = "tasks"
 RESULT_SECONDS = 24 * 3600.0
 LEASE_SECONDS = 30.0
+DEATHS_MAX = 3
+"""A task counts as failed after this many workers have died while they ran it."""
+ATTEMPTS_MAX = DEATHS_MAX + SPARE_ATTEMPTS
 PENDING_SECONDS = 7 * 24 * 3600.0
 """How long after its earliest start a waiting run has a status."""
 FAILED_SECONDS = 7 * 24 * 3600.0
@@ -34,7 +43,8 @@ SLOTS_MAX = 100
 """How many slots of a schedule are remembered as queued."""
 
 PENDING, CANCELLED = "pending", "cancelled"
-PENDING_SUFFIX, RESULTS_SUFFIX, FAILED_SUFFIX = " pending runs", " results", " failed runs"
+CANCELLED_TEXT = "the task was cancelled"
+PENDING_SUFFIX, RESULTS_SUFFIX, FAILED_SUFFIX = ":pending-runs", " results", ":failed-runs"
 
 Status = Literal["pending", "succeeded", "failed", "cancelled", "unknown"]
 
@@ -48,6 +58,30 @@ class TaskCall(TypedDict):
     kwargs: dict[str, Any]
     failures: int
     priority: NotRequired[float]
+
+
+class Failure(TypedDict):
+    """A failed run. call: packed, as `geraft tasks` and other workers may lack the classes of its arguments."""
+
+    queue: str
+    task: str
+    call: bytes
+    error: str
+    at: float
+
+
+def is_call(value: Any) -> bool:
+    """Return whether a message has the form of a TaskCall."""
+    is_whole = _has_fields(value, id=str, task=str, args=list, kwargs=dict, failures=int)
+    return is_whole and isinstance(value.get("priority", 0), int | float)
+
+
+def is_failure(value: Any) -> bool:
+    return _has_fields(value, queue=str, task=str, call=bytes, error=str, at=float)
+
+
+def _has_fields(value: Any, **kinds: type) -> bool:
+    return isinstance(value, dict) and all(isinstance(value.get(name), kind) for name, kind in kinds.items())
 
 
 def new_call(task: str, args: Iterable[Any], kwargs: dict[str, Any], priority: float = 0) -> TaskCall:
@@ -73,11 +107,10 @@ class Records:
         self._failed_max = failed_max
         self.pending: Dict[str, str] = store.dict(name + PENDING_SUFFIX)
         self.results: Dict[str, list[Any]] = store.dict(name + RESULTS_SUFFIX)
-        self.failed: Dict[str, dict[str, Any]] = store.dict(name + FAILED_SUFFIX)
+        self.failed: Dict[str, Failure] = store.dict(name + FAILED_SUFFIX)
 
     def queue(self, name: str) -> Queue[Any]:
-        # Without attempts_max: the worker counts the attempts, as a dead letter would leave its run without a result.
-        return self.store.queue(f"{self.name} {name}", lease_seconds=self._lease_seconds)
+        return self.store.queue(f"{self.name} {name}", attempts_max=ATTEMPTS_MAX, lease_seconds=self._lease_seconds)
 
     # For callers
 
@@ -92,7 +125,7 @@ class Records:
         """Queue the call, unless this slot of the task's schedule has been queued. Idempotent."""
 
         def change(transaction: Transaction) -> None:
-            slots = transaction.dict(f"{self.name} queued slots")
+            slots = transaction.dict(f"{self.name}:queued-slots")
             queued = slots.get(call["task"], [])
             if slot not in queued:
                 slots[call["task"]] = [*queued, slot][-SLOTS_MAX:]
@@ -102,22 +135,29 @@ class Records:
 
     def status(self, id: str) -> Status:
         mark = self.pending.get(id)  # read first: the entry that removes the mark stores the result
-        result = self.results.get(id)
+        result = _result_in(self.results, id)
         if result is None:
             return "unknown" if mark is None else "cancelled" if mark == CANCELLED else "pending"
         value, error = result
         return "succeeded" if not error else "cancelled" if value == CANCELLED else "failed"
 
+    def is_marked_cancelled(self, id: str) -> bool:
+        """Return whether the nearest node has the mark CANCELLED; False if it does not answer within a second."""
+        nearest = self.store.with_options(consistency="stale", timeout_seconds=1)
+        try:
+            return bool(nearest.dict(self.pending.name).get(id) == CANCELLED)
+        except (NothingHappened, OutcomeUnknown):
+            return False
+
     def cancel(self, id: str) -> bool:
         """Mark a pending run as cancelled; return whether it is cancelled now."""
-        mark_seconds = (self.pending.ttl_seconds(id) or 0) + PENDING_SECONDS
 
         def change(transaction: Transaction) -> bool:
             pending = transaction.dict(self.pending.name)
-            if pending.get(id) != PENDING or id in transaction.dict(self.results.name):
+            if pending.get(id) != PENDING or _result_in(transaction.dict(self.results.name), id):
                 return False
-            pending.set(id, CANCELLED, ttl_seconds=mark_seconds)
-            self._set_result(transaction, id, CANCELLED, "the task was cancelled")
+            pending[id] = CANCELLED  # until a worker drops the call, however late
+            self._set_result(transaction, id, CANCELLED, CANCELLED_TEXT)
             return True
 
         return self.store.transact(change) or self.status(id) == "cancelled"
@@ -129,8 +169,10 @@ class Records:
             failure = transaction.dict(self.failed.name).pop(id, None)
             if failure is None:
                 return False
-            transaction.dict(self.results.name).pop(id, None)
-            call: TaskCall = failure["call"]
+            if _result_in(results := transaction.dict(self.results.name), id):
+                del results[id]
+            # Without a hook, values of registered classes stay ExtType, which is packed to the same bytes again.
+            call: TaskCall = msgpack.unpackb(failure["call"], strict_map_key=False)
             self._put(transaction, failure["queue"], {**call, "failures": 0}, 0)
             return True
 
@@ -142,7 +184,7 @@ class Records:
         """Return why the call must not run, or ""."""
         mark = self.pending.get(id)
         if mark is None:
-            return "has already ended" if id in self.results else ""
+            return "has already ended" if _result_in(self.results, id) else ""
         return "was cancelled" if mark == CANCELLED else ""
 
     def end(self, transaction: Transaction, id: str) -> None:
@@ -156,7 +198,7 @@ class Records:
         """Store the result of a call that is no longer held, unless it has one. Workers then skip the call."""
 
         def change(transaction: Transaction) -> None:
-            if id not in transaction.dict(self.results.name):
+            if not _result_in(transaction.dict(self.results.name), id):
                 self.succeed(transaction, id, value)
 
         self.store.transact(change)
@@ -166,8 +208,10 @@ class Records:
         self._set_result(transaction, id, None, error)
 
     def list_as_failed(self, transaction: Transaction, queue: str, call: TaskCall, error: str) -> None:
+        self.end(transaction, call["id"])
         if self._failed_max:
-            failure = {"queue": queue, "call": call, "error": error[-FAILED_ERROR_CHARACTERS:], "at": time.time()}
+            error = error[-FAILED_ERROR_CHARACTERS:]
+            failure = Failure(queue=queue, task=call["task"], call=pack(call), error=error, at=time.time())
             transaction.dict(self.failed.name).set(call["id"], failure, ttl_seconds=FAILED_SECONDS)
 
     def retry(self, transaction: Transaction, queue: str, call: TaskCall, delay_seconds: float) -> bool:
@@ -191,4 +235,12 @@ class Records:
 
     def _set_result(self, transaction: Transaction, id: str, value: Any, error: str) -> None:
         if self._result_seconds:
-            transaction.dict(self.results.name).set(id, [value, error], ttl_seconds=self._result_seconds)
+            seconds = None if self._result_seconds == math.inf else float(self._result_seconds)
+            transaction.dict(self.results.name).set(id, [value, error], ttl_seconds=seconds)
+
+
+def _result_in(results: Mapping[str, list[Any]], id: str) -> list[Any] | None:
+    try:
+        return results.get(id)
+    except WrongKind:  # an application that keeps no results may have a queue "results"
+        return None

@@ -12,16 +12,16 @@ from typing import Any, NamedTuple, Protocol
 
 from geraft.errors import LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown, Rejected
 from geraft.names import printable
+from geraft.objects.values import pack, unpack
 from geraft.structures import Message, Once, Transaction, Worker
-from geraft.structures.task_support import UnknownTasks, release, traceback_of
+from geraft.structures.queues import describe_error
+from geraft.structures.task_support import UnknownTasks, refuse, release, traceback_of
 from geraft.structures.workers import retry_delay_seconds
-from geraft_jobs.records import Records, TaskCall, new_call
+from geraft_jobs.records import DEATHS_MAX, Records, TaskCall, is_call, new_call
 from geraft_jobs.time_limits import TimeLimitExceeded, call_with_limit
 
 log = logging.getLogger("geraft_jobs.tasks")  # the name in the logging settings of applications
 
-DEATHS_MAX = 3
-"""A task counts as failed after this many workers have died while they ran it."""
 SCHEDULE_PAUSE_SECONDS = 5.0
 """Pause of a schedule after an error."""
 SCHEDULE_END_SECONDS = 5.0
@@ -60,7 +60,8 @@ def attempt(
     started_at = monotonic()
     try:
         with context():
-            function = partial(task.function, *call["args"], **call["kwargs"])
+            copy = unpack(pack(call))  # the task may change its arguments, which a retry needs as they were
+            function = partial(task.function, *copy["args"], **copy["kwargs"])
             value = call_with_limit(function, task.time_limit_seconds or time_limit_seconds)
     except BaseException as error:  # sys.exit() ends the task, not the worker
         if not isinstance(error, TimeLimitExceeded) and Worker.is_ended_by(error):
@@ -85,22 +86,40 @@ def conclude(records: Records, queue: str, call: TaskCall, outcome: Outcome, com
         else:
             records.succeed(transaction, call["id"], outcome.value)
 
+    def unstored(cause: str) -> Outcome:
+        what = f"{outcome.error}the call" if outcome.error else "the task has run, but its result"
+        return Outcome(None, f"{what} can't be stored: {printable(cause)}", outcome.seconds)
+
+    try:
+        pack(outcome.value)  # may run the user's code; after its error inside `commit`, the task would run again
+    except Exception as error:
+        outcome = unstored(describe_error(error))
     try:
         commit(partial(write, outcome))
-    except Rejected as error:  # a value is too large, or has a type that can't be stored
-        what = f"{outcome.error}the call" if outcome.error else "the task has run, but its result"
-        outcome = Outcome(None, f"{what} can't be stored: {printable(str(error))}", outcome.seconds)
-        try:
-            commit(partial(write, outcome))
-        except Rejected:  # the arguments leave no room for the error
-            commit(lambda transaction: records.fail(transaction, call["id"], outcome.error))
+    except Rejected as error:  # a value is too large, or a name belongs to another kind of structure
+        outcome = unstored(str(error))
+        _commit_first(
+            commit,
+            partial(write, outcome),
+            lambda transaction: records.fail(transaction, call["id"], outcome.error),
+            lambda transaction: records.list_as_failed(transaction, queue, call, outcome.error),
+        )
     if not is_retried:
         outcome = outcome._replace(retry_seconds=None)
     _log_outcome(call, outcome)
     if outcome.error and outcome.retry_seconds is None:
-        with suppress(NothingHappened, OutcomeUnknown):  # the next failure catches up
+        with suppress(NothingHappened, OutcomeUnknown, Rejected):  # the next failure catches up
             records.trim_failed()
     return outcome
+
+
+def _commit_first(commit: Commit, *changes: Callable[[Transaction], None]) -> None:
+    """Commit the first of the changes that the cluster accepts. Raises the last one's Rejected."""
+    for change in changes[:-1]:
+        with suppress(Rejected):
+            commit(change)
+            return
+    commit(changes[-1])
 
 
 def _log_outcome(call: TaskCall, outcome: Outcome) -> None:
@@ -174,6 +193,9 @@ class TaskWorker(Worker[Any]):
 
     def _run_call(self, message: Message[TaskCall]) -> None:
         call, records = message.value, self._records
+        if not is_call(call):
+            refuse(message)
+            return
         try:
             reason = records.reason_to_skip(call["id"])
         except (NothingHappened, OutcomeUnknown):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from time import monotonic
 from typing import Generic, Protocol, TypeVar
 
-from geraft_jobs.records import CANCELLED, Records, Status
+from geraft_jobs.records import CANCELLED, CANCELLED_TEXT, Records, Status
 from geraft_jobs.waiting import found_in
 
 R = TypeVar("R")
@@ -40,8 +40,8 @@ class Run(Generic[R]):
 
     @property
     def is_done(self) -> bool:
-        """Whether get() returns or raises at once."""
-        return self.id in self._tasks.records.results
+        """Whether get() has an outcome to return or to raise."""
+        return self.status not in ("pending", "unknown")
 
     @property
     def status(self) -> Status:
@@ -54,8 +54,8 @@ class Run(Generic[R]):
     def cancel(self) -> bool:
         """Keep workers from starting the task. Returns False if the run has ended or is unknown.
 
-        A task that is already running is not interrupted. It is not retried, and if it succeeds or fails for good, that
-        outcome replaces "cancelled".
+        True does not prove that the task will not run: a worker that has taken it may start or continue it. It is not
+        retried, and if it succeeds or fails for good, that outcome replaces "cancelled".
         """
         return self._tasks.records.cancel(self.id)
 
@@ -68,13 +68,15 @@ class Run(Generic[R]):
         deadline = None if timeout_seconds is None else monotonic() + timeout_seconds
         pause = PAUSE_SECONDS if timeout_seconds is None else max(min(PAUSE_SECONDS, timeout_seconds), 0.001)
         records = self._tasks.records
-        for found in found_in(records.store, records.results, [self.id], self.id, pause):
+        for number, found in enumerate(found_in(records.store, records.results, [self.id], self.id, pause)):
             if self.id in found:
                 value, error = found[self.id]
                 if error:
                     raise TaskCancelled(error) if value == CANCELLED else TaskFailed(error)
                 result: R = value
                 return result
+            if number == 0 and records.is_marked_cancelled(self.id):  # the mark may outlast the result
+                raise TaskCancelled(CANCELLED_TEXT)
             if deadline is not None and monotonic() >= deadline:
                 raise TimeoutError(f"the task has not run within {timeout_seconds} s")
         raise AssertionError("the search has no end")

@@ -23,12 +23,13 @@ from geraft import PerProcess
 from geraft.common.signatures import signature_of
 from geraft.errors import ConfigError
 from geraft.structures import Once, Queue, Structures, Worker
+from geraft.structures.queue_state import check_priority
 from geraft.structures.schedules import parse_schedule
 from geraft.structures.state import SECONDS_MAX, check_seconds
 from geraft.structures.task_support import traceback_of as traceback_of
 from geraft_jobs.places import place_of, store_at
-from geraft_jobs.records import FAILED_MAX, LEASE_SECONDS, NAME, RESULT_SECONDS, Records, new_call
-from geraft_jobs.running import DEATHS_MAX as DEATHS_MAX
+from geraft_jobs.records import DEATHS_MAX as DEATHS_MAX
+from geraft_jobs.records import FAILED_MAX, LEASE_SECONDS, NAME, RESULT_SECONDS, RESULTS_SUFFIX, Records, new_call
 from geraft_jobs.running import TaskContext, TaskWorker
 from geraft_jobs.runs import Run as Run
 from geraft_jobs.runs import TaskFailed as TaskFailed
@@ -88,6 +89,7 @@ class Task(Generic[P, R]):
         if isinstance(delay_seconds, timedelta):
             delay_seconds = max(delay_seconds.total_seconds(), 0)
         check_seconds(delay_seconds)
+        check_priority(priority)
         call = new_call(self.name, args, kwargs, priority)
         if self._tasks.immediate is not None:
             self._tasks.immediate.run(self, call)
@@ -104,8 +106,8 @@ class Task(Generic[P, R]):
         if self._schedule is None:
             return None
         records = self._tasks.records
-        name = f"{records.name} schedule of {self.name}"
-        return records.store.once(name, self._schedule, time_zone=self._time_zone, again=True)
+        name = f"{records.name}:schedule:{self.name}"
+        return records.store.once(name, self._schedule, time_zone=self._time_zone, missed="latest", again=True)
 
 
 class Tasks:
@@ -127,11 +129,12 @@ class Tasks:
         failed_max: int = FAILED_MAX,
     ) -> None:
         _check_count(failed_max, "failed_max")
-        if result_seconds and not result_seconds > 0:
+        if result_seconds and not (isinstance(result_seconds, int | float) and result_seconds > 0):
             raise ConfigError(f"result_seconds must be 0 or more, not {result_seconds!r}")
         self.known: dict[str, Task[Any, Any]] = {}
         self.immediate: Immediate | None = None
         """Runs the tasks inside `immediately`."""
+        self._keeps_results = bool(result_seconds)
         self._settings = name, result_seconds, lease_seconds, failed_max
         self.use(store)
 
@@ -190,6 +193,11 @@ class Tasks:
         """
         _check_count(retries, "retries")
         limit_seconds = _checked_limit(time_limit_seconds)
+        queue = self._checked_queue(queue)
+        if name and not isinstance(name, str):
+            raise ConfigError(f"the name of a task must be text, not {name!r}")
+        if isinstance(schedule, bool) or not isinstance(schedule, str | int | float | timedelta | None):
+            raise ConfigError(f"a schedule must be a cron expression, seconds or a timedelta, not {schedule!r}")
         parse_schedule(schedule, time_zone)
 
         def make(function: Callable[..., Any]) -> Task[..., Any]:
@@ -214,22 +222,24 @@ class Tasks:
         queues: Iterable[str] = (),
         *,
         threads: int = 1,
-        take_turns: bool = True,
+        take_turns: bool | None = None,
         time_limit_seconds: Duration | None = None,
         context: TaskContext = nullcontext,
     ) -> Worker[Any]:
         """Return a worker for these queues, by default for those of all known tasks.
 
-        take_turns: with False, a queue is served only while all earlier ones are empty. time_limit_seconds: for tasks
-        without a limit of their own. context: returns a context manager around each task, such as app.app_context.
+        take_turns: with False, a queue is served only while all earlier ones are empty. By default, queues that are
+        given keep their order, and the others take turns. time_limit_seconds: for tasks without a limit of their own.
+        context: returns a context manager around each task, such as app.app_context.
         """
         limit_seconds = _checked_limit(time_limit_seconds)
+        named = [self._checked_queue(one) for one in queues]
         return TaskWorker(
             self.records,
             self.known,
-            list(queues) or sorted({one.queue for one in self.known.values()}) or ["default"],
+            named or sorted({one.queue for one in self.known.values()}) or ["default"],
             threads=threads,
-            take_turns=take_turns,
+            take_turns=not named if take_turns is None else take_turns,
             context=context,
             time_limit_seconds=limit_seconds,
         )
@@ -248,6 +258,13 @@ class Tasks:
             yield
         finally:
             self.immediate = before
+
+    def _checked_queue(self, queue: str | int) -> str:
+        if not isinstance(queue, str | int):
+            raise ConfigError(f"the name of a queue must be text, not {queue!r}")
+        if f" {queue}" == RESULTS_SUFFIX and self._keeps_results:
+            raise ConfigError(f"the results are stored under the name of the queue {queue!r}: rename the queue")
+        return f"{queue}"
 
 
 def _check_count(count: int, argument: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -18,15 +19,21 @@ from geraft.cli.command import (
     VerbGroup,
     client_of,
     cluster_options,
+    current_credentials,
     current_site,
     for_terminal,
     make_app,
     timeout_option,
 )
 from geraft.cli.data import ITEMS_SHOWN, structures_over
+from geraft.client import Client
+from geraft.config import Config
 from geraft.names import printable
+from geraft.node.directory_client import directory_client
+from geraft.opening import storage_in
 from geraft.structures import Sizes, Structures
 from geraft_jobs.overview import CELERY, DECORATOR, DJANGO, FailedTask, Overview
+from geraft_jobs.places import members_of
 
 
 class TasksGroup(VerbGroup):
@@ -42,7 +49,7 @@ class TasksGroup(VerbGroup):
 def tasks() -> None:
     """Show the queues and the failed tasks of geraft_jobs.task, django.tasks and Celery, and queue failed tasks again.
 
-    Without a command, it shows the queues.
+    Without a command, it shows the queues. Without --seeds, GERAFT_DIRECTORY names the node, as for geraft worker.
 
     \b
     Example
@@ -167,9 +174,28 @@ def _change(done: str, change: Callable[[FailedTask], object], options: dict[str
         raise Failed(f"these tasks have changed meanwhile, or their arguments were too large to keep: {left}")
 
 
+def _client(options: dict[str, Any]) -> Client:
+    """Return a client of the cluster that the options or the site name, else of that in GERAFT_DIRECTORY."""
+    directory = os.environ.get("GERAFT_DIRECTORY")
+    has_seeds = click.get_current_context().get_parameter_source("seeds") is not click.core.ParameterSource.DEFAULT
+    if not directory or has_seeds or options["group"] or current_site() is not None:
+        return client_of(options["seeds"], options["timeout_seconds"], options["group"])
+    storage = storage_in(os.path.abspath(directory))
+    if not os.path.exists(storage.path):
+        raise Failed(f"GERAFT_DIRECTORY names {directory}, which holds no node: correct it, or give --seeds")
+    return directory_client(
+        storage,
+        tuple(address for _, address in members_of(os.environ.get("GERAFT_MEMBERS", ""))),
+        exactly_once=False,
+        message_bytes_max=Config().largest_message_bytes,
+        tls=current_credentials(),
+        timeout_seconds=options["timeout_seconds"],
+    )
+
+
 @contextmanager
 def _connected(options: dict[str, Any]) -> Iterator[Structures]:
-    with client_of(options["seeds"], options["timeout_seconds"], options["group"]) as client:
+    with _client(options) as client:
         site = current_site()
         if site is not None:
             kind = getattr(make_app(site.app), "kind", None)

@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import inspect
+import logging
 import signal
 import threading
 from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from time import monotonic
 from typing import Any
 
@@ -30,12 +33,37 @@ def call_with_limit(function: Callable[[], Any], seconds: float | None) -> Any:
 
     def call() -> Any:
         value = function()
-        return asyncio.run(value) if inspect.iscoroutine(value) else value
+        return _run_coroutine(value) if inspect.iscoroutine(value) else value
 
     if seconds is None:
         return call()
     if inspect.iscoroutinefunction(function):
-        return asyncio.run(_limit_coroutine(function(), seconds))
+        return _run_coroutine(_limit_coroutine(function(), seconds))
+    held_before = _held_logging_locks()  # under `immediately`, a handler may be the caller
+    try:
+        return _limit_call(call, seconds)
+    finally:
+        # The exception may arrive between an acquire of `logging` and its `try`. All other threads would then hang.
+        while leaked := [lock for lock in _held_logging_locks() if lock not in held_before]:
+            leaked[0].release()
+
+
+def _held_logging_locks() -> list[Any]:
+    """Return the locks of `logging` and of its handlers that this thread holds."""
+    handlers = [reference() for reference in list(getattr(logging, "_handlerList", ()))]
+    locks: list[Any] = [getattr(logging, "_lock", None), *(getattr(one, "lock", None) for one in handlers)]
+    return [lock for lock in locks if hasattr(lock, "_is_owned") and lock._is_owned()]
+
+
+def _run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Run the coroutine in a new event loop; in another thread if this one runs a loop, as in an async test."""
+    if asyncio._get_running_loop() is None:
+        return asyncio.run(coroutine)
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(copy_context().run, asyncio.run, coroutine).result()
+
+
+def _limit_call(call: Callable[[], Any], seconds: float) -> Any:
     if monkey.is_module_patched("threading"):  # a signal would interrupt whichever greenlet runs
         with gevent.Timeout(seconds, TimeLimitExceeded()):
             return call()

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -124,6 +125,35 @@ def test_failed_tasks_of_the_decorator_are_listed_and_requeued(store: Structures
     assert json.loads(call("failed", "--json").stdout) == []
 
 
+@geraft.register_type
+@dataclass(frozen=True)
+class Order:
+    id: int
+
+
+@pytest.mark.slow  # starts processes
+def test_command_requeues_calls_whose_classes_it_lacks(store: Structures, tmp_path: Path) -> None:
+    tasks, seen = Tasks(store), []
+    bill = tasks.task(name="bill")(lambda order: seen.append(order) or 1 / (len(seen) - 1))
+    argument = {Order(1): (Order(2), {3}), 4: 2**70}
+    run = bill.later(argument)
+    tasks.worker().run(until_empty=True)
+    bill.later(Order(5))
+    store.queue("tasks default", attempts_max=1).take().give_back()
+    environment = {**os.environ, "GERAFT_DIRECTORY": str(tmp_path / "n1")}
+    environment.pop("GERAFT_SEEDS", None)
+    # Without client_of, a fault can't reach a cluster at the default address.
+    start = (
+        "from geraft_jobs import tasks_command as module; module.client_of = None;"
+        "module.tasks(['requeue', '--all', '--json', '--timeout=60'])"
+    )
+    done = subprocess.run([sys.executable, "-c", start], env=environment, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == {"requeued": [run.id, "tasks default all"]}
+    tasks.worker().run(until_empty=True)
+    assert seen == [argument, Order(5), argument]
+
+
 def test_dead_letters_of_celery_are_listed_and_requeued(store: Structures, call: Call, tmp_path: Path) -> None:
     celery = pytest.importorskip("celery")
     import geraft_jobs.celery  # noqa: F401
@@ -131,7 +161,7 @@ def test_dead_letters_of_celery_are_listed_and_requeued(store: Structures, call:
     with celery.Celery(broker="geraft://", broker_transport_options={"store": store}, set_as_current=False) as app:
         id = app.send_task("shop.send").id
     queue = store.queue("kombu queue celery", attempts_max=1)
-    queue.put("no task")
+    queue.put(json.dumps({"body": "no task", "properties": {"delivery_tag": "1"}}))
     for message in queue.take_many(2):
         message.give_back(why="deadly")
     place = {"kind": "celery", "app": "kombu", "queue": "celery"}

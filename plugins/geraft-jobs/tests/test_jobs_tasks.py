@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import re
 import signal
@@ -13,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import timedelta
+from datetime import datetime, timedelta, tzinfo
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ import pytest
 pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
 
 from geraft_jobs import Run, TaskCancelled, TaskFailed, Tasks
+from geraft_jobs.overview import Overview
 from geraft_jobs.records import new_call
 
 from geraft.errors import ArgumentRefused, ConfigError, NoLeader, Refused
@@ -117,6 +119,8 @@ def test_what_a_function_does_not_take_is_refused_at_once(cluster: OneCluster, t
         tasks.task(schedule=60)(lambda a: None)
     with pytest.raises(ConfigError, match="no time zone"):
         tasks.task(schedule=60, time_zone="Nowhere/Town")
+    with pytest.raises(Refused, match="a priority must be a number, not 'hi'"):
+        add.later(1, priority="hi")  # type: ignore[arg-type]
     with pytest.raises(Refused, match="number of seconds"):
         add.later(1, delay_seconds=-1)
     assert cluster.object().names() == {}
@@ -172,7 +176,14 @@ def cycle() -> list[Any]:
     return made
 
 
-@pytest.mark.parametrize("make", [lambda: "\ud800", object, cycle])
+class BrokenZone(tzinfo):
+    def utcoffset(self, _: Any) -> Any:
+        raise RuntimeError("no offset")
+
+    dst = tzname = utcoffset
+
+
+@pytest.mark.parametrize("make", [lambda: "\ud800", object, cycle, lambda: datetime(2020, 1, 1, tzinfo=BrokenZone())])
 def test_task_whose_result_cannot_be_stored_runs_once(
     cluster: OneCluster, tasks: Tasks, make: Callable[[], Any]
 ) -> None:
@@ -276,12 +287,15 @@ def test_task_that_outlasts_its_lease_keeps_its_result(cluster: OneCluster, task
     assert (run.get(1), ran, tasks.queue("default").sizes()) == ("sent", [1], (0, 0, 0, 0))
 
 
-@pytest.mark.parametrize(("options", "order"), [({}, "ababab"), ({"take_turns": False}, "aaabbb")])
-def test_queues_take_turns_by_default(tasks: Tasks, options: dict[str, Any], order: str) -> None:
+@pytest.mark.parametrize(
+    ("options", "order"),
+    [({}, "ababab"), ({"queues": ["b", "a"]}, "bbbaaa"), ({"queues": ["b", "a"], "take_turns": True}, "bababa")],
+)
+def test_named_queues_keep_their_order_and_others_take_turns(tasks: Tasks, options: dict[str, Any], order: str) -> None:
     ran: list[str] = []
     for queue in "aaabbb":
         tasks.task(queue=queue, name=queue)(ran.append).later(queue)
-    tasks.worker(["a", "b"], **options).run(until_empty=True)
+    tasks.worker(**options).run(until_empty=True)
     assert "".join(ran) == order
 
 
@@ -316,7 +330,7 @@ def test_status_tells_waiting_runs_from_unknown_and_expired_ones(cluster: OneClu
     assert [run.cancel() for run in (*runs[:2], runs[3])] == [False] * 3
     cluster.pass_time(29 * 24 * 3600)
     assert [run.status for run in runs] == ["unknown", "unknown", "pending", "unknown"]
-    assert sorted(cluster.object().names()) == ["tasks default", "tasks pending runs"]
+    assert sorted(cluster.object().names()) == ["tasks default", "tasks:pending-runs"]
 
 
 def test_cancelled_task_does_not_run_even_after_its_result_has_expired(cluster: OneCluster, tasks: Tasks) -> None:
@@ -327,7 +341,10 @@ def test_cancelled_task_does_not_run_even_after_its_result_has_expired(cluster: 
         run.get(1)
     _, error = tasks.results[run.id]  # as release 0.2.0 reads it
     assert error == "the task was cancelled"
-    cluster.pass_time(30 * 24 * 3600)
+    cluster.pass_time(90 * 24 * 3600)
+    assert (run.status, run.is_done) == ("cancelled", True)
+    with pytest.raises(TaskCancelled):
+        run.get(0.01)
     tasks.worker().run(until_empty=True)
     assert (ran, cluster.object().names()) == ([], {})
 
@@ -398,7 +415,7 @@ def test_each_slot_of_a_schedule_queues_the_task_once(cluster: OneCluster, tasks
     with running(tasks.worker(), tasks.worker(), tasks.worker()):
         wait_until("five slots have run", lambda: len(ran) >= 5)
     tasks.worker().run(until_empty=True)
-    slots = cluster.object().dict("tasks queued slots")["tick"]
+    slots = cluster.object().dict("tasks:queued-slots")["tick"]
     assert len(ran) == len(set(slots))
     tasks.records.add_for_slot("default", new_call("tick", (), {}), slots[0])  # as after the death of its worker
     assert tasks.queue("default").sizes() == (0, 0, 0, 0)
@@ -428,6 +445,112 @@ def test_tasks_run_immediately_without_a_cluster(monkeypatch: pytest.MonkeyPatch
     assert (run.status, run.get()) == ("succeeded", 7)
     with pytest.raises(ConfigError, match="tasks have no store"):
         inner.later()
+
+
+def drain(cluster: OneCluster, tasks: Tasks, rounds: int) -> None:
+    for _ in range(rounds):
+        tasks.worker().run(until_empty=True)
+        cluster.pass_time(3600)
+
+
+def test_retries_and_requeues_get_the_original_arguments(cluster: OneCluster, tasks: Tasks) -> None:
+    seen: list[int] = []
+    run = tasks.task(retries=1)(lambda numbers: seen.append(numbers.pop()) or 1 / 0).later([1, 2, 3])
+    drain(cluster, tasks, 2)
+    assert tasks.records.requeue(run.id)
+    drain(cluster, tasks, 1)
+    assert seen == [3, 3, 3]
+
+
+@pytest.mark.parametrize(
+    "options", [{"queue": None}, {"queue": "results"}, {"name": 5}, {"schedule": [1]}, {"schedule": True}]
+)
+def test_decorator_refuses_invalid_options(tasks: Tasks, options: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match=re.escape(repr(*options.values()))):
+        tasks.task(**options)
+
+
+@pytest.mark.parametrize(
+    ("queue", "result_seconds"), [("results", 0), ("pending runs", 60), ("failed runs", 60), ("default", math.inf)]
+)
+def test_unusual_queue_names_and_result_times_work(cluster: OneCluster, queue: str, result_seconds: float) -> None:
+    tasks, ran = Tasks(cluster.object, result_seconds=result_seconds), []
+    note = tasks.task(queue=queue, name="note")(lambda number: ran.append(number) or 1 / number)
+    tasks.queue(queue).put(new_call("note", [1], {}))  # without a mark, as release 0.2.0 does
+    note.later(0)
+    drain(cluster, tasks, 2)
+    assert (ran, len(tasks.records.failed), tasks.queue(queue).sizes()) == ([1, 0], 1, (0, 0, 0, 0))
+
+
+def test_task_is_listed_as_failed_if_the_name_of_the_results_is_taken(cluster: OneCluster, tasks: Tasks) -> None:
+    ran: list[int] = []
+    tasks.queue("results").put(1)
+    run = tasks.task(name="note")(ran.append).later(1)
+    drain(cluster, tasks, 2)
+    assert (ran, [one.id for one in Overview(cluster.object()).failed()]) == ([1], [run.id])
+
+
+def test_messages_that_the_worker_cannot_handle_become_dead_letters(cluster: OneCluster, tasks: Tasks) -> None:
+    call = new_call("note", (), {})
+    tasks.queue("default").put_many(["no task", {**call, "failures": None}, call])
+    cluster.object().queue(tasks.records.pending.name).put(1)  # so that each read of a mark raises
+    drain(cluster, tasks, 10)
+    assert tasks.queue("default").sizes() == (0, 0, 0, 3)
+    assert [one.task for one in Overview(cluster.object()).failed()] == ["", "", "note"]
+
+
+def test_overview_leaves_other_structures_alone(cluster: OneCluster) -> None:
+    store = cluster.object()
+    for name in ("exam results", "ci failed runs", "ci:failed-runs"):
+        store.dict(name)["ann"] = 3
+    store.dict("cd:failed-runs")["0" * 24] = 3
+    store.cache("django task results of mine").set("ann", 3)
+    for name in ("exam submissions", "print queue eu", "tasks of mine", "django tasks to do"):
+        store.queue(name, attempts_max=1).put("precious")
+        store.queue(name, attempts_max=1).take().give_back()
+    assert list(Overview(store).failed()) == []
+    assert "exam submissions" not in Overview(store).queues()
+
+
+@pytest.mark.parametrize("threads", [1, 2])
+def test_time_limit_leaves_no_lock_of_logging_held(tasks: Tasks, threads: int) -> None:
+    handler = logging.StreamHandler()
+
+    @tasks.task(time_limit_seconds=0.5)
+    def chatty() -> None:
+        handler.acquire()  # as if the limit came between this call of `logging` and its `try`
+        handler.acquire()
+        compute()
+
+    chatty.later()
+    tasks.worker(threads=threads).run(until_empty=True)
+    state = repr(handler.lock)
+    handler.createLock()  # logging.shutdown must not hang
+    assert state.startswith("<unlocked")
+
+
+def test_schedule_queues_the_latest_missed_time(cluster: OneCluster, tasks: Tasks) -> None:
+    ran: list[int] = []
+    period_seconds = time.time() - 3600  # its latest multiple was an hour ago
+    cluster.wall_clock = lambda: period_seconds - 3600
+    once = tasks.task(name="tick", schedule=period_seconds / 2)(lambda: ran.append(1)).once()
+    assert once is not None
+    cluster.object().once_begin(once.name)
+    cluster.wall_clock = time.time
+    with running(tasks.worker()):
+        wait_until("the missed time has run", lambda: ran)
+
+
+def test_async_task_runs_immediately_inside_an_event_loop(tasks: Tasks) -> None:
+    @tasks.task(time_limit_seconds=60)
+    async def answer() -> int:
+        return 42
+
+    async def main() -> Any:
+        with tasks.immediately():
+            return answer.later().get()
+
+    assert asyncio.run(main()) == 42
 
 
 def test_who_waits_for_a_result_hears_of_it(tasks: Tasks) -> None:

@@ -14,11 +14,11 @@ class Command(BaseCommand):  # type: ignore[misc]
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--backend", default="default", help="which of TASKS is meant")
         parser.add_argument("--queue", action="append", help='a queue whose tasks are run; by default "default"')
-        parser.add_argument("--in-order", action="store_true", help="serve a queue only while earlier ones are empty")
+        parser.add_argument("--take-turns", action="store_true", help="serve the queues in turns, not in their order")
         parser.add_argument("--until-empty", action="store_true", help="end when no task is ready")
 
     def handle(
-        self, *, backend: str, queue: str | list[str] | None, in_order: bool, until_empty: bool, **_: Any
+        self, *, backend: str, queue: str | list[str] | None, take_turns: bool, until_empty: bool, **_: Any
     ) -> None:
         try:
             from django.tasks import task_backends
@@ -31,4 +31,4 @@ class Command(BaseCommand):  # type: ignore[misc]
         if not isinstance(tasks, GeraftTasks):
             raise CommandError(f"TASKS[{backend!r}] has another BACKEND than geraft_django.tasks.GeraftTasks")
         names = [queue] if isinstance(queue, str) else queue or ["default"]  # call_command passes a single name
-        tasks.worker(*names, take_turns=not in_order).run(until_empty=until_empty)
+        tasks.worker(*names, take_turns=take_turns).run(until_empty=until_empty)
