@@ -15,7 +15,7 @@ pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
 pytest.importorskip("celery")
 
 import geraft_jobs.celery  # noqa: F401  registers the transport
-from celery import Celery, chain, chord, group
+from celery import Celery, chain, chord, group, signals
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import ChordError, TimeoutError
 from geraft_jobs import mail, places, receiving
@@ -501,8 +501,13 @@ def app(cluster: OneCluster) -> Iterator[Celery]:
     def fail() -> None:
         raise LookupError("a fault")
 
+    def keep_logging(**_: Any) -> None:
+        """With a receiver of this signal, a worker leaves the root logger of later tests as it is."""
+
+    signals.setup_logging.connect(keep_logging)
     with start_worker(app, pool="solo", perform_ping_check=False, shutdown_timeout=30):
         yield app
+    signals.setup_logging.disconnect(keep_logging)
 
 
 def test_results_groups_and_chords(cluster: OneCluster, app: Celery) -> None:
