@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from geraft.threads.native import monotonic
 
-SPACING_FACTOR = 5
+SPACING_FACTOR = 10
 """Postponed messages come back at intervals of this many times the duration of a release."""
 SPACING_SECONDS_MAX = 0.5
 REMINDER_SECONDS = 3600.0
