@@ -68,7 +68,8 @@ class Run(Generic[R]):
         deadline = None if timeout_seconds is None else monotonic() + timeout_seconds
         pause = PAUSE_SECONDS if timeout_seconds is None else max(min(PAUSE_SECONDS, timeout_seconds), 0.001)
         records = self._tasks.records
-        for number, found in enumerate(found_in(records.store, records.results, [self.id], self.id, pause)):
+        changes = found_in(records.store, records.results, [self.id], self.id, pause, deadline)
+        for number, found in enumerate(changes):
             if self.id in found:
                 value, error = found[self.id]
                 if error:
