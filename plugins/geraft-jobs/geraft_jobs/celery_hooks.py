@@ -26,8 +26,11 @@ def note_failure(request: Any, **_: Any) -> None:
     message, on_failure = request.message, weakref.WeakMethod(request.on_failure)
 
     def noting(info: Any, *args: Any, **kwargs: Any) -> Any:
-        if not issubclass(info.type, sys.modules["celery.exceptions"].Reject):
+        reject, error = sys.modules["celery.exceptions"].Reject, getattr(info.exception, "exc", info.exception)
+        if not issubclass(info.type, reject):
             message.failure = info.type.__name__
+        elif isinstance(error.reason, reject):  # Task.retry wraps an error of its sending in Reject(requeue=False)
+            error.requeue = error.reason.requeue
         method = on_failure()
         return method and method(info, *args, **kwargs)
 

@@ -33,7 +33,7 @@ R = TypeVar("R")
 END_SECONDS = 10.0
 """How long a worker that was asked to end still waits for the cluster."""
 LOOP_SECONDS = 1.0
-"""How long a write blocks a caller outside a task, such as the worker's event loop."""
+"""How long a write blocks the worker's event loop, or a task that has reached its time limit."""
 MARGIN_SECONDS = 2.0
 """A task stops waiting this long before its time limit, or at half the limit if that is later."""
 PAUSE_SECONDS = 0.2
@@ -173,7 +173,10 @@ def complete(step: Callable[[], object], attempt_seconds: float = inf, *, wait: 
         _repeat(step, lambda: False)
         return
     began_at, deadline = monotonic(), worker.wait_deadline()
-    if is_behind():
+    was_behind = is_behind()
+    if not was_behind:
+        deadline = max(deadline, began_at + LOOP_SECONDS)  # a working cluster answers in this time
+    if was_behind:
         wait = wait and _state.get_current_worker_task() is not None
     elif began_at + attempt_seconds < deadline:
         try:

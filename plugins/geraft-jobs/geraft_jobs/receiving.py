@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from queue import Empty
 from typing import Any, Protocol
 
@@ -102,7 +103,8 @@ class Receiver:
         self._takes_soon = False
         """Whether the taking thread will see `_done` without waiting for a message first."""
         self._has_backlog = False
-        self._woken = threading.Event()
+        self._asleep = threading.Lock()
+        """Released to wake the taking thread. Event.set would deadlock if a signal handler interrupted it."""
         self._closed = False
         self._thread: threading.Thread | None = None
 
@@ -115,7 +117,8 @@ class Receiver:
 
     def wake(self) -> None:
         """Check again whether the channel has room."""
-        self._woken.set()
+        with suppress(RuntimeError):  # it is released already
+            self._asleep.release()
 
     @property
     def has_arrivals(self) -> bool:
@@ -177,14 +180,14 @@ class Receiver:
 
     def _run(self) -> None:
         while not self._closed:
-            self._woken.clear()
+            self._asleep.acquire(blocking=False)
             try:
                 self._step()
             except Exception as error:
                 if not self._closed:
                     log.warning("messages can't be taken: %s", error, exc_info=not isinstance(error, GeraftError))
                     self._hand_over()
-                    self._woken.wait(TROUBLE_SECONDS)
+                    self._asleep.acquire(timeout=TROUBLE_SECONDS)
 
     def _step(self) -> None:
         channel = self._channel
@@ -195,11 +198,11 @@ class Receiver:
         if group is None or room <= 0:
             self._hand_over()
             self._takes_soon = True
-            self._woken.wait(WAIT_SECONDS)
+            self._asleep.acquire(timeout=WAIT_SECONDS)
         elif channel.consumes_only_mail:
             self._hand_over()
             if not self._take(group, room, block=False):
-                self._woken.wait(MAIL_LOOK_SECONDS)
+                self._asleep.acquire(timeout=MAIL_LOOK_SECONDS)
         else:
             self._takes_soon = self._has_backlog
             self._has_backlog = self._take(group, room, block=not self._has_backlog) == room

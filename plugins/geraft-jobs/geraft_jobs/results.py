@@ -22,6 +22,7 @@ from celery.result import GroupResult, ResultSet, allow_join_result
 from celery.utils.functional import _regen
 from celery.utils.log import get_logger
 from kombu.utils.encoding import bytes_to_str
+from kombu.utils.url import maybe_sanitize_url
 
 from geraft.errors import CommandTooLarge, ConfigError, FeatureLevelTooLow, NothingHappened, OutcomeUnknown
 from geraft.structures import Dict, Structures
@@ -81,6 +82,11 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         """Id and size of the chord of the last part."""
         adapt_get(app.AsyncResult)
 
+    @property
+    def _chord_seconds(self) -> float | None:
+        """How long the parts of a chord are kept. Older releases of Celery lack chord_expires."""
+        return getattr(self, "chord_expires", self.expires) or None
+
     @cached_property
     def place(self) -> Place:
         return place_of((self.url or "").split(";"), self._options)
@@ -99,6 +105,11 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
+
+    def as_uri(self, include_password: bool = False) -> str:
+        """Return the URL for the banner of a worker. Celery can't parse one with several members."""
+        parts = (self.url or "").split(";")
+        return ";".join(parts if include_password else map(maybe_sanitize_url, parts))
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         return isinstance(exc, BackendError) and isinstance(exc.__cause__, NothingHappened)
@@ -355,14 +366,14 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         def step() -> None:
             name = self._chords.name
             forget_sent: DictChange = name, f"{group_id} sent", [], 0  # the same chord may be applied again
-            size: DictChange = name, f"{group_id} size", [chord_size], checked_ttl(self.chord_expires or None)
+            size: DictChange = name, f"{group_id} size", [chord_size], checked_ttl(self._chord_seconds)
             call_store(self.store.dicts_change, [], [forget_sent, size])
 
         self._write(step)
 
     def add_to_chord(self, group_id: str, result: Any) -> None:
         self._write_once(lambda store: store.dict(self._chords.name).incr(f"{group_id} added"))
-        self._write(lambda: self._chords.expire(f"{group_id} added", self.chord_expires or None))
+        self._write(lambda: self._chords.expire(f"{group_id} added", self._chord_seconds))
 
     def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
         """Store the structure of the header's results if they contain groups."""
@@ -390,7 +401,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         def add_alone(parts: Dict[Any, Any]) -> None:
             if with_state is not None:
                 with_state[2]()
-            add = partial(parts.compare_and_set, place, Dict.ABSENT, ttl_seconds=self.chord_expires or None)
+            add = partial(parts.compare_and_set, place, Dict.ABSENT, ttl_seconds=self._chord_seconds)
             try:
                 add([state, encoded])
             except CommandTooLarge as error:
@@ -428,7 +439,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         chords, results = self._chords.name, self._results.name
         guards: list[DictGuard] = [(chords, f"{group} sent", []), (chords, f"{group} size", [size])]
         guards.append((parts.name, place, []))
-        changes: list[DictChange] = [(parts.name, place, [part], checked_ttl(self.chord_expires or None))]
+        changes: list[DictChange] = [(parts.name, place, [part], checked_ttl(self._chord_seconds))]
         if state is not None:
             key, value = state
             expected = self._expected_at(key)
@@ -486,7 +497,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         between them, so that an outage does not cause one.
         """
         client, store = self.app.connection_for_write(), self.store
-        key, seconds = f"{group} sent", self.chord_expires or None
+        key, seconds = f"{group} sent", self._chord_seconds
 
         def under_lock(send: Callable[[], object]) -> None:
             with store.lock(f"{self._name} chord lock {group}"):

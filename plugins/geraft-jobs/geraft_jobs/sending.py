@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import suppress
+from copy import deepcopy
 from functools import partial, wraps
 from time import monotonic
 from typing import Any
@@ -192,6 +194,8 @@ def _through_outages(app: Any, send: Callable[..., Any]) -> Callable[..., Any]:
                 if not is_outage(error):
                     raise
                 log.warning("a task waits for the cluster to be sent: %s", error)
+        with suppress(Exception):  # the serializer decides about arguments that can't be copied
+            args = deepcopy(args)  # the caller may change them before they are serialized
         return complete(lambda: send_with_own_connection(*args, **options))
 
     wrapper.waits_for_geraft = True  # type: ignore[attr-defined]

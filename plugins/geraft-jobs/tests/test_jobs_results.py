@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 import threading
+from base64 import b64decode
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -16,7 +18,8 @@ from celery import Celery, chord, group, signals
 from celery.app.task import Context
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import BackendGetMetaError, BackendStoreError, ChordError, TimeoutError
-from geraft_jobs import sending, waiting
+from geraft_jobs import outages, sending, waiting
+from geraft_jobs.receiving import Receiver
 from geraft_jobs.results import GeraftBackend
 from kombu.exceptions import EncodeError, OperationalError
 from kombu.utils.json import loads
@@ -341,3 +344,98 @@ def test_prefix_separates_results_and_keeps_their_names(cluster: Counting) -> No
 def test_invalid_options_are_refused(cluster: Counting, options: dict[str, Any], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         app_on(cluster, **options).AsyncResult("t")
+
+
+def test_banner_of_a_worker_shows_several_members() -> None:
+    url = "geraft://127.0.0.1:7001;geraft://127.0.0.2:7001"
+    shown = GeraftBackend(Celery(set_as_current=False), url).as_uri()
+    assert [part.rstrip("/") for part in shown.split(";")] == url.split(";")
+
+
+def test_chord_works_without_chord_expires(app: Celery, cluster: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
+    for base in GeraftBackend.__mro__:
+        if "chord_expires" in vars(base):
+            monkeypatch.delattr(base, "chord_expires")  # as in Celery 5.3
+    app.backend.set_chord_size("g", 1)
+    request = Context(id="t", group="g", group_index=0, chord=app.signature("body"), ignore_result=False)
+    app.backend.mark_as_done("t", 5, request)
+    assert sent(cluster) == ["([5],)"]
+
+
+# Writes of a worker. The solo pool does not enforce time limits, so a task can run past its limit.
+
+
+def solo_worker(app: Celery) -> Any:
+    return start_worker(app, pool="solo", perform_ping_check=False, shutdown_timeout=30, queues=["celery"])
+
+
+def test_task_past_its_time_limit_waits_for_a_working_cluster(
+    app: Celery, cluster: Counting, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outages, "LOOP_SECONDS", 20)  # for a busy machine
+
+    @app.task(name="late", shared=False, time_limit=1e-6)
+    def late() -> list[str]:
+        with pytest.raises(EncodeError):
+            app.send_task("work", [object()], queue="other")
+        app.send_task("work", [1], queue="other")
+        return sent(cluster, "kombu queue other")
+
+    with solo_worker(app):
+        assert late.delay().get(timeout=30) == ["[1]"]
+
+
+def test_task_sent_in_the_background_keeps_its_arguments(app: Celery, cluster: Counting) -> None:
+    class Uncopyable(list[int]):
+        def __deepcopy__(self, memo: object) -> None:
+            raise TypeError("no copy")
+
+    @app.task(name="late", shared=False, time_limit=1e-6)
+    def late() -> None:
+        cluster.unreachable, batch = NoLeader("away"), [1]
+        try:
+            app.send_task("work", [batch], queue="other")
+            batch.clear()
+            app.send_task("work", [Uncopyable([2])], queue="other")
+        finally:
+            cluster.unreachable = None
+
+    with solo_worker(app):
+        result = late.delay()
+        wait_until("the task has run", lambda: cluster.object().dict("celery results"), 30)
+        result.get(timeout=30)
+    queue = cluster.object().queue("kombu queue other")
+    assert [loads(b64decode(loads(queue.get(block=False))["body"]))[0] for _ in range(2)] == [[[1]], [[2]]]
+
+
+def test_task_whose_retry_is_given_up_is_delivered_again(
+    app: Celery, cluster: Counting, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    retries = []
+
+    @app.task(name="again", shared=False, bind=True, acks_late=True)
+    def again(self: Any) -> None:
+        retries.append(self.request.retries)
+        if len(retries) == 1:
+            with monkeypatch.context() as patch:
+                patch.setattr(outages._Worker, "gives_up", lambda *_: True)
+                patch.setattr(cluster, "unreachable", NoLeader("away"))
+                raise self.retry(countdown=0, queue="other")
+
+    with solo_worker(app):
+        again.delay()
+        wait_until("the first message comes again", lambda: retries == [0, 0], 30)
+
+
+def test_signal_handler_may_interrupt_the_waking_of_a_receiver() -> None:
+    receiver = Receiver(None, lambda: None)  # type: ignore[arg-type]
+
+    def wake() -> None:
+        sys.setprofile(lambda *_: receiver.wake())  # runs at each call and return, as a signal handler may
+        receiver.wake()
+        sys.setprofile(None)
+
+    thread = threading.Thread(target=wake, daemon=True)
+    thread.start()
+    thread.join(10)
+    assert not thread.is_alive()
