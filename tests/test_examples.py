@@ -60,7 +60,7 @@ PLAYED = {
 }
 """Pages whose Python examples are all run by a test of their own."""
 LANGUAGES = {"python", "console", "sh", "text", "toml", "nginx", "yaml", "ini"}
-OTHERS = {"audit", "my-alarm", "web", "worker"}
+OTHERS = {"audit", "my-alarm", "tasks", "web", "worker"}
 """Verbs of plugins."""
 
 

@@ -140,7 +140,7 @@ def call(kind: type[Structures], name: str, *arguments: Any) -> bytes:
 def test_structures_report_their_names_and_other_methods_may_use_any_key() -> None:
     read = keys_reader(to_raft_app(ObjectApp(Shop)))
     samples = {"guards": [["a", 1, []]], "changes": [["a", 1, [2], 0]], "claims": [["a", b"x", 1.0]], "prefix": "a"}
-    samples["puts"] = [["a", [1], 0, 0]]
+    samples |= {"puts": [["a", [1], 0, 0]], "finished": [["a", b"x"]], "wanted": [["a", [b"x"], 1.0, 0]]}
     for name, method in Structures._geraft_methods.items():
         arguments = ["a" if each == "name" else samples.get(each, 0) for each in method.parameters]
         keys = read(call(Shop, name, *arguments), method.noun == "command")
@@ -148,6 +148,9 @@ def test_structures_report_their_names_and_other_methods_may_use_any_key() -> No
         assert any(key.writes for key in keys) == (method.noun == "command"), name
     change = call(Shop, "dicts_change", [["a", 1, []]], [["b", 1, [2], 0]])
     assert read(change, True) == [Key("a"), Key("b", writes=True)]
+    parts = [["a", b"x"]], [["b", 1, []]], [["c", 1, [2], 0]], [["d", [1], 0, 0]], [["e", [b"x"], 1.0, 0]]
+    exchange = read(call(Shop, "queues_exchange", *parts, 0), True)
+    assert exchange == [Key("b"), *(Key(name, writes=True) for name in "acde")]
     both = pack_batch([call(Shop, "counter_add", "a", 1), call(Shop, "delete", "b")])
     assert read(both, True) == [Key("a", writes=True), Key("b", writes=True)]
     assert read(pack_batch([call(Shop, "counter_add", "a", 1), call(Shop, "sell", "a")]), True) is None

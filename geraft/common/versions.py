@@ -62,6 +62,8 @@ FEATURE_LEVELS = (
             "commands of a subclass of Structures fail if they store what no snapshot can hold",
             "structures refuse to sort items without an order, and refuse a transaction with an empty name as a whole",
             "the cluster has a random identity, which backups keep",
+            "the worker that has waited longest gets the next message, a released message uses no attempt, and result,"
+            " acknowledgement and next take share an entry",
         ),
         3,
         3,

@@ -295,7 +295,9 @@ class LeaseRenewer:
         if not due:
             return
         asked_at = monotonic()
-        left_seconds = min(one.seconds_left if one.holds else ATTEMPT_SECONDS for one in due)
+        # The attempt ends with the first lease whose loss has to be reported on time.
+        punctual = [one for one in due if not one.outlasts_outages or (one.token and not one.is_reported)]
+        left_seconds = min((one.seconds_left for one in punctual), default=ATTEMPT_SECONDS)
         claims, tokens = [(one.name, one.claim, one.seconds) for one in due], [one.token for one in due]
         standings: Iterable[ClaimStatus | None]
         may_recover = True

@@ -193,9 +193,10 @@ def test_lease_of_the_holder_ends_before_that_of_the_cluster(monkeypatch: pytest
 
 @pytest.mark.parametrize("blocking", [True, False])
 def test_lock_granted_after_its_lease_is_requested_again(
-    cluster: Any, let_pass: Callable[[float], None], blocking: bool
+    cluster: Any, let_pass: Callable[[float], None], blocking: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The granted claim must not block its own holder."""
+    monkeypatch.setattr(keeper.LeaseRenewer, "_due", lambda renewer: [])  # a renewal would race with the request
     apply, answers = cluster.apply, []
 
     def take_long_at_first(command: bytes, timeout_seconds: float = 0.0) -> bytes:
