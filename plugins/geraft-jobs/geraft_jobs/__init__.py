@@ -20,6 +20,7 @@ celery_hooks  what the transport needs from a worker of Celery: mingle, and why 
 outbox        messages of kombu that share one log entry
 sending       how Celery sends tasks: a group in one entry, and from a worker through an outage
 outages       how a worker of Celery waits for the cluster
+late_acks     keeps a late acknowledgement behind the writes of its task
 results       GeraftBackend, the results of Celery
 apscheduler   GeraftExecutor: each run of a job of APScheduler in one process of all
 places        the cluster that a URL names; stores finds it by what a setting says

@@ -6,6 +6,8 @@ import sys
 import weakref
 from typing import Any
 
+from geraft_jobs.late_acks import PROPERTY
+
 
 def adapt_worker(driver_type: str) -> None:
     """Prepare the worker of this process, if there is one, for the transport. May be called again."""
@@ -14,6 +16,14 @@ def adapt_worker(driver_type: str) -> None:
         # A new worker asks the others for the revoked tasks only with the brokers in this set.
         mingle.Mingle.compatible_transports.add(driver_type)
         sys.modules["celery.signals"].task_received.connect(note_failure)
+        sys.modules["celery.signals"].task_received.connect(name_marker)
+
+
+def name_marker(request: Any, **_: Any) -> None:
+    """Tell the channel, and the process that runs the task, the name of its marker: see late_acks.py."""
+    message = request.message
+    if request.task.acks_late and hasattr(message.channel, "late_acks"):
+        message.marker = message.properties[PROPERTY] = message.delivery_tag
 
 
 def note_failure(request: Any, **_: Any) -> None:

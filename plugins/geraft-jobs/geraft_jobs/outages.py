@@ -2,7 +2,8 @@
 
 A worker's write blocks its task until the cluster is back, so that the task is not acknowledged before. Where Celery
 would kill the task for that, or the worker's event loop would stand still, the caller goes on and a thread of the
-process completes the write. A worker that is asked to end gives up after END_SECONDS.
+process completes the write; late_acks.py then holds the acknowledgement back. A worker that is asked to end gives up
+after END_SECONDS.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from celery.worker import state as worker_state
 from kombu.exceptions import OperationalError
 
 from geraft.errors import NodeStopped, NothingHappened, OutcomeUnknown, Rejected
+from geraft_jobs import late_acks
 
 log = get_logger(__name__)
 
@@ -54,7 +56,22 @@ class _Worker:
         self.backlogs: set[_Backlog] = set()
         """Those with unfinished writes."""
         self.local = threading.local()
-        """For each thread or greenlet: its backlog, began_at of its task, and is_background."""
+        """For each thread or greenlet: its backlog, began_at and marker of its task, is_loop and is_background."""
+
+    def backlog(self) -> _Backlog:
+        """Return the caller's backlog."""
+        if not hasattr(self.local, "backlog"):
+            self.local.backlog = _Backlog(self)
+        backlog: _Backlog = self.local.backlog
+        return backlog
+
+    def is_in_loop(self) -> bool:
+        """Return whether the caller is the event loop, outside a task."""
+        return hasattr(self.local, "is_loop") and _state.get_current_worker_task() is None
+
+    def marker(self) -> late_acks.Marker | None:
+        """Return the marker for writes that the caller leaves; None if no acknowledgement waits for them."""
+        return late_acks.of_event_loop if self.is_in_loop() else getattr(self.local, "marker", None)
 
     def gives_up(self, waits_since: float) -> bool:
         if worker_state.should_stop is not None or worker_state.should_terminate is not None:
@@ -66,7 +83,7 @@ class _Worker:
         """Return the time until which the caller may block."""
         task = _state.get_current_worker_task()
         if task is None:
-            return monotonic() + LOOP_SECONDS
+            return monotonic() + LOOP_SECONDS if self.is_in_loop() else inf
         own = (task.time_limit, task.soft_time_limit)
         given = zip(task.request.timelimit or (None, None), own, self.limits, strict=True)
         limit = min(float(next(filter(None, one), inf)) for one in given)
@@ -80,8 +97,9 @@ _worker: _Worker | None = None
 class _Write:
     """A write that a background thread completes, as part of the caller's task."""
 
-    def __init__(self, step: Callable[[], object]) -> None:
+    def __init__(self, step: Callable[[], object], marker: late_acks.Marker | None) -> None:
         self._step = step
+        self._marker = marker
         self._task = _state.get_current_worker_task()
         self._request = self._task.request if self._task else None
         self._lock = threading.Lock()
@@ -99,12 +117,25 @@ class _Write:
             self.done.set()
             if self.error is not None and not self._is_awaited:
                 log.error("a write that waited for the cluster has failed", exc_info=self.error)
+            if self._marker is not None and not self._is_awaited:
+                self._marker.finish(has_failed=self.error is not None)
 
     def leave(self) -> bool:
-        """Stop waiting for the write; False if it has ended, so that the caller has to raise its error."""
+        """Stop waiting for the write; False if it has ended, so that the caller has to raise its error.
+
+        Raises Reject if the acknowledgement can't be held back.
+        """
         with self._lock:
-            self._is_awaited = self.done.is_set()
-            return not self._is_awaited
+            if self.done.is_set():
+                return False
+            self._is_awaited = False
+            if self._marker is not None:
+                try:
+                    self._marker.add()
+                except OSError as error:
+                    self._marker = None
+                    raise Reject(f"the acknowledgement can't wait for a write: {error}", requeue=True) from error
+            return True
 
 
 class _Backlog:
@@ -177,7 +208,7 @@ def complete(step: Callable[[], object], attempt_seconds: float = inf, *, wait: 
     if not was_behind:
         deadline = max(deadline, began_at + LOOP_SECONDS)  # a working cluster answers in this time
     if was_behind:
-        wait = wait and _state.get_current_worker_task() is not None
+        wait = wait and not worker.is_in_loop()
     elif began_at + attempt_seconds < deadline:
         try:
             step()
@@ -188,10 +219,8 @@ def complete(step: Callable[[], object], attempt_seconds: float = inf, *, wait: 
             log.warning("a write waits for the cluster: %s", error)
     elif not wait:
         wait, deadline = True, min(deadline, began_at + LOOP_SECONDS)  # as long as a first attempt usually takes
-    write = _Write(step)
-    if not hasattr(worker.local, "backlog"):
-        worker.local.backlog = _Backlog(worker)
-    worker.local.backlog.add(write)
+    write = _Write(step, worker.marker())
+    worker.backlog().add(write)
     try:
         while wait and not write.done.wait(min(max(deadline - monotonic(), 0), PAUSE_SECONDS)):
             if worker.gives_up(began_at):
@@ -215,6 +244,23 @@ def read(step: Callable[[], R]) -> R:
     if getattr(worker.local, "is_background", False):
         deadline = inf
     return _repeat(step, lambda: monotonic() >= deadline or worker.gives_up(began_at))
+
+
+def as_caller(function: Callable[[], None]) -> Callable[[], None]:
+    """Return the function for another thread, whose writes then count as the caller's: in order, and in its time."""
+    worker = _worker
+    if worker is None:
+        return function
+    worker.backlog()
+    task, local = _state.get_current_worker_task(), dict(worker.local.__dict__)
+    request = task.request if task else None
+
+    def run() -> None:
+        worker.local.__dict__.update(local)
+        with _as_task(task, request):
+            function()
+
+    return run
 
 
 def _repeat(step: Callable[[], R], gives_up: Callable[[], bool]) -> R:
@@ -260,9 +306,16 @@ def _join_worker(**_: Any) -> None:
         signals.task_prerun.connect(_note_start)
 
 
+def _note_loop(**_: Any) -> None:
+    _join_worker()
+    if _worker is not None:
+        _worker.local.is_loop = True
+
+
 def _note_start(task: Any, **_: Any) -> None:
     if _worker is not None and not task.request.is_eager:
-        _worker.local.began_at = monotonic()
+        name = (task.request.properties or {}).get(late_acks.PROPERTY)
+        _worker.local.began_at, _worker.local.marker = monotonic(), late_acks.Marker(str(name)) if name else None
 
 
 def _ask_to_end(**_: Any) -> None:
@@ -298,7 +351,7 @@ def _forget_writes_of_parent() -> None:
 
 signals.worker_init.connect(_begin_worker)
 signals.worker_process_init.connect(_join_worker)
-signals.worker_ready.connect(_join_worker)
+signals.worker_ready.connect(_note_loop)
 signals.worker_shutting_down.connect(_ask_to_end)
 signals.worker_shutdown.connect(_end_worker)
 signals.worker_process_shutdown.connect(_end)

@@ -20,7 +20,7 @@ from kombu.utils.functional import retry_over_time
 
 from geraft.errors import CommandTooLarge, NothingHappened, OutcomeUnknown
 from geraft.structures import Structures
-from geraft_jobs.outages import UNLIMITED_SECONDS, complete, is_behind, is_outage, is_worker, may_block
+from geraft_jobs.outages import UNLIMITED_SECONDS, as_caller, complete, is_behind, is_outage, is_worker, may_block
 from geraft_jobs.outbox import Outbox, Put, collecting, outbox, put_all
 from geraft_jobs.places import SCHEME
 from geraft_jobs.transport import CONNECT_SECONDS, MessageTooLarge, publishing
@@ -58,7 +58,7 @@ class GroupOutbox(Outbox):
         with self._lock:
             self._raise_error()
             if not self.count:
-                threading.Thread(target=self._send_when_idle, name="geraft group", daemon=True).start()
+                threading.Thread(target=as_caller(self._send_when_idle), name="geraft group", daemon=True).start()
             if not self.puts:
                 self._held_since = monotonic()
             super().add(put)

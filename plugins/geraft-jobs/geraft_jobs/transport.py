@@ -31,6 +31,7 @@ from geraft.structures import Message, Queue, QueueGroup, Structures
 from geraft.structures.handle import checked_seconds
 from geraft.structures.queues import describe_error
 from geraft_jobs.celery_hooks import adapt_worker
+from geraft_jobs.late_acks import LateAcks, remove_marker
 from geraft_jobs.mail import Mailboxes
 from geraft_jobs.outbox import collect
 from geraft_jobs.places import SCHEME, Place, check_options, name_of, place_of, store_at
@@ -76,9 +77,15 @@ class MessageTooLarge(CommandTooLarge, OperationalError):  # type: ignore[misc]
 class QoS(virtual.QoS):  # type: ignore[misc]
     """Returns the unacknowledged messages of a channel together."""
 
+    def marker_of(self, delivery_tag: str) -> str | None:
+        """Return the name of the marker of a task with acks_late, which celery_hooks sets; else None."""
+        return getattr(self._delivered.get(delivery_tag), "marker", None)
+
     def restore_unacked(self) -> list[Any]:
         self._flush()
         tags = list(self._delivered)
+        for name in filter(None, map(self.marker_of, tags)):
+            remove_marker(name)
         self._delivered.clear()
         self.channel.release(tags)
         return []
@@ -95,6 +102,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         """Messages that were taken and neither acknowledged nor returned, by delivery tag."""
         self.receiver: Receiver | None = None
         """Takes messages in threads if the connection belongs to an event loop; else None."""
+        self.late_acks = LateAcks()
         self._group: tuple[list[str], QueueGroup[str]] | None = None
         super().__init__(connection, **kwargs)
 
@@ -176,12 +184,26 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         return message
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
-        super().basic_ack(delivery_tag, multiple)
-        self._acknowledge(delivery_tag)
+        if marker := self.qos.marker_of(delivery_tag):
+            self.late_acks.add(marker, partial(self._end_task, delivery_tag))
+        else:
+            self._end_task(delivery_tag, are_writes_stored=True)
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        if not requeue:
+            self.basic_ack(delivery_tag)
+            return
+        if marker := self.qos.marker_of(delivery_tag):
+            remove_marker(marker)
         super().basic_reject(delivery_tag, requeue)  # returns the message to its queue
-        self._acknowledge(delivery_tag)
+
+    def _end_task(self, delivery_tag: str, are_writes_stored: bool) -> None:
+        self.qos.ack(delivery_tag)
+        if are_writes_stored:
+            self._acknowledge(delivery_tag)
+        elif (held := self.held.pop(delivery_tag, None)) is not None:
+            log.warning("a message of %r is put back, as writes of its task were lost", held.queue.name)
+            self._settle(partial(give_back, held, "writes of the task were lost"))
 
     def _restore(self, message: Any) -> None:
         """Return a message that its consumer has rejected. celery_hooks sets `failure`."""
@@ -275,6 +297,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             self.receiver.consumers_changed()
 
     def close(self) -> None:
+        self.late_acks.close()
         if self.receiver is not None:
             self.receiver.close()  # before kombu returns the messages in `held`
             self.receiver = None

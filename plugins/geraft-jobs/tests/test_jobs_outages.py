@@ -36,6 +36,7 @@ with geraft.open(sys.argv[1], Structures, id=sys.argv[1], members=dict(one.split
 SITE = """
 import os, time
 from celery import Celery
+from celery.signals import task_received
 import geraft_jobs.celery, geraft_jobs.outages, geraft_jobs.receiving
 from geraft import open as _  # once, instead of in each process of the pool
 
@@ -49,12 +50,19 @@ app.conf.update(
     result_backend_transport_options={"retry_policy": {"timeout": 1}},
 )
 
+@task_received.connect
+def note_acknowledgement(request, **_):
+    request.on_ack.then(lambda *_: open("acknowledged", "w").close())
+
 @app.task(name="work", bind=True)
 def work(self, *given, name, waits=True):
     with open("ran", "a") as file:
         file.write(name + "\\n")
     while waits and not os.path.exists("away"):
         time.sleep(0.05)
+    if name == "lost":
+        with open("pid", "w") as file:
+            file.write(str(os.getpid()))
     if name == "failure":
         raise LookupError("a fault")
     if name == "progress":
@@ -170,3 +178,23 @@ def test_outage_does_not_change_how_tasks_end(site: Site, pool: str) -> None:
     wait_until("all is acknowledged", lambda: site.ran()["errback"] and not any(queue.sizes()), 90)
     assert {name: count for name, count in site.ran().items() if count > 1} == {"part": 2, "retry": 2}
     assert sum(app.backend.store.queue("kombu queue ending").sizes()) == 1, "a task without a result is not lost"
+
+
+@pytest.mark.slow  # starts processes
+def test_task_runs_again_if_its_process_dies_with_unfinished_writes(site: Site) -> None:
+    app = site.app
+    for id in ("n1", "n2"):
+        site.start_node(id)
+    site.start_worker("celery", "prefork", 1)
+    wait_until("the node runs", lambda: any(site.folder.glob("n1/*")), 60)
+    app.connection_for_write().ensure_connection(max_retries=30, interval_start=0.5, interval_step=0).release()
+    first = app.signature("work", kwargs={"name": "lost"}, time_limit=LIMIT_SECONDS)
+    result = (first | app.signature("work", kwargs={"name": "next"})).delay()
+    wait_until("the task runs", lambda: site.ran()["lost"], 90)
+    site.kill("n2")
+    (site.folder / "away").touch()
+    wait_until("the worker has seen the task's end", (site.folder / "acknowledged").exists, 60)
+    os.kill(int((site.folder / "pid").read_text()), signal.SIGKILL)
+    site.start_node("n2")
+    assert result.get(timeout=60) == [["lost"], "next"]
+    assert site.ran()["lost"] == 2

@@ -6,6 +6,8 @@ import sys
 import threading
 from base64 import b64decode
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,7 +20,7 @@ from celery import Celery, chord, group, signals
 from celery.app.task import Context
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import BackendGetMetaError, BackendStoreError, ChordError, TimeoutError
-from geraft_jobs import outages, sending, waiting
+from geraft_jobs import late_acks, outages, sending, waiting
 from geraft_jobs.receiving import Receiver
 from geraft_jobs.results import GeraftBackend
 from kombu.exceptions import EncodeError, OperationalError
@@ -439,3 +441,69 @@ def test_signal_handler_may_interrupt_the_waking_of_a_receiver() -> None:
     thread.start()
     thread.join(10)
     assert not thread.is_alive()
+
+
+@pytest.mark.parametrize(("end", "runs"), [("stored", 1), ("failed", 2), ("no marker", 2)])
+def test_late_acknowledgement_waits_for_the_writes_of_its_task(
+    app: Celery, cluster: Counting, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, end: str, runs: int
+) -> None:
+    monkeypatch.setattr(late_acks, "_DIRECTORY", tmp_path / "missing" if end == "no marker" else tmp_path)
+    may_end, ran = threading.Event(), []
+
+    def write() -> None:
+        may_end.wait(30)
+        if end == "failed":
+            raise CommandTooLarge("a fault")
+
+    @app.task(name="late", shared=False, time_limit=1e-6, acks_late=True, ignore_result=True)
+    def late() -> None:
+        ran.append("late")
+        if len(ran) == 1:
+            outages.complete(write)
+
+    @app.task(name="next", shared=False, ignore_result=True)
+    def following() -> None:
+        ran.append("next")
+
+    queue = cluster.object().queue(QUEUE)
+    with solo_worker(app):
+        late.delay()
+        following.delay()
+        wait_until("the next task is acknowledged", lambda: "next" in ran and sum(queue.sizes()) < 2, 30)
+        assert sum(queue.sizes()) == 1 or end == "no marker"
+        may_end.set()
+        wait_until("all is acknowledged", lambda: not any(queue.sizes()), 30)
+    assert (ran.count("late"), list(tmp_path.iterdir())) == (runs, [])
+
+
+@pytest.mark.parametrize("sender", ["thread", "slow group"])
+def test_other_threads_of_a_task_wait_for_the_cluster(
+    app: Celery, cluster: Counting, monkeypatch: pytest.MonkeyPatch, sender: str
+) -> None:
+    monkeypatch.setattr(outages, "LOOP_SECONDS", 0.0)
+    put_all, attempts = sending.put_all, []  # type: ignore[attr-defined]
+
+    def put_at_third_attempt(*given: Any) -> None:
+        attempts.append(1)
+        if len(attempts) < 3:
+            raise NoLeader("away")
+        put_all(*given)
+
+    def slowly() -> Iterator[Any]:
+        yield from tasks(app, 5, queue="other")
+        wait_until("the first tasks were tried", lambda: attempts, 30)
+
+    @app.task(name="send", shared=False)
+    def send() -> int:
+        if sender == "thread":
+            with ThreadPoolExecutor() as threads:
+                threads.submit(app.send_task, "work", queue="other").result()
+        else:
+            group(slowly(), app=app)()
+        return len(sent(cluster, "kombu queue other"))
+
+    result = send.delay()
+    monkeypatch.setattr(sending, "put_all", put_at_third_attempt)
+    with solo_worker(app):
+        wait_until("the task has run", lambda: cluster.object().dict("celery results"), 30)
+    assert result.get(timeout=30) == (1 if sender == "thread" else 5)
