@@ -21,6 +21,7 @@ from celery.app.task import Context
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import BackendGetMetaError, BackendStoreError, ChordError, TimeoutError
 from geraft_jobs import late_acks, outages, sending, waiting
+from geraft_jobs.outbox import put_all
 from geraft_jobs.receiving import Receiver
 from geraft_jobs.results import GeraftBackend
 from kombu.exceptions import EncodeError, OperationalError
@@ -481,13 +482,13 @@ def test_other_threads_of_a_task_wait_for_the_cluster(
     app: Celery, cluster: Counting, monkeypatch: pytest.MonkeyPatch, sender: str
 ) -> None:
     monkeypatch.setattr(outages, "LOOP_SECONDS", 0.0)
-    put_all, attempts = sending.put_all, []  # type: ignore[attr-defined]
+    attempts: list[object] = []
 
-    def put_at_third_attempt(*given: Any) -> None:
-        attempts.append(1)
-        if len(attempts) < 3:
+    def fail_first_write_twice(store: Structures, puts: list[Any]) -> None:
+        if not attempts or (puts is attempts[0] and len(attempts) < 2):
+            attempts.append(puts)
             raise NoLeader("away")
-        put_all(*given)
+        put_all(store, puts)
 
     def slowly() -> Iterator[Any]:
         yield from tasks(app, 5, queue="other")
@@ -503,7 +504,7 @@ def test_other_threads_of_a_task_wait_for_the_cluster(
         return len(sent(cluster, "kombu queue other"))
 
     result = send.delay()
-    monkeypatch.setattr(sending, "put_all", put_at_third_attempt)
+    monkeypatch.setattr(sending, "put_all", fail_first_write_twice)
     with solo_worker(app):
         wait_until("the task has run", lambda: cluster.object().dict("celery results"), 30)
     assert result.get(timeout=30) == (1 if sender == "thread" else 5)
