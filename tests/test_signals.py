@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+import threading
 import time
 import warnings
 from collections.abc import Iterable, Iterator
@@ -242,11 +243,16 @@ def test_signals_of_stalls_are_sent_while_the_stall_lasts(
         app.seconds, storage.seconds = 0.0, 1.0
         node.apply(commands.put("a", b"3"), timeout_seconds=30.0)
         storage.seconds = 0.0
-        node._runtime.hub.post(time.sleep, 1.5)  # as a log handler of the host's might do
-        wait_until(
-            "the stall of the hub is reported",
-            lambda: any(sent["what"] == "hub" for sent in signals_from(received, "hub_stalled", node)),
-        )
+        # The detector takes samples, and may miss a short stall on a busy machine: this one lasts until its report.
+        is_reported = threading.Event()
+        node._runtime.hub.post(is_reported.wait, 60)  # as a log handler of the host's might do
+        try:
+            wait_until(
+                "the stall of the hub is reported",
+                lambda: any(sent["what"] == "hub" for sent in signals_from(received, "hub_stalled", node)),
+            )
+        finally:
+            is_reported.set()
         node.apply(commands.put("a", b"4"), timeout_seconds=30.0)
         assert node.status().hub_stalls >= 1
     promised = promised_arguments()

@@ -135,6 +135,13 @@ class StallDetector:
             self._hubs = [other for other in self._hubs if other is not hub]
 
     def _run(self) -> None:
+        try:
+            self._check_hubs()
+        except BaseException:
+            self._running = False  # the next node starts another thread
+            raise
+
+    def _check_hubs(self) -> None:
         counted = CpuTime(0.0, {})  # not counted yet: another thread may begin a stall during the count
         hubs_had_cpu_time = True
         now, switches = monotonic(), context_switches()

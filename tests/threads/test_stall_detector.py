@@ -251,3 +251,15 @@ def test_user_hub_of_a_monkey_patched_process_is_watched() -> None:
             assert node.status().hub_stalls >= 1
     """
     subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=120)
+
+
+def test_detector_whose_thread_has_died_is_started_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    detector, starts = StallDetector(), list[int]()
+
+    def fail() -> None:
+        starts.append(1)
+        raise RuntimeError("a fault of the detector")
+
+    monkeypatch.setattr(detector, "_check_hubs", fail)
+    watched = WatchedHub(0, print)
+    wait_until("a second thread is started", lambda: detector.add(watched) or len(starts) > 1)
