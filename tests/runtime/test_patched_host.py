@@ -253,13 +253,13 @@ from geraft.runtime import watchdog
 watchdog.APP_SLOW_SECONDS = 1.0
 told = []
 def ask_natively():
+    node.commit(b"x")  # from here, or the hub might apply the entry before it stands still
     for _ in range(60):
         sleep(0.05)
         told.append(node.status().explanation)
 sleep = monkey.get_original("time", "sleep")
 node = make().start()
 node.apply(b"x")
-node.commit(b"x")
 monkey.get_original("_thread", "start_new_thread")(ask_natively, ())
 sleep(2.0)  # as a view that computes, or a driver written in C
 assert node.read(b"") == b"2"
