@@ -49,7 +49,7 @@ def note(word):
 def work(word, until="."):
     note(word)
     while not Path(until).exists():
-        time.sleep(0.01)
+        time.sleep(0.01)  # until the test creates the file
 
 @app.task(acks_late=True, reject_on_worker_lost=True)
 def deadly():

@@ -64,7 +64,7 @@ from geraft_jobs import task
 
 @task(time_limit_seconds=0.05)
 def slow():
-    time.sleep(20)
+    time.sleep(20)  # until the time limit
 
 @task
 def beside():
