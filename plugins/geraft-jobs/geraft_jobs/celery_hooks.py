@@ -17,6 +17,25 @@ def adapt_worker(driver_type: str) -> None:
         mingle.Mingle.compatible_transports.add(driver_type)
         sys.modules["celery.signals"].task_received.connect(note_failure)
         sys.modules["celery.signals"].task_received.connect(name_marker)
+        sys.modules["celery.signals"].worker_ready.connect(keep_begun_tasks)
+
+
+def keep_begun_tasks(sender: Any, **_: Any) -> None:
+    """Let the prefork pool follow each task that it has sent to a process, also through a shutdown.
+
+    At a shutdown, its flush() drops the tasks whose start no process has reported yet. A task that is already in the
+    pipe to a process runs nevertheless. It would never be acknowledged, and run again on another worker.
+    """
+    flush, jobs = sender.pool.flush, getattr(getattr(sender.pool, "_pool", None), "_cache", None)
+    if flush is None or jobs is None:
+        return
+
+    def flush_unsent() -> None:
+        sent = {id: job for id, job in jobs.items() if job._write_to is not None and job._write_to._is_alive()}
+        flush()
+        jobs.update({id: job for id, job in sent.items() if not job.ready()})
+
+    sender.pool.flush = flush_unsent
 
 
 def name_marker(request: Any, **_: Any) -> None:

@@ -28,10 +28,10 @@ SITE = """
 import os, time
 from pathlib import Path
 import geraft_jobs.celery
-from celery import Celery
+from celery import Celery, bootsteps
 from celery.app.control import Control
 from celery.exceptions import Reject
-from celery.signals import worker_ready
+from celery.signals import task_received, worker_ready
 
 class PatientControl(Control):
     def inspect(self, **options):
@@ -62,6 +62,14 @@ def hesitant():
     if Path("notes").read_text().count("hesitant") < 5:
         raise Reject(requeue=True)
 
+class NoteStop(bootsteps.StartStopStep):
+    requires = ["celery.worker.components:Pool"]
+
+    def stop(self, worker):
+        Path("pool stops").touch()
+
+app.steps["worker"].add(NoteStop)
+task_received.connect(lambda **_: Path("received").touch(), weak=False)
 worker_ready.connect(lambda sender, **_: note(sender.hostname), weak=False)
 """
 
@@ -122,6 +130,25 @@ def test_solo_pool_acknowledges_as_it_goes_and_stops_between_tasks(shop: Shop) -
     (shop.folder / "go").touch()
     assert worker.wait(60) == 0
     assert (shop.notes(), shop.queue.sizes()) == (["solo@here", "0", "1", "2"], (5, 0, 0, 0))
+
+
+def test_task_that_begins_at_a_shutdown_is_acknowledged(shop: Shop) -> None:
+    worker = shop.start("prefork@here", "-c", "1", "--without-mingle")
+    shop.app.send_task("shop.work", ["first"])
+    wait_until("the pool works", lambda: "first" in shop.notes(), 60)
+    inspect = shop.app.control.inspect(limit=1, timeout=60)
+    wait_until("the pool is idle", lambda: not inspect.active()["prefork@here"], 60)
+    (process_id,) = inspect.stats()["prefork@here"]["pool"]["processes"]
+    (shop.folder / "received").unlink()
+    os.kill(process_id, signal.SIGSTOP)
+    shop.app.send_task("shop.work", ["second"])
+    wait_until("the worker has the task", (shop.folder / "received").exists, 60)
+    wait_until("it is sent to the process", lambda: inspect.stats()["prefork@here"]["pool"]["writes"]["total"] == 2, 60)
+    worker.terminate()
+    wait_until("the worker waits for its pool", (shop.folder / "pool stops").exists, 60)
+    os.kill(process_id, signal.SIGCONT)
+    assert worker.wait(60) == 0
+    assert (shop.notes(), shop.queue.sizes()) == (["prefork@here", "first", "second"], (0, 0, 0, 0))
 
 
 def test_lost_process_counts_as_an_attempt_and_reject_does_not(shop: Shop) -> None:
