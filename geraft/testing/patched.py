@@ -2,9 +2,21 @@
 
 from __future__ import annotations
 
-from gevent import events, monkey
+import os
+
+from gevent import events, get_hub, monkey
 
 # At each of 25 events during patching, gevent searches all installed packages for plugins, which takes half a second in
 # total. This leaves out the search; subscribers are notified as usual.
 events.notify_and_call_entry_points = events.notify  # type: ignore[attr-defined]
 monkey.patch_all()
+_fork_of_gevent = os.fork
+
+
+def _fork() -> int:
+    """gevent handles SIGCHLD only after its first fork has returned. If the child ends before, os.waitpid hangs."""
+    get_hub().loop.install_sigchld()
+    return _fork_of_gevent()
+
+
+os.fork = _fork

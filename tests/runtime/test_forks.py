@@ -129,6 +129,23 @@ def test_child_wakes_whatever_its_parents_threads_were_doing_at_the_fork() -> No
     assert run(PATCH + FORKED_AT_THE_WORST_MOMENT, 100) == "done\n"
 
 
+CHILD_ENDS_FIRST = """
+import os
+from gevent.monkey import get_original
+
+os.register_at_fork(after_in_parent=lambda: get_original("time", "sleep")(0.5))  # as if the machine were loaded
+child = os.fork()
+if child == 0:
+    os._exit(5)
+print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+"""
+
+
+@pytest.mark.slow
+def test_patched_program_finds_a_child_that_ends_before_its_fork_returns() -> None:
+    assert run(PATCH + CHILD_ENDS_FIRST, 30) == "5\n"
+
+
 def run(program: str, timeout_seconds: float) -> str:
     """Output of the program. If it hangs, it is killed with its children."""
     with subprocess.Popen(

@@ -109,8 +109,7 @@ def test_uncaught_error_in_a_hub_is_logged_and_not_printed(
 SITE = """
 import sys
 if sys.argv[1] == "patched":
-    from gevent import monkey
-    monkey.patch_all()
+    import geraft.testing.patched
 import logging, os, time
 from geraft import MemoryStorage, RaftNode, to_raft_app
 from geraft.common.logs import Logger

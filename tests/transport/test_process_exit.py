@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow  # starts and ends real processes for each case, w
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
 
-PATCH = "from gevent import monkey; monkey.patch_all()\n"
+PATCH = "import geraft.testing.patched\n"
 
 OPEN = """
 import sys, time, threading
