@@ -14,6 +14,7 @@ from geraft.cli.command import Failed, TextParam, client_of, cluster_options, cu
 from geraft.names import printable
 
 if TYPE_CHECKING:
+    from geraft.client import Client
     from geraft.structures import Structures
 
 ITEMS_SHOWN = 100
@@ -82,19 +83,22 @@ def data(name: str, limit: int, seeds: tuple[str, ...], group: str, timeout_seco
       geraft data
       geraft data notes --limit 10
     """
+    with client_of(seeds, timeout_seconds, group) as client:
+        print_data(structures_of(client).with_options(timeout_seconds=timeout_seconds), name, limit)
+
+
+def structures_of(client: Client) -> Structures:
+    """Return the structures of the client's cluster, with the class of the site if there is one. Raises Failed."""
     from geraft.structures import Structures
 
     site = current_site()
-    with client_of(seeds, timeout_seconds, group) as client:
-        if site is not None:
-            kind = getattr(make_app(site.app), "kind", None)
-        else:
-            held = client.status().app
-            word, _, class_name = held.partition(" ")
-            if word != "object":
-                raise Failed(f"the cluster holds a {held}, which has no structures")
-            kind = type(class_name, (Structures,), {})
-        print_data(structures_over(kind, client).with_options(timeout_seconds=timeout_seconds), name, limit)
+    if site is not None:
+        return structures_over(getattr(make_app(site.app), "kind", None), client)
+    held = client.status().app
+    word, _, class_name = held.partition(" ")
+    if word != "object":
+        raise Failed(f"the cluster holds a {held}, which has no structures")
+    return structures_over(type(class_name, (Structures,), {}), client)
 
 
 def structures_over(kind: Any, cluster: Any) -> Structures:

@@ -22,10 +22,9 @@ from geraft.cli.command import (
     current_credentials,
     current_site,
     for_terminal,
-    make_app,
     timeout_option,
 )
-from geraft.cli.data import ITEMS_SHOWN, structures_over
+from geraft.cli.data import ITEMS_SHOWN, structures_of
 from geraft.client import Client
 from geraft.config import Config
 from geraft.names import printable
@@ -196,16 +195,7 @@ def _client(options: dict[str, Any]) -> Client:
 @contextmanager
 def _connected(options: dict[str, Any]) -> Iterator[Structures]:
     with _client(options) as client:
-        site = current_site()
-        if site is not None:
-            kind = getattr(make_app(site.app), "kind", None)
-        else:
-            held = client.status().app
-            word, _, class_name = held.partition(" ")
-            if word != "object":
-                raise Failed(f"the cluster holds a {held}, which has no tasks")
-            kind = type(class_name, (Structures,), {})
-        yield structures_over(kind, client).with_options(timeout_seconds=options["timeout_seconds"])
+        yield structures_of(client).with_options(timeout_seconds=options["timeout_seconds"])
 
 
 def _selected(store: Structures, options: dict[str, Any]) -> Iterator[FailedTask]:
