@@ -20,6 +20,12 @@ def adapt_worker(driver_type: str) -> None:
         sys.modules["celery.signals"].worker_ready.connect(keep_begun_tasks)
 
 
+def count_waiting_tasks() -> int:
+    """Return the number of tasks that wait for room in the pool of this process's worker; 0 without a worker."""
+    state = sys.modules.get("celery.worker.state")
+    return 0 if state is None else len(state.reserved_requests) - len(state.active_requests)
+
+
 def keep_begun_tasks(sender: Any, **_: Any) -> None:
     """Let the prefork pool follow each task that it has sent to a process, also through a shutdown.
 

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from queue import Empty
+from time import monotonic
 from typing import Any, Protocol
 
 from kombu.log import get_logger
@@ -15,6 +16,7 @@ from geraft.common.platform import WakeUp
 from geraft.errors import GeraftError
 from geraft.structures import Message, QueueGroup
 from geraft_jobs.background import Background
+from geraft_jobs.celery_hooks import count_waiting_tasks
 from geraft_jobs.settling import acknowledge, release
 
 log = get_logger(__name__)
@@ -28,6 +30,9 @@ END_SECONDS = 10.0
 """Time limit for the end of each thread when a channel is closed."""
 TAKEN_MAX = 100
 """Largest number of messages taken with one call."""
+TAKE_INTERVAL_SECONDS = 0.025
+"""Shortest time between two takes from a backlog while the pool has enough tasks, so that each entry carries several.
+An acknowledgement waits at most so long for the next take."""
 
 Payload = dict[str, Any]
 
@@ -103,6 +108,7 @@ class Receiver:
         self._takes_soon = False
         """Whether the taking thread will see `_done` without waiting for a message first."""
         self._has_backlog = False
+        self._took_at = 0.0
         self._asleep = threading.Lock()
         """Released to wake the taking thread. Event.set would deadlock if a signal handler interrupted it."""
         self._closed = False
@@ -203,9 +209,16 @@ class Receiver:
             self._hand_over()
             if not self._take(group, room, block=False):
                 self._asleep.acquire(timeout=MAIL_LOOK_SECONDS)
+        elif (seconds := self._seconds_until_take(room)) > 0:
+            self._takes_soon = True
+            self._asleep.acquire(timeout=seconds)
         else:
-            self._takes_soon = self._has_backlog
+            self._takes_soon, self._took_at = self._has_backlog, monotonic()
             self._has_backlog = self._take(group, room, block=not self._has_backlog) == room
+
+    def _seconds_until_take(self, room: int) -> float:
+        has_enough = self._has_backlog and count_waiting_tasks() > room
+        return self._took_at + TAKE_INTERVAL_SECONDS - monotonic() if has_enough else 0
 
     def _take(self, group: QueueGroup[str], count: int, *, block: bool) -> int:
         """Take messages, and acknowledge the processed ones in the same write. Returns the number taken."""

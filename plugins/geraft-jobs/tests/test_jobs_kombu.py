@@ -408,6 +408,27 @@ def test_acknowledgement_shares_an_entry_with_the_next_take(
         assert cluster.index - before < 30  # 41 without sharing
 
 
+def test_takes_are_spaced_out_only_while_the_pool_has_enough_tasks(
+    hub: Hub, cluster: OneCluster, connect: Callable[..., Connection], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(receiving, "TAKE_INTERVAL_SECONDS", 600)
+    monkeypatch.setattr(receiving, "count_waiting_tasks", lambda: 4)
+    connection, messages = connect(lease_seconds=600), []
+    put(connection, *range(20))
+    connection.register_with_event_loop(hub)
+    with Consumer(connection, [TASKS], on_message=messages.append, prefetch_count=8):
+        run_until(hub, "eight arrive", lambda: len(messages) == 8)
+        before = cluster.index
+        for message in messages[:4]:
+            message.ack()
+            time.sleep(0.05)  # time for a take that must not happen yet
+        run_until(hub, "four more arrive", lambda: len(messages) == 12)
+        assert (cluster.index - before, sizes(cluster)) == (1, (8, 0, 8, 0))
+        messages[4].ack()
+    connection.release()  # the acknowledgement that waits for the next take is sent now
+    assert sizes(cluster) == (15, 0, 0, 0)
+
+
 def test_event_loop_delivers_one_message_in_each_round(
     hub: Hub, cluster: OneCluster, connect: Callable[..., Connection]
 ) -> None:
