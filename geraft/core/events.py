@@ -17,10 +17,12 @@ class Tick:
     Read the clock directly before the step, and step a Tick before events that arrived meanwhile: a granted lease is
     counted from the next tick, and the leader's lease must hold at a time after a read was requested.
     wall_us: the wall clock, Unix time in microseconds; 0 if it was not read.
+    was_quiescent: the time since the last tick is no pause of this process, however long it was.
     """
 
     now_seconds: float
     wall_us: int = 0
+    was_quiescent: bool = False
 
 
 @frozen_dataclass

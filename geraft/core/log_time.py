@@ -101,6 +101,10 @@ class LogClock:
         self._evaluated_for = None
         self._ahead_since_seconds, self._steps_back = None, False
 
+    def exclude_pause(self, seconds: float) -> None:
+        """Do not count a time in which this leader's process did not run."""
+        self._began_at_seconds += seconds
+
     def record_wall_clock(self, sender: str, wall_us: int, now_seconds: float) -> None:
         """Record a member's wall clock; 0 from releases that do not send it."""
         if wall_us:

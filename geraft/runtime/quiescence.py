@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
+from functools import partial
 from typing import Any, Protocol
 
 from geraft.core.effects import Role
@@ -270,6 +271,7 @@ class Quiescence:
         else:
             self._resume()
         step = self._loop.step
+        tick = partial(Tick, was_quiescent=was is QuiescenceState.QUIESCENT)
         if raft.role is Role.LEADER:
             asked, self._asked = self._asked, {}
             for peer, keepalive in asked.items():
@@ -277,7 +279,7 @@ class Quiescence:
                 self._transport.offer_quiesce(peer, raft.term, raft.log.last_entry, 0)
             if was is QuiescenceState.QUIESCENT:
                 for peer, keepalive in sorted(asked.items(), key=lambda item: item[1].seen_at):
-                    step(Tick(now_seconds=min(keepalive.seen_at, now)))
+                    step(tick(now_seconds=min(keepalive.seen_at, now)))
                     if (reply := implied_heartbeat_reply(raft, peer)) is not None:
                         step(reply)
         elif self._keepalive is not None:
@@ -286,13 +288,13 @@ class Quiescence:
             leader_id = raft.leader_id
             self._transport.answer_quiesce(leader_id, raft.term, self._accepted, False)
             heartbeat = implied_heartbeat(raft)
-            step(Tick(now_seconds=min(keepalive.seen_at, now)))
+            step(tick(now_seconds=min(keepalive.seen_at, now)))
             step(heartbeat)
         part = CATCH_UP_PART * raft.longest_step_seconds
         if part and now - raft.now <= 2 * self._patience_seconds(raft):
             while now - raft.now > part:
-                step(Tick(now_seconds=raft.now + part))
-        step(Tick(now_seconds=now))
+                step(tick(now_seconds=raft.now + part))
+        step(tick(now_seconds=now))
 
     @property
     def quiescent(self) -> bool:

@@ -176,6 +176,13 @@ MUTATIONS = (
         ("test_rule_15_new_leader_continues_from_the_latest_known_time",),
     ),
     Mutation(
+        "the pause of a leader counts",
+        "raft.py",
+        "self.clock.exclude_pause(paused)",
+        "pass",
+        ("test_rule_15_time_stands_still_while_the_leader_is_suspended",),
+    ),
+    Mutation(
         "several batches have the same time",
         "log_time.py",
         "latest.elapsed_us + 1)",

@@ -300,15 +300,22 @@ MUTATIONS = (
     Mutation(
         "last keep-alive counts as now",
         QUIESCENCE,
-        "            step(Tick(now_seconds=min(keepalive.seen_at, now)))\n            step(heartbeat)\n",
-        "            step(Tick(now_seconds=now))\n            step(heartbeat)\n",
+        "            step(tick(now_seconds=min(keepalive.seen_at, now)))\n            step(heartbeat)\n",
+        "            step(tick(now_seconds=now))\n            step(heartbeat)\n",
         ("test_waking_follower_gets_one_heartbeat_with_the_time_of_the_last_keepalive",),
+    ),
+    Mutation(
+        "quiescence counts as a pause of the leader",
+        QUIESCENCE,
+        "was_quiescent=was is QuiescenceState.QUIESCENT",
+        "was_quiescent=False",
+        ("test_quiescent_leader_wakes_for_the_apps_next_deadline",),
     ),
     Mutation(
         "last answer counts as now",
         QUIESCENCE,
-        "                    step(Tick(now_seconds=min(keepalive.seen_at, now)))\n                    if",
-        "                    step(Tick(now_seconds=now))\n                    if",
+        "                    step(tick(now_seconds=min(keepalive.seen_at, now)))\n                    if",
+        "                    step(tick(now_seconds=now))\n                    if",
         ("test_waking_leader_gets_one_reply_per_follower_with_the_time_of_its_last_keepalive",),
     ),
     Mutation(
@@ -332,7 +339,7 @@ MUTATIONS = (
     Mutation(
         "who wakes goes by the time before the rest",
         QUIESCENCE,
-        "        step(Tick(now_seconds=now))\n",
+        "        step(tick(now_seconds=now))\n",
         "",
         ("test_lease_read_that_wakes_a_leader_needs_a_new_lease",),
     ),
