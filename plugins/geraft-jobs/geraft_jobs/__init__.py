@@ -16,10 +16,10 @@ celery        for Celery: registers the transport, and has GeraftScheduler, of w
 transport     the cluster as a broker for kombu: receiving takes messages beside its event loop, mail broadcasts
 settling      acknowledges and returns the messages of kombu; background does so in a thread
 transient     sends the events and replies of a worker in the background
-celery_hooks  what the transport needs from a worker of Celery: mingle, and why a task is requeued
+celery_hooks  what the transport needs from a worker of Celery: mingle, its pool, and why a task is requeued
 outbox        messages of kombu that share one log entry
 sending       how Celery sends tasks: a group in one entry, and from a worker through an outage
-outages       how a worker of Celery waits for the cluster
+outages       how a worker of Celery waits for the cluster; attempts has the time limits of a running task
 late_acks     keeps a late acknowledgement behind the writes of its task
 results       GeraftBackend, the results of Celery
 apscheduler   GeraftExecutor: each run of a job of APScheduler in one process of all

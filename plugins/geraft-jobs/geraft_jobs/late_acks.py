@@ -11,15 +11,18 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
+from math import inf
 from pathlib import Path
 from tempfile import gettempdir
-from time import sleep
+from time import monotonic, sleep
 
 from geraft_jobs.background import Background
 
 PROPERTY = "geraft_marker"
 """The property of a received message that names its marker. The name is random, so other users can't guess it."""
 LOOK_SECONDS = 0.05
+END_SECONDS = 10.0
+"""How long a channel that is closed waits for unfinished writes."""
 
 try:
     _DIRECTORY = Path(gettempdir())
@@ -100,13 +103,13 @@ class LateAcks:
                 self._looking.add(self._look_until_done)
 
     def close(self) -> None:
-        """Settle the messages whose writes have ended. The caller returns the others to their queues."""
+        """Settle the messages whose writes end within END_SECONDS. The caller returns the others to their queues."""
+        self._look_until_done(monotonic() + END_SECONDS)
         with self._lock:
-            self._look()
             self._waiting.clear()
 
-    def _look_until_done(self) -> None:
-        while self._waiting:
+    def _look_until_done(self, deadline: float = inf) -> None:
+        while self._waiting and monotonic() < deadline:
             self._look()
             sleep(LOOK_SECONDS)
 

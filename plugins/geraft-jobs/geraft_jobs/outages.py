@@ -27,6 +27,7 @@ from kombu.exceptions import OperationalError
 
 from geraft.errors import NodeStopped, NothingHappened, OutcomeUnknown, Rejected
 from geraft_jobs import late_acks
+from geraft_jobs.attempts import Attempt, Limits
 
 log = get_logger(__name__)
 
@@ -36,8 +37,6 @@ END_SECONDS = 10.0
 """How long a worker that was asked to end still waits for the cluster."""
 LOOP_SECONDS = 1.0
 """How long a write blocks the worker's event loop, or a task that has reached its time limit."""
-MARGIN_SECONDS = 2.0
-"""A task stops waiting this long before its time limit, or at half the limit if that is later."""
 PAUSE_SECONDS = 0.2
 """Pause between attempts, and interval at which waiting callers check whether the worker ends."""
 UNLIMITED_SECONDS = 365 * 24 * 3600.0
@@ -51,12 +50,20 @@ _asked_to_end_at = mmap.mmap(-1, _TIME.size)
 class _Worker:
     """The worker that this process belongs to. limits: its default hard and soft time limit of tasks."""
 
-    def __init__(self, limits: tuple[float | None, float | None]) -> None:
+    def __init__(self, limits: Limits) -> None:
         self.limits = limits
         self.backlogs: set[_Backlog] = set()
         """Those with unfinished writes."""
         self.local = threading.local()
-        """For each thread or greenlet: its backlog, began_at and marker of its task, is_loop and is_background."""
+        """For each thread or greenlet: its backlog, the attempt of its task, is_loop and is_background."""
+        self.runs_one_task = False
+        self.only_attempt: Attempt | None = None
+        """In a process that runs one task at a time: its attempt, which then applies to the threads that it starts."""
+
+    def note(self, attempt: Attempt | None) -> None:
+        """Record the attempt that the caller begins; None at its end."""
+        self.local.attempt = attempt
+        self.only_attempt = attempt if self.runs_one_task else None
 
     def backlog(self) -> _Backlog:
         """Return the caller's backlog."""
@@ -69,9 +76,9 @@ class _Worker:
         """Return whether the caller is the event loop, outside a task."""
         return hasattr(self.local, "is_loop") and _state.get_current_worker_task() is None
 
-    def marker(self) -> late_acks.Marker | None:
-        """Return the marker for writes that the caller leaves; None if no acknowledgement waits for them."""
-        return late_acks.of_event_loop if self.is_in_loop() else getattr(self.local, "marker", None)
+    def attempt(self) -> Attempt | None:
+        """Return the run of the caller's task; None if the caller belongs to no task, or to an unknown one."""
+        return getattr(self.local, "attempt", None) or self.only_attempt
 
     def gives_up(self, waits_since: float) -> bool:
         if worker_state.should_stop is not None or worker_state.should_terminate is not None:
@@ -79,16 +86,12 @@ class _Worker:
         (asked_at,) = _TIME.unpack_from(_asked_to_end_at)
         return bool(asked_at) and monotonic() > max(asked_at, waits_since) + END_SECONDS
 
-    def wait_deadline(self) -> float:
-        """Return the time until which the caller may block."""
-        task = _state.get_current_worker_task()
-        if task is None:
-            return monotonic() + LOOP_SECONDS if self.is_in_loop() else inf
-        own = (task.time_limit, task.soft_time_limit)
-        given = zip(task.request.timelimit or (None, None), own, self.limits, strict=True)
-        limit = min(float(next(filter(None, one), inf)) for one in given)
-        began_at: float = getattr(self.local, "began_at", monotonic())
-        return began_at + max(limit - MARGIN_SECONDS, limit / 2)
+    def wait_deadline(self, seconds_min: float = 0) -> float:
+        """Return the time until which the caller may block. seconds_min: as for Attempt.wait_deadline."""
+        if self.is_in_loop():
+            return monotonic() + LOOP_SECONDS
+        attempt = self.attempt()
+        return inf if attempt is None else attempt.wait_deadline(seconds_min)
 
 
 _worker: _Worker | None = None
@@ -97,9 +100,11 @@ _worker: _Worker | None = None
 class _Write:
     """A write that a background thread completes, as part of the caller's task."""
 
-    def __init__(self, step: Callable[[], object], marker: late_acks.Marker | None) -> None:
+    def __init__(self, step: Callable[[], object], worker: _Worker) -> None:
         self._step = step
-        self._marker = marker
+        self._attempt = attempt = worker.attempt()
+        own_marker = None if attempt is None else attempt.marker
+        self._marker = late_acks.of_event_loop if worker.is_in_loop() else own_marker
         self._task = _state.get_current_worker_task()
         self._request = self._task.request if self._task else None
         self._lock = threading.Lock()
@@ -108,17 +113,24 @@ class _Write:
         self.error: BaseException | None = None
 
     def run(self) -> None:
-        try:
-            with _as_task(self._task, self._request):
-                _repeat(self._step, lambda: False)
-        except BaseException as error:
-            self.error = error
-        with self._lock:
-            self.done.set()
-            if self.error is not None and not self._is_awaited:
+        attempt = self._attempt
+        with _as_task(self._task, self._request):
+            try:
+                if attempt is None or not attempt.has_failed:
+                    _repeat(self._step, lambda: False)
+            except BaseException as error:
+                self.error = error
+            with self._lock:
+                if self._is_awaited:
+                    self.done.set()
+                    return
+            is_lost = False
+            if self.error is not None:
                 log.error("a write that waited for the cluster has failed", exc_info=self.error)
-            if self._marker is not None and not self._is_awaited:
-                self._marker.finish(has_failed=self.error is not None)
+                is_lost = attempt is None or not attempt.fail(self.error)
+        self.done.set()
+        if self._marker is not None:
+            self._marker.finish(has_failed=is_lost)
 
     def leave(self) -> bool:
         """Stop waiting for the write; False if it has ended, so that the caller has to raise its error.
@@ -203,10 +215,11 @@ def complete(step: Callable[[], object], attempt_seconds: float = inf, *, wait: 
     if getattr(worker.local, "is_background", False):
         _repeat(step, lambda: False)
         return
-    began_at, deadline = monotonic(), worker.wait_deadline()
-    was_behind = is_behind()
-    if not was_behind:
-        deadline = max(deadline, began_at + LOOP_SECONDS)  # a working cluster answers in this time
+    was_behind, attempt = is_behind(), worker.attempt()
+    if attempt is not None and attempt.has_failed:
+        return
+    began_at = monotonic()
+    deadline = worker.wait_deadline(0 if was_behind else LOOP_SECONDS)  # a working cluster answers in this time
     if was_behind:
         wait = wait and not worker.is_in_loop()
     elif began_at + attempt_seconds < deadline:
@@ -219,7 +232,7 @@ def complete(step: Callable[[], object], attempt_seconds: float = inf, *, wait: 
             log.warning("a write waits for the cluster: %s", error)
     elif not wait:
         wait, deadline = True, min(deadline, began_at + LOOP_SECONDS)  # as long as a first attempt usually takes
-    write = _Write(step, worker.marker())
+    write = _Write(step, worker)
     worker.backlog().add(write)
     try:
         while wait and not write.done.wait(min(max(deadline - monotonic(), 0), PAUSE_SECONDS)):
@@ -294,16 +307,27 @@ def _as_task(task: Any, request: Any) -> Iterator[None]:
 def _begin_worker(sender: Any, **_: Any) -> None:
     global _worker, _asked_to_end_at
     _worker, _asked_to_end_at = _Worker((sender.time_limit, sender.soft_time_limit)), mmap.mmap(-1, _TIME.size)
-    signals.task_prerun.connect(_note_start)
+    _follow_tasks()
 
 
-def _join_worker(**_: Any) -> None:
+def _join_worker() -> None:
     """For a process that has missed worker_init: it was not forked, or only the result backend imports this module."""
     global _worker
     if _worker is None:
         conf = _state.get_current_app().conf
         _worker = _Worker((conf.task_time_limit, conf.task_soft_time_limit))
-        signals.task_prerun.connect(_note_start)
+        _follow_tasks()
+
+
+def _follow_tasks() -> None:
+    signals.task_prerun.connect(_note_start)
+    signals.task_postrun.connect(_note_end)
+
+
+def _begin_pool_process(**_: Any) -> None:
+    _join_worker()
+    if _worker is not None:
+        _worker.runs_one_task = True
 
 
 def _note_loop(**_: Any) -> None:
@@ -314,8 +338,12 @@ def _note_loop(**_: Any) -> None:
 
 def _note_start(task: Any, **_: Any) -> None:
     if _worker is not None and not task.request.is_eager:
-        name = (task.request.properties or {}).get(late_acks.PROPERTY)
-        _worker.local.began_at, _worker.local.marker = monotonic(), late_acks.Marker(str(name)) if name else None
+        _worker.note(Attempt(task, _worker.limits))
+
+
+def _note_end(task: Any, **_: Any) -> None:
+    if _worker is not None and not task.request.is_eager:
+        _worker.note(None)
 
 
 def _ask_to_end(**_: Any) -> None:
@@ -346,11 +374,11 @@ def _end_worker(**_: Any) -> None:
 
 def _forget_writes_of_parent() -> None:
     if _worker is not None:
-        _worker.backlogs, _worker.local = set(), threading.local()
+        _worker.backlogs, _worker.local, _worker.only_attempt = set(), threading.local(), None
 
 
 signals.worker_init.connect(_begin_worker)
-signals.worker_process_init.connect(_join_worker)
+signals.worker_process_init.connect(_begin_pool_process)
 signals.worker_ready.connect(_note_loop)
 signals.worker_shutting_down.connect(_ask_to_end)
 signals.worker_shutdown.connect(_end_worker)

@@ -27,7 +27,7 @@ MAIL_LOOK_SECONDS = 5.0
 them."""
 TROUBLE_SECONDS = 0.5
 END_SECONDS = 10.0
-"""Time limit for the end of each thread when a channel is closed."""
+"""Time limit for the end of the threads when a channel is closed."""
 TAKEN_MAX = 100
 """Largest number of messages taken with one call."""
 TAKE_INTERVAL_SECONDS = 0.025
@@ -148,13 +148,13 @@ class Receiver:
 
     def close(self) -> None:
         """Stop taking messages, acknowledge the processed ones, and return undelivered ones to their queues."""
-        self._closed = True
+        self._closed, deadline = True, monotonic() + END_SECONDS
         self._channel.stop_waiting()
         self.consumers_changed()
         if self._thread is not None:
             self._thread.join(END_SECONDS)
         self._hand_over()
-        if not self.settling.wait_until_done(END_SECONDS):
+        if not self.settling.wait_until_done(max(deadline - monotonic(), TROUBLE_SECONDS)):
             log.warning("the cluster has not confirmed all acknowledgements: their messages may come again")
 
     def _release_unwanted(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import threading
+import time
 from base64 import b64decode
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,7 +21,7 @@ from celery import Celery, chord, group, signals
 from celery.app.task import Context
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import BackendGetMetaError, BackendStoreError, ChordError, TimeoutError
-from geraft_jobs import late_acks, outages, sending, waiting
+from geraft_jobs import attempts, late_acks, outages, sending, waiting
 from geraft_jobs.outbox import put_all
 from geraft_jobs.receiving import Receiver
 from geraft_jobs.results import GeraftBackend
@@ -444,7 +445,7 @@ def test_signal_handler_may_interrupt_the_waking_of_a_receiver() -> None:
     assert not thread.is_alive()
 
 
-@pytest.mark.parametrize(("end", "runs"), [("stored", 1), ("failed", 2), ("no marker", 2)])
+@pytest.mark.parametrize(("end", "runs"), [("stored", 1), ("failed", 1), ("lost", 2), ("no marker", 2)])
 def test_late_acknowledgement_waits_for_the_writes_of_its_task(
     app: Celery, cluster: Counting, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, end: str, runs: int
 ) -> None:
@@ -453,7 +454,9 @@ def test_late_acknowledgement_waits_for_the_writes_of_its_task(
 
     def write() -> None:
         may_end.wait(30)
-        if end == "failed":
+        if end == "lost":
+            monkeypatch.setattr(GeraftBackend, "mark_as_failure", None)
+        if end in ("failed", "lost"):
             raise CommandTooLarge("a fault")
 
     @app.task(name="late", shared=False, time_limit=1e-6, acks_late=True, ignore_result=True)
@@ -475,6 +478,81 @@ def test_late_acknowledgement_waits_for_the_writes_of_its_task(
         may_end.set()
         wait_until("all is acknowledged", lambda: not any(queue.sizes()), 30)
     assert (ran.count("late"), list(tmp_path.iterdir())) == (runs, [])
+
+
+@pytest.mark.parametrize("acks_late", [False, True])
+@pytest.mark.parametrize(("fault", "error"), [("result", BackendStoreError), ("argument", EncodeError)])
+def test_error_of_a_write_in_the_background_fails_the_task(
+    app: Celery, cluster: Counting, fault: str, error: type[Exception], acks_late: bool
+) -> None:
+    cluster.command_bytes_max = 50_000
+    is_back, ran = threading.Event(), []
+
+    @app.task(name="late", shared=False, time_limit=1e-6, acks_late=acks_late)
+    def late() -> str:
+        ran.append("late")
+        outages.complete(lambda: is_back.wait(30))  # all further writes wait behind this one
+        if fault == "argument":
+            app.send_task("work", [object()], queue="other")
+            app.send_task("work", [1], queue="other")
+        return "x" * 60_000 * (fault == "result")
+
+    @app.task(name="next", shared=False, ignore_result=True)
+    def following() -> None:
+        is_back.set()
+
+    with solo_worker(app):
+        result = late.apply_async(link_error=app.signature("errback", ["failed"], queue="other", immutable=True))
+        following.delay()
+        with pytest.raises(error):
+            result.get(timeout=30)
+        wait_until("all is acknowledged", lambda: not any(cluster.object().queue(QUEUE).sizes()), 30)
+    assert (ran, app.AsyncResult(result.id).state) == (["late"], "FAILURE")
+    assert sent(cluster, "kombu queue other") == ["('failed',)"]
+
+
+@pytest.mark.parametrize("sender", ["task", "thread", "eager task"])
+def test_write_does_not_wait_into_a_time_limit(app: Celery, monkeypatch: pytest.MonkeyPatch, sender: str) -> None:
+    monkeypatch.setattr(outages, "LOOP_SECONDS", 600)
+    monkeypatch.setattr(attempts, "MARGIN_SECONDS", 600)
+    monkeypatch.setattr(attempts, "LAST_MARGIN_SECONDS", 600)
+    has_returned = threading.Event()
+
+    @app.task(name="write", shared=False)
+    def write() -> None:
+        outages.complete(lambda: has_returned.wait(60))
+
+    @app.task(name="limited", shared=False, soft_time_limit=600)
+    def limited() -> None:
+        outages._worker.attempt()._began_at -= 400  # the limit is ahead, and within the margins
+        with ThreadPoolExecutor() as threads:
+            ways = {"task": write.run, "thread": lambda: threads.submit(write.run).result(), "eager task": write.apply}
+            ways[sender]()
+        has_returned.set()
+
+    with solo_worker(app):
+        limited.delay()
+        assert has_returned.wait(30)
+
+
+def test_worker_that_ends_waits_for_the_writes_before_it_returns_their_task(app: Celery, cluster: Counting) -> None:
+    is_closing = threading.Event()
+
+    def write() -> None:
+        is_closing.wait(30)
+        time.sleep(0.5)  # the channel finds the write unfinished
+
+    @app.task(name="late", shared=False, time_limit=1e-6, acks_late=True, ignore_result=True)
+    def late() -> None:
+        outages.complete(write)
+
+    with solo_worker(app) as worker:
+        late_acks_of_worker = worker.consumer.task_consumer.channel.late_acks
+        close = late_acks_of_worker.close
+        late_acks_of_worker.close = lambda: (is_closing.set(), close())
+        late.delay()
+        wait_until("the acknowledgement waits", lambda: late_acks_of_worker._waiting, 30)
+    assert cluster.object().queue(QUEUE).sizes() == (0, 0, 0, 0)
 
 
 @pytest.mark.parametrize("sender", ["thread", "slow group"])
