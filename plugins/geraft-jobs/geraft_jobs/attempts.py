@@ -35,6 +35,11 @@ class Attempt:
         self.has_failed = False
         """Whether fail() was called. Further writes are dropped, as an exception would have prevented them."""
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the calling thread is inside this run."""
+        return any(request is self._request for request in self._task.request_stack.stack)
+
     def wait_deadline(self, seconds_min: float = 0) -> float:
         """Return the time until which the task may block. seconds_min: it may wait so long unless a limit is nearer."""
         now, limit = monotonic(), min(self._limits)

@@ -60,11 +60,6 @@ class _Worker:
         self.only_attempt: Attempt | None = None
         """In a process that runs one task at a time: its attempt, which then applies to the threads that it starts."""
 
-    def note(self, attempt: Attempt | None) -> None:
-        """Record the attempt that the caller begins; None at its end."""
-        self.local.attempt = attempt
-        self.only_attempt = attempt if self.runs_one_task else None
-
     def backlog(self) -> _Backlog:
         """Return the caller's backlog."""
         if not hasattr(self.local, "backlog"):
@@ -78,7 +73,8 @@ class _Worker:
 
     def attempt(self) -> Attempt | None:
         """Return the run of the caller's task; None if the caller belongs to no task, or to an unknown one."""
-        return getattr(self.local, "attempt", None) or self.only_attempt
+        own: Attempt | None = getattr(self.local, "attempt", None)
+        return own if own is not None and own.is_current else self.only_attempt
 
     def gives_up(self, waits_since: float) -> bool:
         if worker_state.should_stop is not None or worker_state.should_terminate is not None:
@@ -338,12 +334,13 @@ def _note_loop(**_: Any) -> None:
 
 def _note_start(task: Any, **_: Any) -> None:
     if _worker is not None and not task.request.is_eager:
-        _worker.note(Attempt(task, _worker.limits))
+        attempt = _worker.local.attempt = Attempt(task, _worker.limits)
+        _worker.only_attempt = attempt if _worker.runs_one_task else None
 
 
 def _note_end(task: Any, **_: Any) -> None:
     if _worker is not None and not task.request.is_eager:
-        _worker.note(None)
+        _worker.only_attempt = None  # the task's own thread keeps it, for further receivers of this signal
 
 
 def _ask_to_end(**_: Any) -> None:

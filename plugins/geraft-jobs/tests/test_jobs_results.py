@@ -511,7 +511,7 @@ def test_error_of_a_write_in_the_background_fails_the_task(
     assert sent(cluster, "kombu queue other") == ["('failed',)"]
 
 
-@pytest.mark.parametrize("sender", ["task", "thread", "eager task"])
+@pytest.mark.parametrize("sender", ["task", "thread", "eager task", "task_postrun"])
 def test_write_does_not_wait_into_a_time_limit(app: Celery, monkeypatch: pytest.MonkeyPatch, sender: str) -> None:
     monkeypatch.setattr(outages, "LOOP_SECONDS", 600)
     monkeypatch.setattr(attempts, "MARGIN_SECONDS", 600)
@@ -527,12 +527,19 @@ def test_write_does_not_wait_into_a_time_limit(app: Celery, monkeypatch: pytest.
         outages._worker.attempt()._began_at -= 400  # the limit is ahead, and within the margins
         with ThreadPoolExecutor() as threads:
             ways = {"task": write.run, "thread": lambda: threads.submit(write.run).result(), "eager task": write.apply}
-            ways[sender]()
-        has_returned.set()
+            ways.get(sender, int)()
+
+    def after_task(task: Any, **_: Any) -> None:
+        if task.name == "limited":
+            if sender == "task_postrun":
+                write.run()
+            has_returned.set()
 
     with solo_worker(app):
+        signals.task_postrun.connect(after_task)
         limited.delay()
         assert has_returned.wait(30)
+    signals.task_postrun.disconnect(after_task)
 
 
 def test_worker_that_ends_waits_for_the_writes_before_it_returns_their_task(app: Celery, cluster: Counting) -> None:
