@@ -46,6 +46,8 @@ class LogClock:
         self.due_us = 0
         self.may_step_back = False
         """Whether the calendar may go back: from feature level 2 on, when all members apply that alike."""
+        self.tick_seconds = 0.0
+        """The interval of the ticks, if it does not follow from the settings."""
         self._wall_stamped_us = latest.elapsed_us  # elapsed time of the entry that set the calendar last
         # Wall clocks minus our monotonic clock. The difference is stable, so one measurement stays useful for long.
         self._wall_us: int | None = None
@@ -75,6 +77,7 @@ class LogClock:
         """Use new settings."""
         self._drift_max = settings.clock_drift_max
         self._allowance_us = ROUNDS_AHEAD * to_microseconds(settings.heartbeat_interval_seconds)
+        self._tolerated_pause_seconds = settings.election_timeout_seconds + settings.acceptable_pause_seconds
         self._evaluated_for = None
 
     def read_clocks(self, now_seconds: float, wall_us: int) -> None:
@@ -102,8 +105,12 @@ class LogClock:
         self._ahead_since_seconds, self._steps_back = None, False
 
     def exclude_pause(self, seconds: float) -> None:
-        """Do not count a time in which this leader's process did not run."""
-        self._began_at_seconds += seconds
+        """Do not count a pause of this leader's process if it was an outage: no lease could be renewed in it.
+
+        A shorter pause counts, as the followers tolerate it. Otherwise time would run slow on a busy machine.
+        """
+        if seconds > self._tolerated_pause_seconds + self.tick_seconds:
+            self._began_at_seconds += seconds
 
     def record_wall_clock(self, sender: str, wall_us: int, now_seconds: float) -> None:
         """Record a member's wall clock; 0 from releases that do not send it."""

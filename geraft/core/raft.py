@@ -175,8 +175,7 @@ class Raft(RaftState):
             if leader is not None:
                 for progress in leader.progress.values():
                     progress.heard_at_seconds += paused
-                if paused > self.settings.election_timeout_seconds and not event.was_quiescent:
-                    # If we still lead, no majority ran meanwhile, and no lease could be renewed.
+                if not event.was_quiescent:
                     self.clock.exclude_pause(paused)
         if leader is None:
             election.tick(self)

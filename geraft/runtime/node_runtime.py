@@ -283,6 +283,7 @@ class NodeRuntime:
         self.tuner.also += [ticker.tune, transport.tune]
         if shared is not None:
             life.stop_ticks = partial(shared.ticker.discard, ticker)
+            parts.raft.clock.tick_seconds = shared.ticker.interval_seconds
             parts.enable_quiescence(
                 transport,
                 idle_seconds=shared.quiesce_after_seconds,

@@ -146,7 +146,7 @@ class SharedTicker:
     def __init__(self, interval_seconds: float) -> None:
         self.pulse: WatchedHub | None = None
         """Shows the stall detector that the hub runs. None before the start."""
-        self._interval_seconds = interval_seconds
+        self.interval_seconds = interval_seconds
         self._tickers: set[Ticker] = set()
         self._wake_at: dict[Ticker, float] = {}
         self._alarms: list[tuple[float, int, Ticker]] = []  # heap of wake-up times; may contain outdated ones
@@ -178,8 +178,8 @@ class SharedTicker:
     def run(self) -> None:
         while True:
             if self.pulse is not None:
-                self.pulse.beat(self._interval_seconds)
-            gevent.sleep(self._interval_seconds)
+                self.pulse.beat(self.interval_seconds)
+            gevent.sleep(self.interval_seconds)
             if self._alarms:
                 self._ring()
             for ticker in list(self._tickers):

@@ -1930,11 +1930,15 @@ def test_rule_15_new_leader_continues_from_the_latest_known_time() -> None:
     assert time.elapsed_us > 8_000_000
 
 
-@pytest.mark.parametrize(("was_quiescent", "counted_seconds"), [(False, 0.5), (True, 60.0)])
-def test_rule_15_time_stands_still_while_the_leader_is_suspended(was_quiescent: bool, counted_seconds: float) -> None:
+@pytest.mark.parametrize(
+    ("seconds", "was_quiescent", "counted_seconds"), [(60, False, 0.5), (60, True, 60), (1.9, False, 1.9)]
+)
+def test_rule_15_time_stands_still_while_the_leader_is_suspended(
+    seconds: float, was_quiescent: bool, counted_seconds: float
+) -> None:
     raft = make_leader()
     (before,) = stamps(step(raft, Propose(token=1, commands=(b"x",))))
-    step(raft, Tick(now_seconds=raft.now + 60, was_quiescent=was_quiescent))
+    step(raft, Tick(now_seconds=raft.now + seconds, was_quiescent=was_quiescent))
     answer_round(raft, "2", elapsed_us=before.elapsed_us + 60_000_000)  # its machine was suspended as well
     (after,) = stamps(step(raft, Propose(token=2, commands=(b"x",))))
     assert after.elapsed_us - before.elapsed_us == pytest.approx(counted_seconds * 1e6, abs=5)

@@ -15,13 +15,15 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from runtime_parts import PATIENT, QUICK, Journal, in_thread, wait_until
 
-from geraft import Client, Config, MemoryStorage, RaftHost, RaftNode, raft_server_options
+from geraft import Client, Config, MemoryStorage, RaftHost, RaftNode, raft_server_options, to_raft_app
 from geraft.calls.requests import Call, CallKind, TransferRequest
 from geraft.core import reads
 from geraft.core.effects import Role
 from geraft.errors import AddressInUse, ConfigError, NodeStopped, NoLeader, TransferFailed, UnknownGroup, Unreachable
+from geraft.objects.app import ObjectApp
 from geraft.pb import geraft_pb2 as pb
 from geraft.service import grpc_executor
+from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 from geraft.threads.native import monotonic
 
@@ -602,3 +604,17 @@ def test_app_without_work_during_long_quiescence_does_not_count_as_stuck(hosts: 
     leader.apply(b"x", timeout_seconds=20)
     wait_until(lambda: silent)
     assert silent[0] < 500
+
+
+@pytest.mark.slow
+def test_log_time_runs_in_a_group_with_shorter_times_than_the_ticks_of_its_host() -> None:
+    (address,) = free_addresses(1)
+    hasty = Config(heartbeat_interval_seconds=0.005, election_timeout_seconds=0.02, acceptable_pause_seconds=0.001)
+    slow = Config(heartbeat_interval_seconds=1, election_timeout_seconds=10)
+    with RaftHost(address, config=slow, quiesce_after_seconds=0) as host:
+        app = to_raft_app(ObjectApp(Structures))
+        node = host.node("hasty", app, MemoryStorage(), id="n1", bootstrap={"n1": address}, config=hasty).start()
+        values = Structures.over(node).dict("values")
+        values.set("key", 1, ttl_seconds=1.5)
+        # Calls cause ticks, so frequent ones would hide the fault.
+        wait_until(lambda: gevent.sleep(1) or "key" not in values, timeout_seconds=15.0)
