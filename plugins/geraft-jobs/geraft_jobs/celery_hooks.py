@@ -30,16 +30,21 @@ def keep_begun_tasks(sender: Any, **_: Any) -> None:
     """Let the prefork pool follow each task that it has sent to a process, also through a shutdown.
 
     At a shutdown, its flush() drops the tasks whose start no process has reported yet. A task that is already in the
-    pipe to a process runs nevertheless. It would never be acknowledged, and run again on another worker.
+    pipe to a process runs nevertheless. It would never be acknowledged, and run again on another worker. If the task is
+    only partly in the pipe, the process would wait for the rest for ever.
     """
-    flush, jobs = sender.pool.flush, getattr(getattr(sender.pool, "_pool", None), "_cache", None)
-    if flush is None or jobs is None:
+    flush, pool = sender.pool.flush, getattr(sender.pool, "_pool", None)
+    if flush is None or pool is None or not hasattr(pool, "_flush_writer"):
         return
 
     def flush_unsent() -> None:
-        sent = {id: job for id, job in jobs.items() if job._write_to is not None and job._write_to._is_alive()}
+        sent = {id: job for id, job in pool._cache.items() if job._write_to is not None and job._write_to._is_alive()}
+        is_cold = sys.modules["celery.worker.state"].should_terminate is not None
+        for job in sent.values():
+            if not is_cold and (writer := job._writer()) in pool._active_writers:
+                pool._flush_writer(job._write_to, writer)
         flush()
-        jobs.update({id: job for id, job in sent.items() if not job.ready()})
+        pool._cache.update({id: job for id, job in sent.items() if not job.ready()})
 
     sender.pool.flush = flush_unsent
 

@@ -28,7 +28,7 @@ SITE = """
 import os, time
 from pathlib import Path
 import geraft_jobs.celery
-from celery import Celery, bootsteps
+from celery import Celery
 from celery.app.control import Control
 from celery.exceptions import Reject
 from celery.signals import task_received, worker_ready
@@ -46,7 +46,7 @@ def note(word):
         print(word, file=file)
 
 @app.task
-def work(word, until="."):
+def work(word, until=".", ballast=""):
     note(word)
     while not Path(until).exists():
         time.sleep(0.01)  # until the test creates the file
@@ -62,13 +62,11 @@ def hesitant():
     if Path("notes").read_text().count("hesitant") < 5:
         raise Reject(requeue=True)
 
-class NoteStop(bootsteps.StartStopStep):
-    requires = ["celery.worker.components:Pool"]
+@worker_ready.connect
+def note_closing(sender, **_):
+    close = sender.blueprint.on_close
+    sender.blueprint.on_close = lambda: (Path("closing").touch(), close())
 
-    def stop(self, worker):
-        Path("pool stops").touch()
-
-app.steps["worker"].add(NoteStop)
 task_received.connect(lambda **_: Path("received").touch(), weak=False)
 worker_ready.connect(lambda sender, **_: note(sender.hostname), weak=False)
 """
@@ -132,7 +130,8 @@ def test_solo_pool_acknowledges_as_it_goes_and_stops_between_tasks(shop: Shop) -
     assert (shop.notes(), shop.queue.sizes()) == (["solo@here", "0", "1", "2"], (5, 0, 0, 0))
 
 
-def test_task_that_begins_at_a_shutdown_is_acknowledged(shop: Shop) -> None:
+@pytest.mark.parametrize("ballast", ["", "x" * 2**20], ids=["small", "larger than a pipe"])
+def test_task_that_begins_at_a_shutdown_is_acknowledged(shop: Shop, ballast: str) -> None:
     worker = shop.start("prefork@here", "-c", "1", "--without-mingle")
     shop.app.send_task("shop.work", ["first"])
     wait_until("the pool works", lambda: "first" in shop.notes(), 60)
@@ -141,11 +140,11 @@ def test_task_that_begins_at_a_shutdown_is_acknowledged(shop: Shop) -> None:
     (process_id,) = inspect.stats()["prefork@here"]["pool"]["processes"]
     (shop.folder / "received").unlink()
     os.kill(process_id, signal.SIGSTOP)
-    shop.app.send_task("shop.work", ["second"])
+    shop.app.send_task("shop.work", ["second", ".", ballast])
     wait_until("the worker has the task", (shop.folder / "received").exists, 60)
-    wait_until("it is sent to the process", lambda: inspect.stats()["prefork@here"]["pool"]["writes"]["total"] == 2, 60)
+    assert inspect.ping() and inspect.ping()  # the event loop has sent what the pipe takes
     worker.terminate()
-    wait_until("the worker waits for its pool", (shop.folder / "pool stops").exists, 60)
+    wait_until("the event loop has ended", (shop.folder / "closing").exists, 60)
     os.kill(process_id, signal.SIGCONT)
     assert worker.wait(60) == 0
     assert (shop.notes(), shop.queue.sizes()) == (["prefork@here", "first", "second"], (0, 0, 0, 0))
