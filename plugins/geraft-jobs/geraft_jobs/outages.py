@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from math import inf
 from struct import Struct
 from time import monotonic, sleep
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from celery import _state, signals
 from celery.exceptions import BackendError, Reject
@@ -47,6 +47,14 @@ _asked_to_end_at = mmap.mmap(-1, _TIME.size)
 """When the worker was asked to end, or 0. Shared with the processes of its pool, which do not get the signal."""
 
 
+class _OnlyTask(NamedTuple):
+    """The one task that a process runs. earlier_threads: those that existed at its start."""
+
+    attempt: Attempt
+    backlog: _Backlog
+    earlier_threads: list[threading.Thread]
+
+
 class _Worker:
     """The worker that this process belongs to. limits: its default hard and soft time limit of tasks."""
 
@@ -57,11 +65,18 @@ class _Worker:
         self.local = threading.local()
         """For each thread or greenlet: its backlog, the attempt of its task, is_loop and is_background."""
         self.runs_one_task = False
-        self.only_attempt: Attempt | None = None
-        """In a process that runs one task at a time: its attempt, which then applies to the threads that it starts."""
+        self.only_task: _OnlyTask | None = None
+        """In a process that runs one task at a time: that task, to which the threads that it starts belong."""
+
+    def task_of_thread(self) -> _OnlyTask | None:
+        """Return only_task if it has started the calling thread."""
+        task = self.only_task
+        return None if task is None or threading.current_thread() in task.earlier_threads else task
 
     def backlog(self) -> _Backlog:
         """Return the caller's backlog."""
+        if task := self.task_of_thread():
+            return task.backlog
         if not hasattr(self.local, "backlog"):
             self.local.backlog = _Backlog(self)
         backlog: _Backlog = self.local.backlog
@@ -74,7 +89,10 @@ class _Worker:
     def attempt(self) -> Attempt | None:
         """Return the run of the caller's task; None if the caller belongs to no task, or to an unknown one."""
         own: Attempt | None = getattr(self.local, "attempt", None)
-        return own if own is not None and own.is_current else self.only_attempt
+        if own is not None and own.is_current:
+            return own
+        task = self.task_of_thread()
+        return None if task is None else task.attempt
 
     def gives_up(self, waits_since: float) -> bool:
         if worker_state.should_stop is not None or worker_state.should_terminate is not None:
@@ -181,8 +199,7 @@ def is_worker() -> bool:
 
 def is_behind() -> bool:
     """Return whether earlier writes of the caller still wait for the cluster."""
-    backlog = getattr(_worker.local, "backlog", None) if _worker else None
-    return backlog is not None and any(not write.done.is_set() for write in backlog.writes.copy())
+    return _worker is not None and any(not write.done.is_set() for write in _worker.backlog().writes.copy())
 
 
 def may_block(seconds: float) -> bool:
@@ -317,6 +334,7 @@ def _join_worker() -> None:
 
 def _follow_tasks() -> None:
     signals.task_prerun.connect(_note_start)
+    signals.task_prerun.receivers.sort(key=lambda one: one[0][0] != id(_note_start))  # first, as others may write
     signals.task_postrun.connect(_note_end)
 
 
@@ -335,12 +353,13 @@ def _note_loop(**_: Any) -> None:
 def _note_start(task: Any, **_: Any) -> None:
     if _worker is not None and not task.request.is_eager:
         attempt = _worker.local.attempt = Attempt(task, _worker.limits)
-        _worker.only_attempt = attempt if _worker.runs_one_task else None
+        if _worker.runs_one_task:
+            _worker.only_task = _OnlyTask(attempt, _worker.backlog(), threading.enumerate())
 
 
 def _note_end(task: Any, **_: Any) -> None:
     if _worker is not None and not task.request.is_eager:
-        _worker.only_attempt = None  # the task's own thread keeps it, for further receivers of this signal
+        _worker.only_task = None  # the task's own thread keeps it, for further receivers of this signal
 
 
 def _ask_to_end(**_: Any) -> None:
@@ -371,7 +390,7 @@ def _end_worker(**_: Any) -> None:
 
 def _forget_writes_of_parent() -> None:
     if _worker is not None:
-        _worker.backlogs, _worker.local, _worker.only_attempt = set(), threading.local(), None
+        _worker.backlogs, _worker.local, _worker.only_task = set(), threading.local(), None
 
 
 signals.worker_init.connect(_begin_worker)

@@ -542,6 +542,37 @@ def test_write_does_not_wait_into_a_time_limit(app: Celery, monkeypatch: pytest.
     signals.task_postrun.disconnect(after_task)
 
 
+def test_earlier_receiver_of_task_prerun_has_the_time_limit(app: Celery) -> None:
+    may_block = []
+
+    def before_task(**_: Any) -> None:
+        may_block.append(outages.may_block(600))
+
+    @app.task(name="limited", shared=False, time_limit=60)
+    def limited() -> None:
+        pass
+
+    signals.task_prerun.disconnect(outages._note_start)  # an earlier test has connected it
+    signals.task_prerun.connect(before_task)
+    with solo_worker(app):
+        limited.delay().get(timeout=30)
+    signals.task_prerun.disconnect(before_task)
+    assert may_block == [False]
+
+
+def test_thread_of_an_earlier_task_does_not_belong_to_the_running_one(app: Celery) -> None:
+    with ThreadPoolExecutor(1) as threads:
+
+        @app.task(name="limited", shared=False, time_limit=60)
+        def limited() -> bool:
+            return threads.submit(outages.may_block, 600).result()
+
+        with solo_worker(app):
+            results = [limited.delay(), limited.delay()]
+            wait_until("both have run", lambda: all(result.ready() for result in results), 30)
+    assert [result.result for result in results] == [False, True]
+
+
 def test_worker_that_ends_waits_for_the_writes_before_it_returns_their_task(app: Celery, cluster: Counting) -> None:
     is_closing = threading.Event()
 
