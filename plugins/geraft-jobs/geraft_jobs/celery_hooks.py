@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import selectors
 import sys
 import weakref
+from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 from geraft_jobs.late_acks import PROPERTY
@@ -34,7 +37,7 @@ def keep_begun_tasks(sender: Any, **_: Any) -> None:
     only partly in the pipe, the process would wait for the rest for ever.
     """
     flush, pool = sender.pool.flush, getattr(sender.pool, "_pool", None)
-    if flush is None or pool is None or not hasattr(pool, "_flush_writer"):
+    if flush is None or pool is None or not hasattr(pool, "_active_writers"):
         return
 
     def flush_unsent() -> None:
@@ -42,11 +45,20 @@ def keep_begun_tasks(sender: Any, **_: Any) -> None:
         is_cold = sys.modules["celery.worker.state"].should_terminate is not None
         for job in sent.values():
             if not is_cold and (writer := job._writer()) in pool._active_writers:
-                pool._flush_writer(job._write_to, writer)
+                finish_sending(job._write_to, writer)
         flush()
         pool._cache.update({id: job for id, job in sent.items() if not job.ready()})
 
     sender.pool.flush = flush_unsent
+
+
+def finish_sending(process: Any, writer: Iterator[None]) -> None:
+    """Block until the task is in the pipe to the process, or that has ended. writer: yields while the pipe is full."""
+    with selectors.DefaultSelector() as selector, suppress(StopIteration, OSError):
+        selector.register(process.inqW_fd, selectors.EVENT_WRITE)
+        while process._is_alive():
+            if selector.select(0.5):
+                next(writer)
 
 
 def name_marker(request: Any, **_: Any) -> None:
