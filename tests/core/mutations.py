@@ -183,6 +183,13 @@ MUTATIONS = (
         ("test_rule_15_time_stands_still_while_the_leader_is_suspended",),
     ),
     Mutation(
+        "a pause that the followers tolerate does not count",
+        "log_time.py",
+        "seconds > self._tolerated_pause_seconds + self.tick_seconds",
+        "True",
+        ("test_rule_15_time_stands_still_while_the_leader_is_suspended",),
+    ),
+    Mutation(
         "several batches have the same time",
         "log_time.py",
         "latest.elapsed_us + 1)",

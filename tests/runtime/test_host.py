@@ -616,5 +616,9 @@ def test_log_time_runs_in_a_group_with_shorter_times_than_the_ticks_of_its_host(
         node = host.node("hasty", app, MemoryStorage(), id="n1", bootstrap={"n1": address}, config=hasty).start()
         values = Structures.over(node).dict("values")
         values.set("key", 1, ttl_seconds=1.5)
-        # Calls cause ticks, so frequent ones would hide the fault.
-        wait_until(lambda: gevent.sleep(1) or "key" not in values, timeout_seconds=15.0)
+
+        def has_expired() -> bool:
+            gevent.sleep(1)  # calls cause ticks, so frequent ones would hide the fault
+            return "key" not in values
+
+        wait_until(has_expired, timeout_seconds=15.0)
