@@ -154,7 +154,7 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         self.cull_frequency = cull_frequency
 
     def get(self, key: Any, default: Any = None) -> Any:
-        return self.get_many([key]).get(key, default)
+        return call_store(self.store.cache_get, self.name, [checked_key(key)]).get(key, default)
 
     def get_many(self, keys: Iterable[Any]) -> dict[Any, V]:
         """Return the values of the keys that exist, by key."""
@@ -168,7 +168,7 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
 
     def set(self, key: Any, value: V, *, ttl_seconds: float | None = None) -> None:
         """Set the key; it expires after ttl_seconds."""
-        self.set_many({checked_key(key): value}, ttl_seconds=ttl_seconds)
+        self.set_many({key: value}, ttl_seconds=ttl_seconds)
 
     def set_many(self, items: Mapping[Any, V], *, ttl_seconds: float | None = None) -> None:
         """Set all the keys atomically; they expire after ttl_seconds."""

@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Iterable, Mapping
 from decimal import Decimal
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
-from django.utils.crypto import constant_time_compare, salted_hmac
 
 from geraft.common.logs import Logger
 from geraft.errors import CommandTooLarge
-from geraft.structures import Cache, Lock, Structures
+from geraft.security.signed_pickles import KEY_CHARACTERS_MAX as KEY_CHARACTERS_MAX
+from geraft.security.signed_pickles import SIGNATURE_BYTES as SIGNATURE_BYTES
+from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
+from geraft.structures import Cache, Lock
 from geraft.structures.state import SECONDS_MAX
-from geraft_django.opened import own_name, store
+from geraft_django.opened import OpenedSite, opened_site, store
 
 log = Logger(__name__)
 
@@ -27,8 +28,32 @@ MAX_ENTRIES = 10_000
 NUMBERS = (int, float, Decimal)
 """Types that are stored as numbers, so that nodes can add to them. All other values are stored as bytes."""
 SALT = "geraft_django.cache"
-SIGNATURE_BYTES = 32
-KEY_CHARACTERS_MAX = 20
+
+
+class _Items(NamedTuple):
+    """A cache in the cluster, with the keys that sign its values."""
+
+    cache: Cache[Any]
+    pickles: SignedPickles
+
+    def stored_form(self, made_key: str, value: Any) -> Any:
+        return value if type(value) in NUMBERS else self.pickles.dumps(place_of(self.cache.name, made_key), value)
+
+    def value_of(self, made_key: str, data: Any, default: Any) -> Any:
+        """Return the value of stored data; default if there is no data, or if its signature is not valid."""
+        if data is None:
+            return default
+        try:
+            return data if type(data) in NUMBERS else self.pickles.loads(place_of(self.cache.name, made_key), data)
+        except BadSignature:
+            log.warning(
+                "%s was written under another SECRET_KEY, or put here by a stranger: taken as missing",
+                begin_of(made_key),
+            )
+            return default
+
+
+_MISSING = object()
 
 
 class GeraftCache(BaseCache):  # type: ignore[misc]
@@ -52,47 +77,71 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         if "MAX_ENTRIES" not in options and "max_entries" not in params:
             self._max_entries = MAX_ENTRIES
         self._name = f"django cache {location}".rstrip()
-        self._calls: dict[str, Any] = {
-            "timeout_seconds": options.get("TIMEOUT_SECONDS"),
-            "consistency": options.get("CONSISTENCY"),
-            "exactly_once": True,  # repeats a write when a node fails, so that callers do not notice
-        }
+        self._timeout_seconds = options.get("TIMEOUT_SECONDS")
+        self._consistency = options.get("CONSISTENCY")
 
-        self._taken: tuple[Structures, Structures] | None = None
+    def _items(self) -> _Items:
+        """Return the items in the cluster. Backends with equal options share the object."""
+        site = opened_site()
+        options = (
+            type(self),
+            self._name,
+            self._timeout_seconds,
+            self._consistency,
+            self._max_entries,
+            self._cull_frequency,
+        )
+        items: _Items | None = site.caches.get(options)
+        if items is None:
+            # exactly_once repeats a write when a node fails, so that callers do not notice.
+            called = site.store.with_options(
+                timeout_seconds=self._timeout_seconds, consistency=self._consistency, exactly_once=True
+            )
+            cache = called.cache(self._own_name(site), max(self._max_entries, 0), cull_frequency=self._cull_frequency)
+            items = site.caches[options] = _Items(cache, SignedPickles(SALT, site.secret_keys))
+        return items
 
     @property
     def _cache(self) -> Cache[Any]:
-        held = store()
-        if self._taken is None or self._taken[0] is not held:  # at the first call, and in a forked child
-            self._taken = held, held.with_options(**self._calls)
-        called = self._taken[1]
-        return called.cache(self._own_name(), max(self._max_entries, 0), cull_frequency=self._cull_frequency)
+        return self._items().cache
 
-    def _own_name(self) -> str:
-        """The name of the cache in the cluster."""
-        return own_name(self._name)
-
-    def _place(self, made_key: str) -> str:
-        """Name of a key that is unique among all caches."""
-        return repr((self._own_name(), made_key))
+    def _own_name(self, site: OpenedSite) -> str:
+        """Return the name of the cache in the cluster."""
+        return site.names.own(self._name)
 
     # One key
 
     def get(self, key: str, default: T | None = None, version: int | None = None) -> Any | T | None:
-        return self.get_many([key], version).get(key, default)
+        made_key, items = self.make_and_validate_key(key, version), self._items()
+        return items.value_of(made_key, items.cache.get(made_key), default)
 
     def set(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
-        self.set_many({key: value}, timeout, version)
+        self._write(self.make_and_validate_key(key, version), value, self._ttl_seconds(timeout))
+
+    def _write(self, made_key: str, value: Any, ttl_seconds: float | None) -> bool:
+        """Return False if the value is too large to be stored. The older value is deleted then."""
+        items = self._items()
+        data = items.stored_form(made_key, value)
+        if ttl_seconds == 0:
+            items.cache.delete(made_key)
+            return True
+        try:
+            items.cache.set(made_key, data, ttl_seconds=ttl_seconds)
+        except CommandTooLarge as error:
+            self._too_large(made_key, error)
+            items.cache.delete(made_key)
+            return False
+        return True
 
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         made_key, ttl_seconds = self.make_and_validate_key(key, version), self._ttl_seconds(timeout)
-        data = encode(self._place(made_key), value)
+        data = self._items().stored_form(made_key, value)
         if ttl_seconds == 0:
             return made_key not in self._cache
         try:
             return self._cache.add(made_key, data, ttl_seconds=ttl_seconds)
         except CommandTooLarge as error:
-            self._too_large(key, error)
+            self._too_large(made_key, error)
             return False
 
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
@@ -109,7 +158,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         return self._cache.delete(self.make_and_validate_key(key, version))
 
     def has_key(self, key: str, version: int | None = None) -> bool:
-        return bool(self.get_many([key], version))
+        return self.get(key, _MISSING, version) is not _MISSING
 
     def incr(self, key: str, delta: Any = 1, version: int | None = None) -> Any:
         """Add to a number atomically, on the nodes. Raises ValueError if the key is missing."""
@@ -124,7 +173,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         It works like threading.Lock. If its holder dies, it becomes free after lease_seconds; a living holder keeps it.
         While the cluster can't be reached, taking it raises the same errors as any call, such as NoLeader.
         """
-        name = f"{self._own_name()} {self.make_and_validate_key(key, version)}"
+        name = f"{self._cache.name} {self.make_and_validate_key(key, version)}"
         return ViewLock(store(), name, lease_seconds=lease_seconds)
 
     # Many keys, with one call of the cluster each time
@@ -133,15 +182,11 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         by_key = {self.make_and_validate_key(key, version): key for key in keys}
         if not by_key:
             return {}
-        found = {}
-        for key, data in self._cache.get_many(by_key).items():
-            try:
-                found[by_key[key]] = decode(self._place(key), data)
-            except BadSignature:
-                log.warning(
-                    "%s was written under another SECRET_KEY, or put here by a stranger: taken as missing",
-                    begin_of(key),
-                )
+        items, found = self._items(), {}
+        for made_key, data in items.cache.get_many(by_key).items():
+            value = items.value_of(made_key, data, _MISSING)
+            if value is not _MISSING:
+                found[by_key[made_key]] = value
         return found
 
     def set_many(
@@ -149,21 +194,18 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     ) -> list[str]:
         """Return the keys whose values are too large to be stored. Their older values are deleted."""
         ttl_seconds = self._ttl_seconds(timeout)
-        made = ((self.make_and_validate_key(key, version), value) for key, value in data.items())
-        items = {key: encode(self._place(key), value) for key, value in made}
-        if not items:
+        by_key = {self.make_and_validate_key(key, version): key for key in data}
+        if not by_key:
             return []
+        items = self._items()
+        stored = {made_key: items.stored_form(made_key, data[key]) for made_key, key in by_key.items()}
         if ttl_seconds == 0:
-            self._cache.delete_many(items)
+            items.cache.delete_many(stored)
             return []
         try:
-            self._cache.set_many(items, ttl_seconds=ttl_seconds)
-        except CommandTooLarge as error:
-            if len(data) > 1:
-                return [one for key in data for one in self.set_many({key: data[key]}, timeout, version)]
-            self._too_large(next(iter(data)), error)
-            self._cache.delete_many(items)
-            return list(data)
+            items.cache.set_many(stored, ttl_seconds=ttl_seconds)
+        except CommandTooLarge:
+            return [key for made_key, key in by_key.items() if not self._write(made_key, data[key], ttl_seconds)]
         return []
 
     def delete_many(self, keys: Iterable[str], version: int | None = None) -> None:
@@ -213,35 +255,12 @@ class ViewLock(Lock):
         return super().acquire(blocking, timeout)
 
 
-def begin_of(key: str) -> str:
-    """At most half of the key, for logs: the whole key of a session gives access to it."""
-    return ascii(key[: min(len(key) // 2, KEY_CHARACTERS_MAX)] + "...")
-
-
-class BadSignature(Exception):
-    """The bytes were signed with another SECRET_KEY, or for another place."""
-
-
 def encode(place: str, value: Any) -> Any:
     """Encode the value as it is stored at its place. Raises the errors of pickle."""
-    if type(value) in NUMBERS:
-        return value
-    data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
-    return _signature(place, data, settings.SECRET_KEY) + data
+    return value if type(value) in NUMBERS else SignedPickles(SALT, [settings.SECRET_KEY]).dumps(place, value)
 
 
 def decode(place: str, data: Any) -> Any:
     """Decode the value of that place. Raises BadSignature before anything is unpickled."""
-    if type(data) in NUMBERS:
-        return data
-    if type(data) is bytes:
-        signature, pickled = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
-        for secret in (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS):
-            if constant_time_compare(signature, _signature(place, pickled, secret)):
-                return pickle.loads(pickled)
-    raise BadSignature
-
-
-def _signature(place: str, data: bytes, secret: str) -> bytes:
-    signature: bytes = salted_hmac(f"{SALT} {place}", data, secret, algorithm="sha256").digest()
-    return signature
+    secret_keys = settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS
+    return data if type(data) in NUMBERS else SignedPickles(SALT, secret_keys).loads(place, data)

@@ -61,16 +61,39 @@ def store(kind: type[Any] = Structures) -> Any:
     return cast(Any, found)
 
 
+class OpenedSite:
+    """The store of this process together with the secret keys of the site, and what depends on both."""
+
+    def __init__(self, held: Structures, secret_keys: tuple[str, ...]) -> None:
+        self.store = held
+        self.secret_keys = secret_keys
+        self.names = SiteNames(held, secret_keys, conf.read_settings().get("SITE") or "", _program())
+        self.caches: dict[Any, Any] = {}
+        """For the cache backend, of which Django creates a new object in each thread, greenlet or request."""
+
+
+def opened_site() -> OpenedSite:
+    """Return the same object until the store or a secret key changes, as in a forked child or a test.
+
+    Opens the store at the first use.
+    """
+    global _site
+    site, held = _site, _in_tests[-1] if _in_tests else _opened.get()
+    keys = (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)
+    if site is None or site.store is not held or site.secret_keys != keys:
+        site = _site = OpenedSite(store(), keys)
+    return site
+
+
+_site: OpenedSite | None = None
+
+
 def own_name(name: str, *, lasting: bool = False) -> str:
     """Return the cluster-wide name of a structure of this site. Other sites may use the same short name.
 
     Opens the store at the first use. lasting: as in SiteNames.own.
     """
-    global _names
-    held, keys = store(), (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)
-    if _names is None or _names[0] != keys or _names[1].store is not held:
-        _names = keys, SiteNames(held, keys, conf.read_settings().get("SITE") or "", _program())
-    return _names[1].own(name, lasting=lasting)
+    return opened_site().names.own(name, lasting=lasting)
 
 
 def _program() -> str:
@@ -84,10 +107,6 @@ def _program() -> str:
     return repr(
         (settings.SETTINGS_MODULE, getattr(settings, "ROOT_URLCONF", ""), sorted(settings.ALLOWED_HOSTS), place)
     )
-
-
-_names: tuple[tuple[str, ...], SiteNames] | None = None
-"""Names of the site's structures, with the secret keys that they belong to."""
 
 
 def forget_store() -> None:

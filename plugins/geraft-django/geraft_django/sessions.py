@@ -9,6 +9,7 @@ from django.contrib.sessions.backends.cache import SessionStore as CacheSessionS
 
 from geraft.errors import CommandTooLarge
 from geraft_django.cache import GeraftCache
+from geraft_django.opened import OpenedSite
 
 
 class SessionCache(GeraftCache):
@@ -17,7 +18,7 @@ class SessionCache(GeraftCache):
     def __init__(self) -> None:
         super().__init__("sessions", {"OPTIONS": {"MAX_ENTRIES": 0}})
 
-    def _own_name(self) -> str:
+    def _own_name(self, site: OpenedSite) -> str:
         """Return one name for all sites: signatures separate their sessions, and nothing empties this cache."""
         return self._name
 

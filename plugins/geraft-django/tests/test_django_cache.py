@@ -16,6 +16,7 @@ pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 from django.conf import settings
 from django.core.cache import cache, caches
 from django.test import override_settings
+from django.utils.crypto import salted_hmac
 from geraft_django.opened import own_name
 
 from geraft.errors import NoLeader
@@ -121,6 +122,26 @@ def test_bytes_without_a_valid_signature_are_not_unpickled(cluster: Any) -> None
     assert not Trap.sprung
 
 
+@pytest.mark.parametrize("secret", ["a key for tests", "clé", b"\xff bytes"])
+def test_values_have_the_signature_of_earlier_releases(cluster: Any, secret: Any) -> None:
+    key, pickled = 'it\'s-"ü"-\\', pickle.dumps(["value"], pickle.HIGHEST_PROTOCOL)
+    salt = "geraft_django.cache " + repr(("django cache", f":1:{key}"))
+    with override_settings(SECRET_KEY=secret):
+        cache.set(key, ["value"])
+    signature = salted_hmac(salt, pickled, secret, algorithm="sha256").digest()
+    assert cluster.object().cache("django cache").get(f":1:{key}") == signature + pickled
+
+
+def test_keys_that_change_without_a_signal_take_effect(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache.set("a", "ours")
+    fallbacks = ["a key for tests"]
+    monkeypatch.setattr(settings, "SECRET_KEY", "a newer key")
+    monkeypatch.setattr(settings, "SECRET_KEY_FALLBACKS", fallbacks)
+    assert cache.get("a") == "ours"
+    fallbacks.clear()
+    assert cache.get("a") is None
+
+
 def test_site_does_not_clear_the_cache_of_another_site(cluster: Any) -> None:
     cache.set("page", "of the first site")
     with override_settings(SECRET_KEY="of another site"):
@@ -157,7 +178,7 @@ def settings_of(monkeypatch: pytest.MonkeyPatch) -> Any:
         read = opened.conf.read_settings
         with monkeypatch.context() as patched:
             patched.setattr(opened.conf, "read_settings", lambda: {**read(), **changes})
-            patched.setattr(opened, "_names", None)
+            patched.setattr(opened, "_site", None)
             yield
 
     return site
