@@ -96,7 +96,12 @@ class SignalListener:
                 self._is_listening = False
 
     def _is_wanted(self) -> bool:
-        return self._attached() and any(signal.receivers for signal in SHARED_SIGNALS.values())
+        """Receivers that ignore nodes of other processes do not count: the node encodes each commit for a listener."""
+        return self._attached() and any(
+            not getattr(receiver, "_geraft_ignores_attached", False)
+            for signal in SHARED_SIGNALS.values()
+            for receiver in signal.receivers_for(self._node)
+        )
 
     def forward_new_signals(self, last: int) -> tuple[int, float] | None:
         """Request and pass on the signals after this sequence number.

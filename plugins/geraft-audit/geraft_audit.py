@@ -96,6 +96,7 @@ class Audit:
             if self._trail is not None:
                 self._trail.note(moment, node.id, event, json.dumps(details, default=str))
 
+        note._geraft_ignores_attached = True  # type: ignore[attr-defined]  # so such a process fetches no signals
         return note
 
 

@@ -29,7 +29,7 @@ class OtelTracer(tracing.Tracer):
     def on(self) -> bool:
         """Whether the program has set a provider. Spans made before that would be dropped."""
         if not self._on and time.monotonic() - self._looked_at >= LOOK_SECONDS:
-            self._on = not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+            self._on = _has_provider()
             self._looked_at = time.monotonic()
         return self._on
 
@@ -79,6 +79,31 @@ def unpacked(context: bytes) -> SpanContext | None:
     return SpanContext(trace_id, span_id, is_remote=True, trace_flags=TraceFlags(TraceFlags.SAMPLED))
 
 
+def _has_provider() -> bool:
+    return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+
+
+def _connect_with_provider(tracer: OtelTracer) -> None:
+    """Connect the tracer once the program has set a provider, so that calls pay nothing before.
+
+    OpenTelemetry has no callback for that, so this wraps the function through which it sets every provider. With a
+    release that lacks this function, the tracer is connected at once and checks for a provider itself.
+    """
+    set_provider = getattr(trace, "_set_tracer_provider", None)
+    if set_provider is None:
+        tracer.connect()
+        return
+
+    def set_and_connect(*arguments: Any, **options: Any) -> None:
+        set_provider(*arguments, **options)
+        if tracing.tracer is None:  # else the program has connected a tracer of its own
+            tracer.connect()
+
+    trace._set_tracer_provider = set_and_connect
+    if _has_provider():  # last, as another thread may set it meanwhile
+        tracer.connect()
+
+
 _tracer: OtelTracer | None = None
 
 
@@ -87,4 +112,4 @@ def connect() -> None:
     global _tracer
     if _tracer is None:
         _tracer = OtelTracer()
-        _tracer.connect()
+        _connect_with_provider(_tracer)

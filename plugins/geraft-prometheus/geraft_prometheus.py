@@ -86,11 +86,21 @@ class _Counts:
         self.transfers = {"done": 0, "failed": 0}
 
 
-class Exporter(Collector):
-    """Exports the metrics of every node of the process from connect() on. The data of a node is freed with the node."""
+def _ignores_attached(receiver: Any) -> Any:
+    """Mark a receiver for which an attached process need not fetch signals from the process that runs the node."""
+    receiver._geraft_ignores_attached = True
+    return receiver
 
-    def __init__(self, registry: CollectorRegistry = REGISTRY) -> None:
+
+class Exporter(Collector):
+    """Exports the metrics of every node of the process from connect() on. The data of a node is freed with the node.
+
+    measures_from_start: whether a node records latencies from its start; otherwise from the first scrape.
+    """
+
+    def __init__(self, registry: CollectorRegistry = REGISTRY, *, measures_from_start: bool = True) -> None:
         self._registry = registry
+        self.measures_from_start = measures_from_start
         self._lock = threading.Lock()
         self._nodes: weakref.WeakKeyDictionary[RaftNode, _Counts] = weakref.WeakKeyDictionary()
         self._receivers: dict[str, Any] = {  # kept here: blinker holds receivers weakly
@@ -128,18 +138,23 @@ class Exporter(Collector):
 
     def _started(self, node: RaftNode, **_: Any) -> None:
         self._counts_of(node)
+        if not self.measures_from_start:
+            return
         try:
             node.measurements()  # the first call starts the measurements
         except GeraftError:
             pass  # the node has stopped already
 
+    @_ignores_attached
     def _apply_failed(self, node: RaftNode, **_: Any) -> None:
         self._counts_of(node).apply_failures += 1
 
+    @_ignores_attached
     def _transfer_ended(self, node: RaftNode, *, error: str, **_: Any) -> None:
         self._counts_of(node).transfers["failed" if error else "done"] += 1
 
     def _snapshot_receiver(self, event: str) -> Any:
+        @_ignores_attached
         def count(node: RaftNode, **_: Any) -> None:
             self._counts_of(node).snapshots[event] += 1
 
@@ -346,9 +361,10 @@ def connect() -> None:
     """Start the plugin."""
     global _exporter, _port
     if _exporter is None:
-        _exporter = Exporter()
+        _exporter = Exporter(measures_from_start=False)
         _exporter.connect()
     port = from_environment("GERAFT_PROMETHEUS_PORT", whole_number(1, 65535), 0, "a port, such as 9464")
     if port and _port is None:
+        _exporter.measures_from_start = True
         _port = Port(port, from_environment("GERAFT_PROMETHEUS_ADDRESS", str, "127.0.0.1", "an address"))
         _port.connect()
