@@ -205,23 +205,16 @@ def apply_log(app: RaftApp, storage: RaftStorage, snapshot: Snapshot | None, las
 
     The app must hold the state of the snapshot. An exception of process_write raises Failed instead of being retried.
     """
-    from geraft.runtime.applier import Applier, ApplyWork, IgnoredSnapshotEvents
+    from geraft.runtime.applier import Applier, ApplierEvents, ApplyWork, SnapshotMaker
 
     first_index = snapshot.index + 1 if snapshot is not None else 1
 
-    def failed(index: int, attempt: int, error: BaseException) -> None:
-        raise Failed(f"process_write of entry {index} raised {error!r}")
+    class StopAtFailure(ApplierEvents):
+        def apply_failed(self, index: int, attempt: int, error: BaseException) -> None:
+            raise Failed(f"process_write of entry {index} raised {error!r}")
 
-    applier = Applier(
-        app,
-        storage,
-        retry_seconds=1.0,
-        retry_max_seconds=1.0,
-        applied=lambda index: None,
-        apply_failed=failed,
-        snapshots=IgnoredSnapshotEvents(),
-        on_crash=lambda error: None,
-    )
+    applier = Applier(app, storage, retry_seconds=1.0, retry_max_seconds=1.0, on_crash=lambda error: None)
+    applier.connect(StopAtFailure(), SnapshotMaker())
     applier.resume_from_snapshot(snapshot)
     if first_index <= last_index:
         applier.work(ApplyWork(first_index, last_index, (), []))

@@ -6,7 +6,7 @@ durable, the applier passes them to the app and answers their callers.
 Start, stop and settings
 node_runtime       starts a node: store, app, transport, threads
 lifecycle          the order in which a node starts, stops and fails
-node_components    creates the components below and connects them, for nodes and for the simulator
+node_components    creates the components below in the order of their dependencies, for nodes and for the simulator
 member_list        prepares an empty store, or checks the list of members against existing state
 joining            joins a cluster by addresses of seeds, and promotes a new member
 listed_entry       asks the listed members on behalf of a node with an empty log, which then founds, joins or replaces
@@ -15,18 +15,23 @@ settings           identity and settings of a node, and how settings change whil
 shared_runtime     what the nodes of a RaftHost share
 
 Node loop
-node_loop          takes events from the inbox, steps the core, carries out its effects
+node_loop          takes the items of the inbox, and passes each to the core or to its handler
+loop_events        how events of other threads reach the inbox, and which of them wake the loop
 raft_driver        steps the core and calls the handler of each effect
+effect_handlers    effects about commits, messages to peers, and changes of the leader
+snapshot_handler   effects about snapshots; the fetch that is in progress
 call_handler       writes and reads: proposes, confirms, forwards or parks them
 callers            registry of all waiting calls, so that each gets an answer
 admin_requests     changes of members and transfers of leadership
 feature_levels     feature levels of the members, and what they may be sent
+tick_schedule      when the next tick is due
 ticker             ticks of the node loop; detects a hanging disk
 quiescence         stops ticks and heartbeats of idle groups
 
 Log, app and snapshots
 log_io             writes and syncs the log; reads it for slow peers
 applier            applies committed entries to the app, and retries failures
+applier_events     events for the core, signals and measurements that follow from the applier's progress
 costly_entries     verdicts about commands that may exhaust the nodes
 app_disk           resumes apps that store their state on their own disk
 state_hash_checker compares hashes of the state with the majority's
@@ -41,7 +46,8 @@ inline_reads       stale and lease reads in the calling thread
 follower_reads     linearizable reads on followers
 topic_waits        calls that wait on the leader until an entry notifies one of their topics
 key_authorizer     enforces access rules for keys
-feeds              entries for the consumers of feeds, and the log kept for them
+feeds              entries for the consumers of feeds
+feed_retention     how much of the log is kept for feeds
 recent_entries     the last applied entries in memory, for feeds
 
 Reports

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from geraft import signals
 from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, MembershipRequest, TransferRequest
 from geraft.common.logs import Logger
 from geraft.core.effects import ChangeEnded, ChangeOutcome, RefusalReason, Role, TransferEnded
@@ -20,6 +21,7 @@ from geraft.errors import (
 )
 from geraft.runtime.callers import LeaderRequest, WaitingCallers
 from geraft.runtime.raft_driver import PeerTransport, RaftDriver
+from geraft.runtime.signal_dispatcher import SignalDispatcher
 from geraft.threads.waiters import fail, finish
 
 log = Logger(__name__)
@@ -31,8 +33,7 @@ CHANGE_MARGIN_SECONDS = 2 * ANSWER_GRACE_SECONDS
 class AdminRequestHandler:
     """Handles admin requests and callers that wait for a leader. For the node loop only.
 
-    why_refused: for a peer's id, why the connection to it is refused, as the end of a sentence. transfer_ended: sends
-    the signal of that name.
+    why_refused: for a peer's id, why the connection to it is refused, as the end of a sentence.
     """
 
     def __init__(
@@ -40,11 +41,11 @@ class AdminRequestHandler:
         driver: RaftDriver,
         callers: WaitingCallers,
         transport: PeerTransport,
+        dispatcher: SignalDispatcher,
         *,
         not_leader: Callable[[], NotLeader],
         why_no_leader: Callable[[], str],
         why_refused: Callable[[str], str],
-        transfer_ended: Callable[..., None],
         label: str,
     ) -> None:
         self._driver = driver
@@ -54,7 +55,7 @@ class AdminRequestHandler:
         self._not_leader = not_leader
         self._why_no_leader = why_no_leader
         self._why_refused = why_refused
-        self._send_transfer_ended = transfer_ended
+        self._dispatcher = dispatcher
         self._label = label
         driver.add_handlers({ChangeEnded: self._change_ended, TransferEnded: self._transfer_ended})
 
@@ -76,10 +77,18 @@ class AdminRequestHandler:
             fail([admin_request], self._not_leader())
         elif leader_id and leader_id != self._raft.id:
             self._transport.forward_admin_request(leader_id, admin_request)
-        elif admin_request.deadline <= self._driver.clock() or self._raft.is_removed:
+        elif self._raft.is_removed:
             fail([admin_request], NoLeader(self._why_no_leader()))
         else:
-            self._callers.parked_admin_requests.append(admin_request)
+            self.park(admin_request)
+
+    def park(self, admin_request: AdminRequest) -> bool:
+        """Keep the request until a leader is known, or fail it if its time is up. Returns whether it is kept."""
+        if admin_request.deadline <= self._driver.clock():
+            fail([admin_request], NoLeader(self._why_no_leader()))
+            return False
+        self._callers.parked_admin_requests.append(admin_request)
+        return True
 
     def take_parked(self) -> None:
         """At each tick: retry parked requests, as a leader may be known."""
@@ -120,7 +129,7 @@ class AdminRequestHandler:
         goes_on = effect.reason in (RefusalReason.TRANSFERRING, RefusalReason.NOT_LEADER)
         if not goes_on:
             error = effect.reason.value if effect.reason is not None else ""
-            self._send_transfer_ended(target=effect.target, error=error)
+            self._dispatcher.send(signals.transfer_ended, target=effect.target, error=error)
         if transfer is None:
             return
         if effect.reason is None:

@@ -8,7 +8,7 @@ from _queue import Empty
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from operator import length_hint
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import gevent
 import tenacity
@@ -76,8 +76,49 @@ class AppliedStateRequest(NamedTuple):
     answer: Callable[[int, bytes], None]
 
 
-class SnapshotEvents(Protocol):
-    """What the applier reports about snapshots. Called on its thread; must not block for long."""
+class ApplierEvents:
+    """What the applier reports, on its thread; must not block for long.
+
+    This class ignores everything, for an app that is replayed without a node. A node has NodeApplierEvents.
+    """
+
+    quarantines = False
+    """Whether the applier is to stop at a state that differs from the majority's, and call state_diverged."""
+
+    def applied(self, index: int) -> None:
+        """The app has applied the log up to index."""
+
+    def apply_failed(self, index: int, attempt: int, error: BaseException) -> None:
+        """The app has raised an exception, and will be called again."""
+
+    def deadline_changed(self, time: EntryTime, due_us: int) -> None:
+        """time: the log time. due_us: the elapsed_us at which the app wants time_passed to be called, 0 for never."""
+
+    def wants_topics(self) -> bool:
+        """Whether topics_notified is to be called for the next entries."""
+        return False
+
+    def topics_notified(self, batch: NotifiedBatch) -> None:
+        """The app has notified topics."""
+
+    def state_hashed(self, made: StateHash) -> None:
+        """A hash of the state was computed."""
+
+    def state_diverged(self, index: int, sound_index: int, error: str) -> None:
+        """The state after index differs from the majority's. sound_index: of the last check that matched."""
+
+    def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
+        """The app has stored the snapshot; None: the fetch failed."""
+
+    def installed(self, snapshot: Snapshot) -> None:
+        """The snapshot is the app's state now."""
+
+
+class SnapshotMaker:
+    """The methods of SnapshotManager that the applier calls, on its thread.
+
+    This class makes no snapshots, for an app that is replayed without a node.
+    """
 
     def log_grew(self, size_bytes: int) -> None:
         """The app is about to apply a batch of this size."""
@@ -85,56 +126,20 @@ class SnapshotEvents(Protocol):
     def copied(self, index: int, sessions: bytes, store: Callable[[], None] | None) -> None:
         """The app has copied its state. store: makes the copy durable, on another thread; None if it already is."""
 
-    def copy_failed(self, index: int, error: Exception) -> None:
+    def failed(self, index: int, error: Exception) -> None:
         """The app could not copy its state."""
 
-    def fold_requested(self) -> None:
+    def fold(self) -> None:
         """The app asks for a folded snapshot."""
 
     def arrives(self, index: int) -> None:
         """The app is about to store a snapshot of the leader."""
 
-    def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
-        """The app has stored the snapshot; None: the fetch failed."""
-
-    def fetch_discarded(self, index: int) -> None:
-        """The fetch ended early: what the app has stored of the snapshot is useless."""
-
-    def installed(self, snapshot: Snapshot) -> None:
-        """The snapshot is the app's state now."""
+    def discard(self, index: int, *, fetched: bool) -> None:
+        """What the app has stored of the snapshot is useless."""
 
     def run_in_background(self, run: Callable[[], None]) -> None:
         """Run something slow on another thread, while the applier goes on."""
-
-
-class IgnoredSnapshotEvents(SnapshotEvents):
-    """Ignores snapshot requests, for an app that is replayed without a node."""
-
-    def log_grew(self, size_bytes: int) -> None:
-        pass
-
-    def copied(self, index: int, sessions: bytes, store: Callable[[], None] | None) -> None:
-        pass
-
-    def copy_failed(self, index: int, error: Exception) -> None:
-        pass
-
-    def fold_requested(self) -> None:
-        pass
-
-    def arrives(self, index: int) -> None:
-        pass
-
-    def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
-        pass
-
-    def fetch_discarded(self, index: int) -> None:
-        pass
-
-    def installed(self, snapshot: Snapshot) -> None:
-        pass
-
-    def run_in_background(self, run: Callable[[], None]) -> None:
         run()
 
 
@@ -192,13 +197,7 @@ class Applier(WorkerThread):
     Retries a process_write that raises, with growing pauses, while the rest of the node goes on. apply_error: the last
     such error, "" if there is none. state_error: why the state is in quarantine, "" if it is not.
 
-    The callbacks may be called on any thread:
-    applied: index up to which the app has applied the log. apply_failed: index, attempt and error of each exception.
-    deadline_changed: log time, and the elapsed_us at which the app wants time_passed to be called, 0 for never.
-    state_hashed: each hash of the state. state_diverged: called once when the state differs from the majority's, with
-    the index of the last applied entry, the index of the last check that matched, and the new state_error. Without this
-    callback the applier ignores the difference, as a replay does.
-    cluster: for verdicts about costly commands; None for a replay. label: name of the node in the log.
+    Until `connect` it reports nothing and makes no snapshots, as in a replay. label: name of the node in the log.
     """
 
     def __init__(
@@ -208,31 +207,22 @@ class Applier(WorkerThread):
         *,
         retry_seconds: float,
         retry_max_seconds: float,
-        applied: Callable[[int], None],
-        apply_failed: Callable[[int, int, BaseException], None],
-        snapshots: SnapshotEvents,
         on_crash: Callable[[BaseException], None],
-        deadline_changed: Callable[[EntryTime, int], None] = lambda time, due_us: None,
-        state_hashed: Callable[[StateHash], None] = lambda made: None,
-        state_diverged: Callable[[int, int, str], None] | None = None,
-        cluster: ClusterView | None = None,
         pool: ThreadPool | None = None,
         label: str = "",
     ) -> None:
         super().__init__("geraft applier", on_crash, pool)
         self._label = label
-        self._snapshots = snapshots
+        self._events = ApplierEvents()
+        self._snapshots = SnapshotMaker()
         self._applied_index = 0
+        self.applied_bytes = 0
+        """Size of the batches that the app has got since the start."""
         self._app = app
         self._storage = storage
-        self._applied = applied
-        self._apply_failed = apply_failed
-        self._deadline_changed = deadline_changed
-        self._state_hashed = state_hashed
-        self._state_diverged = state_diverged
         self.hash_checker = StateHashChecker(
             app,
-            lambda run: snapshots.run_in_background(run),
+            lambda run: self._snapshots.run_in_background(run),
             lambda made, state: self.queue.put(StateHashReady(made, state)),
         )
         self._wants_time = overrides_time_passed(app)
@@ -254,17 +244,23 @@ class Applier(WorkerThread):
         self._restore_sessions(b"")
         self._copy_requested = False  # to be made after the next commit to the app's own disk
         self.recent = RecentEntries()
-        self.wants_topics: Callable[[], bool] = lambda: False
-        self.topics_notified: Callable[[NotifiedBatch], None] = lambda batch: None
-        """Set by the node loop: gets the topics that the app notifies, while wants_topics() is true."""
         self._interrupt = CooperativeQueue()
         self.apply_error = ""
         self.state_error = ""
         self._fetch_error = ""  # of the last failed fetch
         self._postponed: deque[Any] = deque()  # items that were taken from the queue before their turn
-        self._costly = CostlyEntries(storage, cluster, self._pause_for_verdict)
+        self._costly = CostlyEntries(storage, self._pause_for_verdict)
         if hasattr(app, "leader_first"):
             app.leader_first = self._costly
+
+    def connect(self, events: ApplierEvents, snapshots: SnapshotMaker, cluster: ClusterView | None = None) -> None:
+        """Set the components that need this applier themselves, before its first entry.
+
+        cluster: for verdicts about costly commands; None for a replay.
+        """
+        self._events = events
+        self._snapshots = snapshots
+        self._costly.cluster = cluster
 
     @property
     def position(self) -> int:
@@ -401,7 +397,7 @@ class Applier(WorkerThread):
         self._some_failed = False
         self._at_work = True
         apply = self._apply_and_record if self.recent.wanted else self._apply
-        notified = NotifiedBatch(work.last_index) if self.wants_topics() else None
+        notified = NotifiedBatch(work.last_index) if self._events.wants_topics() else None
         current_batch.set(notified)
         try:
             index = work.first_index
@@ -413,7 +409,7 @@ class Applier(WorkerThread):
                 if index < in_memory_from:
                     if self._disk is not None:
                         self._commit(batch.last_entry)
-                    self._applied(index - 1)
+                    self._events.applied(index - 1)
             for batch in work.batches:
                 apply(batch, replies)
             if self._disk is not None:
@@ -443,9 +439,9 @@ class Applier(WorkerThread):
                 answer_calls(proposal, replies, work.first_index, some_failed=self._some_failed)
         if self._wants_time:
             self._update_deadline()
-        self._applied(work.last_index)
+        self._events.applied(work.last_index)
         if notified is not None and notified.keys:
-            self.topics_notified(notified)
+            self._events.topics_notified(notified)
         if self.recent.has_waiters:
             self.recent.wake()
         return False
@@ -488,8 +484,8 @@ class Applier(WorkerThread):
         log.info("%s: installed snapshot %d.%d, %d bytes", self._label, *snapshot.last_entry, snapshot.size_bytes)
         self._due_us = -1  # report the deadline in any case: the log time has changed with the snapshot
         self._update_deadline()
-        self._applied(snapshot.index)
-        self._snapshots.installed(snapshot)
+        self._events.applied(snapshot.index)
+        self._events.installed(snapshot)
         self.recent.wake()
 
     def _save_fetched(self, fetch: SnapshotFetch) -> Snapshot | None:
@@ -501,7 +497,7 @@ class Applier(WorkerThread):
         try:
             snapshot = fetch.save(self._app.save_snapshot)
         except Exception as error:
-            self._snapshots.fetch_discarded(fetch.last_entry.index)
+            self._snapshots.discard(fetch.last_entry.index, fetched=True)
             if isinstance(error, FetchCancelled):
                 log.info("%s: fetching snapshot %d.%d was cancelled", self._label, *fetch.last_entry)
                 return None
@@ -513,9 +509,9 @@ class Applier(WorkerThread):
             log.log(level, sentence, self._label, *fetch.last_entry, fetch.leader, error)
             with contextlib.suppress(_Stopped):
                 self._pause(self.retry_seconds)
-            self._snapshots.fetched(fetch, None)
+            self._events.fetched(fetch, None)
             return None
-        self._snapshots.fetched(fetch, snapshot)
+        self._events.fetched(fetch, snapshot)
         return snapshot
 
     def _load(self, first_index: int, last_index: int) -> list[EntryBatch]:
@@ -535,7 +531,9 @@ class Applier(WorkerThread):
             replies += outcomes
 
     def _apply(self, batch: EntryBatch, replies: list[Any] | None) -> None:
-        self._snapshots.log_grew(batch.size_bytes)
+        size_bytes = batch.size_bytes
+        self.applied_bytes += size_bytes
+        self._snapshots.log_grew(size_bytes)
         if self._disk is not None:
             self._batches = batch, self._batches[0]
         if self._sessions.time.advance_to(batch.time, self._sessions.feature_level) and self._wants_time:
@@ -581,7 +579,7 @@ class Applier(WorkerThread):
 
     def _check_state(self, check: StateCheck, entry: EntryId) -> None:
         """Compare the state with the majority's hash, and compute the next hash. Raises _Diverged."""
-        if self.hash_checker.is_wrong(self._sessions, check.agreed) and self._state_diverged is not None:
+        if self.hash_checker.is_wrong(self._sessions, check.agreed) and self._events.quarantines:
             raise _Diverged(entry.index - 1)
         if check.full and self._disk is not None:
             self._commit(entry)  # a hash in the background must see no open transaction
@@ -592,12 +590,11 @@ class Applier(WorkerThread):
     def _take_hash(self, made: StateHash) -> bool:
         """Record a hash of this node's state; True if it proves that the state is wrong."""
         wrong = self.hash_checker.take(self._sessions, made)
-        self._state_hashed(made)
-        return wrong and self._state_diverged is not None
+        self._events.state_hashed(made)
+        return wrong and self._events.quarantines
 
     def _quarantine(self, index: int) -> None:
         """Stop applying entries and answering from a state that differs from the majority's."""
-        assert self._state_diverged is not None
         self._applied_index = index
         self._under_way = index, iter(())
         self.state_error = self.apply_error = (
@@ -606,7 +603,7 @@ class Applier(WorkerThread):
             " node's, run `geraft snapshot` with its address"
         )
         log.error("%s: %s", self._label, self.state_error)
-        self._state_diverged(index, self.hash_checker.sound_index, self.state_error)
+        self._events.state_diverged(index, self.hash_checker.sound_index, self.state_error)
 
     def _apply_sessions(self, batch: EntryBatch, replies: list[Any] | None) -> None:
         """Apply commands of client sessions: the session table passes each write to the app once."""
@@ -758,12 +755,12 @@ class Applier(WorkerThread):
         self._deadline_error = error
         if due_us != self._due_us:
             self._due_us = due_us
-            self._deadline_changed(time, due_us)
+            self._events.deadline_changed(time, due_us)
 
     def _snapshot_request(self, snapshot_request: MakeSnapshot, index: int) -> None:
         """Start the snapshot that process_write asked for. The entry counts as applied, whatever fails here."""
         if snapshot_request is not MakeSnapshot.COPY:
-            self._snapshots.fold_requested()
+            self._snapshots.fold()
         elif self._disk is not None:
             self._copy_requested = True  # a copy holds only what the app has committed
         else:
@@ -773,7 +770,7 @@ class Applier(WorkerThread):
         try:
             store = self._app.copy_snapshot(index)
         except Exception as error:
-            self._snapshots.copy_failed(index, error)
+            self._snapshots.failed(index, error)
         else:
             self._snapshots.copied(index, self._session_state(), store)
 
@@ -821,7 +818,7 @@ class Applier(WorkerThread):
         if attempt == 1 and called == "process_write":
             sentence += ". If the command itself is invalid, process_write must raise geraft.Refused"
         log.error(sentence, self._label, self.apply_error, exc_info=error if attempt == 1 else None)
-        self._apply_failed(index, attempt, error)
+        self._events.apply_failed(index, attempt, error)
 
     def _pause(self, seconds: float) -> None:
         if self._giving_up:

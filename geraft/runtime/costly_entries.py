@@ -49,11 +49,9 @@ class CostlyEntries(LeaderFirst):
     snapshot of the leader if one was fetched meanwhile. Raises if the node stops.
     """
 
-    def __init__(
-        self, storage: RaftStorage, cluster: ClusterView | None, pause: Callable[[float], Snapshot | None]
-    ) -> None:
+    def __init__(self, storage: RaftStorage, pause: Callable[[float], Snapshot | None]) -> None:
         self._storage = storage
-        self._cluster = cluster
+        self.cluster: ClusterView | None = None
         self._pause = pause
         self._index = 0  # the entry whose verdict was searched last
         self._verdict: bool | None = None
@@ -67,7 +65,7 @@ class CostlyEntries(LeaderFirst):
 
     @property
     def leads(self) -> bool:
-        return self._cluster is not None and self._cluster.is_leader()
+        return self.cluster is not None and self.cluster.is_leader()
 
     def is_refused(self, index: int) -> bool:
         """Whether the log refuses the entry that was applied last."""
@@ -77,8 +75,8 @@ class CostlyEntries(LeaderFirst):
         return self._decide(Verdict(index, accepted=True))
 
     def propose_refusal(self, index: int) -> None:
-        if self._cluster is not None:
-            self._cluster.propose(Verdict(index, accepted=False))
+        if self.cluster is not None:
+            self.cluster.propose(Verdict(index, accepted=False))
 
     def apply(self, costly: CostlyCommand, index: int, process: Callable[[], Any]) -> Any:
         """Apply or refuse the command of the entry at index and return the answer. Blocks until there is a verdict.
@@ -104,11 +102,11 @@ class CostlyEntries(LeaderFirst):
         """Have the log decide about an entry: propose a verdict while this node leads, and return the first one."""
         proposed_at, seconds = -REPEAT_SECONDS, POLL_SECONDS
         while (verdict := self._find(proposed.entry_index)) is None:
-            assert self._cluster is not None, "a replay finds a verdict"
+            assert self.cluster is not None, "a replay finds a verdict"
             now = monotonic()
             if now - proposed_at >= REPEAT_SECONDS and self.leads:
                 proposed_at = now
-                self._cluster.propose(proposed)
+                self.cluster.propose(proposed)
             self._wait(proposed.entry_index, seconds)
             seconds = min(2 * seconds, POLL_SECONDS_MAX)
         return verdict
@@ -127,7 +125,7 @@ class CostlyEntries(LeaderFirst):
 
     def _search_log(self, index: int) -> bool | None:
         """Return the first committed verdict about the entry. Each part of the log is read once for all entries."""
-        committed_index = INDEX_MAX if self._cluster is None else self._cluster.committed_index()
+        committed_index = INDEX_MAX if self.cluster is None else self.cluster.committed_index()
         if self._searched_index <= index:
             self._searched_index, self._found = index, {}
         while index not in self._found and self._searched_index < committed_index:
@@ -152,18 +150,18 @@ class CostlyEntries(LeaderFirst):
         if index <= self.snapshot_index:
             return index not in self._refused_in_snapshot
         applied_index, last_index = self._leader_progress
-        if self._cluster is None or (index <= applied_index and last_index <= self._searched_index):
+        if self.cluster is None or (index <= applied_index and last_index <= self._searched_index):
             return True
         return None
 
     def _wait(self, index: int, seconds: float) -> None:
         """Wait for further entries, a snapshot, or the leader's progress."""
-        assert self._cluster is not None, "a replay finds a verdict"
+        assert self.cluster is not None, "a replay finds a verdict"
         # An answer that covers the entry is kept for a while, so that this node's log can reach the end that it names.
         interval_seconds = REPEAT_SECONDS if index <= self._leader_progress[0] else ASK_SECONDS
         if monotonic() - self._asked_at >= interval_seconds and not self.leads:
             self._asked_at = monotonic()
-            self._cluster.ask_leader(self._take_progress)
+            self.cluster.ask_leader(self._take_progress)
         if (snapshot := self._pause(seconds)) is not None:
             self.snapshot_index = snapshot.index
             self._refused_in_snapshot = SessionTable.decode(snapshot.sessions).refused

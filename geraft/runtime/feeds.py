@@ -1,4 +1,4 @@
-"""Feeds on the serving node: entries for consumers, the positions they have saved, and the log kept for them."""
+"""Feeds on the serving node: entries for consumers, and the positions that they have saved."""
 
 from __future__ import annotations
 
@@ -8,12 +8,9 @@ from itertools import repeat
 from typing import Any
 
 from geraft.calls.requests import Call, CallKind, RemoteCaller, SessionWrite
-from geraft.core.entries import INDEX_MAX, EntryBatch, EntryKind
-from geraft.core.events import LogRetentionChanged
-from geraft.core.snapshots import Snapshot
+from geraft.core.entries import EntryBatch, EntryKind
 from geraft.errors import FeedTaken, GeraftError, NothingHappened, OutcomeUnknown, Refused, SnapshotFailed, StorageError
 from geraft.feeds.items import AdminAct, Compacted, FeedItem, FeedPage, FeedRequest
-from geraft.feeds.marks import FeedMarks
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.applied_time import log_time_of
 from geraft.replicated.encoding import decode_session_write
@@ -27,78 +24,6 @@ from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter
 
-ENTRY_BYTES = 200
-"""Assumed size of an entry until one was applied."""
-
-
-class FeedLogRetention:
-    """Tells the core how much of the log the consumers of feeds still need, whenever that changes.
-
-    update: passes the event to the core. log_bytes_max: most bytes of the log that are kept for feeds, estimated from
-    the average size of the entries applied since the start. For the applier's thread, except `renew`.
-    """
-
-    def __init__(self, applier: Applier, update: Callable[[LogRetentionChanged], None], log_bytes_max: int) -> None:
-        self._applier = applier
-        self._update = update
-        self.log_bytes_max = log_bytes_max
-        self._store_id = ""
-        self._reported: FeedMarks | None = None
-        self._reported_changes = 0
-        self._applied_bytes = 0
-        self._applied_from = 0
-        self._stored_index = 0  # last entry in the store at the start; 0 once all of them are applied
-
-    def begin(self, store_id: str, stored_index: int) -> LogRetentionChanged | None:
-        """What the feeds in the restored state need; None if there are none. To be called at the start.
-
-        Feeds opened after that state are known once their entries are applied again. If the log is compacted before,
-        the consumer gets a Compacted page.
-        """
-        self._store_id = store_id
-        self._applied_from = self._applier.applied_index
-        feeds = self._reported = self._applier.sessions.feeds
-        if stored_index > self._applied_from and (feeds or not self._applied_from):
-            # Without a snapshot it is unknown whether there are feeds. Their consumers will reconnect, so keep what is
-            # applied now, with its results.
-            self._stored_index = stored_index
-            self._applier.recent.want()
-        return self._needed(feeds) if feeds else None
-
-    def grew(self, size_bytes: int) -> None:
-        """Count a batch that the app is about to apply."""
-        self._applied_bytes += size_bytes
-
-    def look(self) -> None:
-        """Report newer positions of consumers to the core. Called after entries were applied."""
-        feeds = self._applier.sessions.feeds
-        if self._stored_index and self._applier.applied_index >= self._stored_index:
-            self._stored_index = 0
-            if not feeds and not self._applier.recent.has_waiters:
-                self._applier.recent.stop_keeping()
-        if feeds is self._reported and feeds.changes == self._reported_changes:
-            return
-        self._reported, self._reported_changes = feeds, feeds.changes
-        self._update(self._needed(feeds))
-
-    def renew(self) -> None:
-        """Recalculate the byte limit, which moves with the log. Any thread."""
-        feeds = self._applier.sessions.feeds
-        if feeds:
-            self._update(self._needed(feeds))
-
-    def _needed(self, feeds: FeedMarks) -> LogRetentionChanged:
-        needed = [mark.index for mark in feeds.records if mark.store_id in ("", self._store_id)]
-        entries_max = int(self.log_bytes_max / self.entry_bytes)
-        return LogRetentionChanged(after=min(needed, default=INDEX_MAX), entries_max=entries_max)
-
-    @property
-    def entry_bytes(self) -> float:
-        """Average size of the entries applied since the start. Any thread."""
-        entries = self._applier.applied_index - self._applied_from
-        return max(self._applied_bytes / entries, 1.0) if entries > 0 else ENTRY_BYTES
-
-
 _new: Callable[..., FeedItem] = tuple.__new__
 """Creates an item in 0.4 of the time of FeedItem(...), which took most of the time of a feed."""
 
@@ -107,22 +32,21 @@ class AppliedLog:
     """Reads entries that this node's app has applied: the newest from memory, older ones from the store.
 
     The store may hold uncommitted entries until their replacements are durable. So only entries that were durable after
-    they had been applied are read from it. durable_index: last entry that is durable in the store. newest: the newest
-    snapshot. Any thread; blocks while the disk reads.
+    they had been applied are read from it. durable_index: last entry that is durable in the store. Any thread;
+    blocks while the disk reads.
     """
 
     def __init__(
         self,
         applier: Applier,
         storage: RaftStorage,
-        *,
+        snapshot_manager: SnapshotManager,
         durable_index: Callable[[], int],
-        newest: Callable[[], Snapshot | None],
     ) -> None:
         self._applier = applier
         self._storage = storage
         self._durable_index = durable_index
-        self._newest = newest
+        self._snapshot_manager = snapshot_manager
 
     def read(self, after: int, bytes_max: int, *, acts: bool = False) -> FeedPage:
         """The page of about bytes_max bytes after that entry; an empty page that ends there if nothing follows yet.
@@ -164,7 +88,7 @@ class AppliedLog:
 
     def _behind(self, after: int) -> FeedPage:
         """The page for a consumer whose next entry was compacted."""
-        newest = self._newest()
+        newest = self._snapshot_manager.newest
         if newest is None or newest.index <= after:
             return FeedPage((), after)  # the snapshot that covers the entry is about to be recorded
         return FeedPage((), after, Compacted(newest.index))

@@ -37,7 +37,7 @@ class InlineReader:
         if gevent.getcurrent() in self._reading:
             return False  # process_read reads from its own node, and may hold a lock that a nested call would wait for
         parts = self._parts
-        lease_view = parts.loop.driver.lease_view
+        lease_view = parts.driver.lease_view
         applied_index = parts.applier.applied_index
         if parts.applier.state_error:
             return False  # the node loop raises the right error

@@ -154,7 +154,7 @@ class Lifecycle:
             begin(StartDeadline(timeout_seconds, self._check_not_stopped))
         except BaseException as error:
             with self._lock:
-                self.parts.listening = False
+                self.parts.events.is_open = False
                 self.phase, self.cause = Phase.FAILED, error
             self._tear_down(TEAR_DOWN_SECONDS)
             raise
@@ -172,7 +172,7 @@ class Lifecycle:
             if self.phase is not Phase.STARTING:
                 raise self.cause or NodeStopped(f"node {self._label} {self.phase.value}")
             self.phase = Phase.RUNNING
-            self._ran = self.parts.listening = True
+            self._ran = self.parts.events.is_open = True
 
     def _end_transition(self) -> None:
         with self._lock:
@@ -258,7 +258,7 @@ class Lifecycle:
             if self.phase not in (Phase.STARTING, Phase.RUNNING):
                 return
             was_running = self.phase is Phase.RUNNING
-            self.parts.listening = False
+            self.parts.events.is_open = False
             self.phase, self.cause = Phase.FAILED, _explained(cause)
         log.error("node %s stops: %s", self._label, self.cause, exc_info=cause)
         hub = self.hub
@@ -292,6 +292,7 @@ class Lifecycle:
                 parts.quiescence.end()
             unprocessed = parts.inbox.close()
             because = f": {self.cause}" if self.cause is not None else ""
+            parts.raft_signals.end()
             parts.loop.end(
                 OutcomeUnknown(
                     f"node {self._label} {self.phase.value}{because}; the other members may still commit the write"
@@ -353,7 +354,7 @@ class Lifecycle:
                     self.phase = Phase.STOPPING
             self._tear_down(max(deadline - monotonic(), 0.5))
             with self._lock:
-                self.parts.listening = False
+                self.parts.events.is_open = False
                 self.phase = Phase.STOPPED
         finally:
             self._end_transition()
@@ -378,7 +379,7 @@ class Lifecycle:
             while not leaving.is_settled(raft) and monotonic() < until:
                 if raft.leadership is not None:
                     raft.leadership.heartbeat_at_seconds = raft.now
-                    self.parts.loop.tick_now()
+                    self.parts.ticks.tick_now()
                 gevent.sleep(SETTLE_POLL_SECONDS)
 
         if hub is not None and raft.peer_ids:

@@ -169,7 +169,7 @@ class ListedEntry:
                 self._store(lambda: parts.storage.recover(identity, Ballot(0), []))
                 parts.identity = identity
             if enter.is_first:
-                parts.tell(Found(configuration=enter.configuration))  # ahead of every message of a member
+                parts.events.put(Found(configuration=enter.configuration))  # ahead of every message of a member
             parts.is_undecided = False
             log.info("%s %s cluster %s", self._label, "founds" if enter.is_first else "joins", enter.cluster_id)
         if not enter.is_first:

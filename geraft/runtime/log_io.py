@@ -9,9 +9,9 @@ from geraft.common.logs import Logger
 from geraft.core.effects import CompactLog, LoadEntries, Persist, RecordSnapshot, Send
 from geraft.core.entries import EntryBatch
 from geraft.core.events import EntriesLoaded, LogCompacted, Persisted, SnapshotRecorded
-from geraft.core.messages import PeerMessage
 from geraft.errors import StorageError, StorageFailed
 from geraft.runtime.measurements import LatencyHistogram, TraceSpans
+from geraft.runtime.raft_driver import PeerTransport
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic
 from geraft.threads.pool import ThreadPool
@@ -26,9 +26,10 @@ GROUP_BYTES_MAX = 8 * 1024 * 1024
 
 
 class ForgetSnapshot(NamedTuple):
-    """Remove the snapshot from the store's catalogue."""
+    """Remove the snapshot from the store's catalogue, and then call `then` with its index."""
 
     snapshot_index: int
+    then: Callable[[int], None]
 
 
 class LogWriter(WorkerThread):
@@ -37,32 +38,33 @@ class LogWriter(WorkerThread):
     It takes all Persist effects that wait and makes them durable with one sync. Then it sends the messages that depend
     on them directly, which saves a turn of the hub: they stay true whatever has happened since.
 
-    persisted, changed, forgotten: called after each kind of write; any thread. on_crash: gets the error of a failed
-    write.
+    persisted, changed: called after each kind of write; any thread. on_crash: gets the error of a failed write.
     """
+
+    _transport: PeerTransport
 
     def __init__(
         self,
         storage: RaftStorage,
-        send: Callable[[str, PeerMessage], None],
         persisted: Callable[[Persisted], None],
         changed: Callable[[SnapshotRecorded | LogCompacted], None],
-        forgotten: Callable[[int], None],
         on_crash: Callable[[BaseException], None],
         pool: ThreadPool | None = None,
     ) -> None:
         super().__init__("geraft log writer", on_crash, pool)
         self._storage = storage
-        self._send = send
         self._persisted = persisted
         self._changed = changed
-        self._forgotten = forgotten
         self._busy_since: float | None = None
         self._writes_bytes = 0
         self._began = 0.0  # the last write
         self.traced: TraceSpans | None = None
         self.latency: LatencyHistogram | None = None
         """Of writes; None until measurements are asked for."""
+
+    def connect(self, transport: PeerTransport) -> None:
+        """Set the transport, before the first Persist. The thread starts earlier, as it opens the store."""
+        self._transport = transport
 
     @property
     def writes_bytes(self) -> int:
@@ -111,7 +113,7 @@ class LogWriter(WorkerThread):
                 if batch.trace and self.traced is not None:
                     self.traced.tell(batch.last_index, batch.trace, self._began)
         for send in then:
-            self._send(send.to, send.message)
+            self._transport.send(send.to, send.message)
         last_entry = batches[-1].last_entry if batches else reset.last_entry if reset is not None else None
         self._persisted(Persisted(sequence=persist.sequence, last_entry=last_entry, ballot=ballot))
         return found is not None and self._take(found)
@@ -128,7 +130,7 @@ class LogWriter(WorkerThread):
                 self._changed(LogCompacted(base=base))
             case ForgetSnapshot():
                 self._store(lambda: storage.forget_snapshot(item.snapshot_index))
-                self._forgotten(item.snapshot_index)
+                item.then(item.snapshot_index)
             case _:
                 super().work(item)
 

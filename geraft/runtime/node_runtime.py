@@ -181,7 +181,7 @@ class NodeRuntime:
         start.left()
         life.runs()
         hub.call(self._run, rivals, timeout_seconds=start.left())
-        self.transport.health.set_running(parts.listening)
+        self.transport.health.set_running(parts.events.is_open)
         if admission.must_request_admission:
             admission.request_membership(start.deadline)
         if self.spec.bootstrap is None:
@@ -277,9 +277,9 @@ class NodeRuntime:
             stall_seconds=config.storage_stall_seconds,
             stalled=life.failed,
             pulse=pulse,
-            due_seconds=parts.loop.tick_due_seconds,
+            due_seconds=parts.ticks.due_seconds,
         )
-        parts.loop.tick_now = ticker.tick_now
+        parts.ticks.tick_now = ticker.tick_now
         self.tuner.also += [ticker.tune, transport.tune]
         if shared is not None:
             life.stop_ticks = partial(shared.ticker.discard, ticker)

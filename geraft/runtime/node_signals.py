@@ -24,7 +24,7 @@ from geraft.runtime.log_io import LogWriter
 from geraft.runtime.raft_driver import RaftDriver
 from geraft.runtime.readiness import Readiness
 from geraft.runtime.signal_dispatcher import SignalDispatcher
-from geraft.runtime.snapshot_fetch import SnapshotFetch
+from geraft.runtime.snapshot_handler import SnapshotHandler
 from geraft.runtime.watchdog import APP_SLOW_SECONDS, StallHistory, Watchdog
 
 log = Logger(__name__)
@@ -41,13 +41,11 @@ class RaftSignals:
     leader.
     """
 
-    def __init__(
-        self, driver: RaftDriver, dispatcher: SignalDispatcher, label: str, clock: Callable[[], float]
-    ) -> None:
+    def __init__(self, driver: RaftDriver, dispatcher: SignalDispatcher, label: str) -> None:
         self._driver = driver
         self._dispatcher = dispatcher
         self._label = label
-        self._alarms = AlarmLog(label, clock)
+        self._alarms = AlarmLog(label, driver.clock)
         self._leader_id = ""  # as last reported
         self._members = ", ".join(sorted(driver.raft.configuration.members))  # as last reported
         self._why_campaign = "no_leader"
@@ -80,7 +78,7 @@ class RaftSignals:
         )
 
     def leader_changed(self, effect: LeaderChanged) -> None:
-        """Report another leader. The node loop handles the effect, and calls this."""
+        """Report another leader. PeerHandler handles the effect, and calls this."""
         log.event("%s: %s leads term %d", self._label, effect.leader or "no known node", effect.term)
         self._leader_id = effect.leader
         self.leader_changes += bool(effect.leader)
@@ -155,8 +153,8 @@ TICK_PAUSE_SECONDS_MAX = 0.5
 class ConditionMonitor:
     """Checks at each tick what lasts or ends without an event, and reports changes as signals and to the core.
 
-    It watches the app, the disk, followers that catch up, a snapshot that is being fetched, and stalls of the process.
-    For the node loop only.
+    It watches the app, the disk, followers that catch up, a snapshot that is being fetched, stalls of the process
+    and blocked receivers of signals. For the node loop only.
     """
 
     def __init__(
@@ -167,6 +165,7 @@ class ConditionMonitor:
         readiness: Readiness,
         applier: Applier,
         log_writer: LogWriter,
+        snapshots: SnapshotHandler,
         stalls: StallHistory,
         label: str,
     ) -> None:
@@ -177,6 +176,7 @@ class ConditionMonitor:
         self._readiness = readiness
         self._applier = applier
         self._log_writer = log_writer
+        self._snapshots = snapshots
         self._stalls = stalls
         self._label = label
         self.lease_requested = False
@@ -187,24 +187,25 @@ class ConditionMonitor:
         self._looked_at = 0.0  # time of the last tick during a write
         self._write_since: float | None = None  # start of that write
         self._write_seconds = 0.0
-        self._fetch: SnapshotFetch | None = None  # at the last tick
-        self._fetched_bytes = 0  # as last reported
         self._stuck = False  # whether apply_stuck was sent
 
-    def look(self, fetch: SnapshotFetch | None) -> None:
-        """Report what has changed since the last tick. fetch: the snapshot that is being fetched, if any."""
+    def look(self) -> None:
+        """Run the checks of a tick, and report what has changed since the last one."""
+        self._watchdog.watch_app()
+        self._watchdog.watch_snapshots()
+        self._readiness.check()
         if self._raft.leadership is not None:
             self._check_followers(self._raft.leadership.progress)
         elif self._behind:
             self._behind.clear()
-        if fetch is not None or self._fetch is not None:
-            self.report_fetch_progress(fetch)
+        self._snapshots.report_fetch_progress()
         if self._raft.applying or self._stuck:
             self._check_app()
         since = self._log_writer.busy_since()
         if since is not None:
             self._check_disk(since)
         self._check_process()
+        self._dispatcher.replace_blocked_thread()
 
     def _check_process(self) -> None:
         """Report stalls, the need for a lease and an unreachable leader to the core, if they have changed."""
@@ -229,22 +230,6 @@ class ConditionMonitor:
                 behind.discard(id)
                 self._dispatcher.send(signals.peer_caught_up, peer=id, index=progress.match_index)
         self._committed = self._raft.commit_index
-
-    def report_fetch_progress(self, fetch: SnapshotFetch | None) -> None:
-        """Send snapshot_fetch. Also called when a fetch begins, as it may end before the next tick."""
-        for one in (self._fetch, fetch):  # the previous one may have received its last bytes since the last report
-            if one is not None and one.offset != self._fetched_bytes:
-                self._fetched_bytes = one.offset
-                self._dispatcher.send(
-                    signals.snapshot_fetch,
-                    leader_id=one.leader,
-                    index=one.last_entry.index,
-                    fetched_bytes=one.offset,
-                    size_bytes=one.size_bytes,
-                )
-            if one is not fetch:
-                self._fetched_bytes = 0
-        self._fetch = fetch
 
     def _check_app(self) -> None:
         seconds = self._watchdog.app_silent_seconds

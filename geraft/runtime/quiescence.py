@@ -33,8 +33,13 @@ from geraft.core.quiescence import (
     quiescent_followers,
 )
 from geraft.core.raft import Raft
-from geraft.runtime.node_loop import NodeLoop
+from geraft.runtime.callers import WaitingCallers
+from geraft.runtime.raft_driver import RaftDriver
+from geraft.runtime.readiness import Readiness
+from geraft.runtime.signal_dispatcher import SignalDispatcher
 from geraft.runtime.ticker import WAKE_UP, TickDue
+from geraft.runtime.watchdog import Watchdog
+from geraft.threads.inbox import Inbox
 from geraft.transport.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
 
 OFFER_SECONDS = 0.3
@@ -86,24 +91,34 @@ class Quiescence:
 
     def __init__(
         self,
-        loop: NodeLoop,
+        driver: RaftDriver,
+        inbox: Inbox,
+        callers: WaitingCallers,
         transport: QuiescenceTransport,
+        readiness: Readiness,
+        watchdog: Watchdog,
+        dispatcher: SignalDispatcher,
         *,
         idle_seconds: float,
         keepalive_seconds: float,
         pause: Callable[[], None],
         resume: Callable[[], None],
         wake_in: Callable[[float], None],
-        clock: Callable[[], float],
     ) -> None:
-        self._loop = loop
+        self._raft = driver.raft
+        self._step = driver.step
+        self._inbox = inbox
+        self._callers = callers
+        self._readiness = readiness
+        self._watchdog = watchdog
+        self._dispatcher = dispatcher
         self._transport = transport
         self._idle_seconds = idle_seconds
         self._keepalive_seconds = keepalive_seconds
         self._pause = pause
         self._resume = resume
         self._wake_in = wake_in
-        self._clock = clock
+        self._clock = driver.clock
         self.state = QuiescenceState.AWAKE
         self._idle_since: float | None = None
         self._not_before = 0.0
@@ -132,8 +147,8 @@ class Quiescence:
         kind = type(item)
         if kind is QuiesceAnswer:
             return self._answer_ends(item)
-        if kind is HeartbeatReply and self.state is QuiescenceState.OFFERING and item.term == self._loop.raft.term:
-            self._loop.step(item)  # reply to a heartbeat before the offer
+        if kind is HeartbeatReply and self.state is QuiescenceState.OFFERING and item.term == self._raft.term:
+            self._step(item)  # reply to a heartbeat before the offer
             return not self._is_idle()
         if kind is TickDue:
             return self.state is QuiescenceState.OFFERING and self._clock() > self._offered_until
@@ -144,7 +159,7 @@ class Quiescence:
 
         Not while a lease is needed, as that depends on heartbeats.
         """
-        now, raft = self._clock(), self._loop.raft
+        now, raft = self._clock(), self._raft
         if not self._idle_seconds or raft.role is not Role.LEADER or raft.wants_lease or not self._is_idle():
             self._idle_since = None
             return
@@ -156,7 +171,7 @@ class Quiescence:
     # Leader
 
     def _offer(self, now: float) -> None:
-        raft = self._loop.raft
+        raft = self._raft
         followers = quiescent_followers(raft)  # one that is down wakes this node when it returns
         if followers is None:
             return
@@ -192,14 +207,14 @@ class Quiescence:
             return True
         if not self._is_idle():
             return False
-        patience_seconds = self._patience_seconds(self._loop.raft)
+        patience_seconds = self._patience_seconds(self._raft)
         if not all(keepalive.quiesce(self._wake, patience_seconds) for keepalive in self._asked.values()):
             return False
         self.state = QuiescenceState.QUIESCENT
         self._offer_pause_seconds = OFFER_PAUSE_SECONDS
-        drop_exclusive_lease(self._loop.raft)
+        drop_exclusive_lease(self._raft)
         self._pause()
-        due_in_seconds = self._loop.raft.clock.due_in_seconds(self._clock())
+        due_in_seconds = self._raft.clock.due_in_seconds(self._clock())
         if due_in_seconds is not None:  # the app's next deadline, which needs a log entry
             self._wake_in(max(due_in_seconds, 0.0))
         return True
@@ -208,8 +223,8 @@ class Quiescence:
 
     def offered(self, offer: QuiesceOffer) -> None:
         """Answer an offer, awake: quiesce if this follower is idle, too."""
-        raft = self._loop.raft
-        self._loop.step(Tick(now_seconds=self._clock()))  # a granted lease counts from now, not from the time of waking
+        raft = self._raft
+        self._step(Tick(now_seconds=self._clock()))  # a granted lease counts from now, not from the time of waking
         if not offer.number or offer.sender != raft.leader_id or offer.term != raft.term:
             return  # withdrawn, or of an earlier leader, which will learn of the new one
         quiescent = (
@@ -229,7 +244,7 @@ class Quiescence:
     # Both
 
     def _keepalive_stopped(self) -> None:
-        self._loop.inbox.put(WAKE_UP)
+        self._inbox.put(WAKE_UP)
 
     def _patience_seconds(self, raft: Raft) -> float:
         return PATIENCE * raft.settings.election_timeout_seconds
@@ -238,14 +253,17 @@ class Quiescence:
         return self._patience_seconds(raft) >= KEEPALIVES_MIN * self._keepalive_seconds
 
     def _is_idle(self) -> bool:
-        """Whether nothing is in progress on this node and no call waits."""
-        if self._loop.readiness.needs_checks:
+        """Whether nothing is in progress on this node and no call waits.
+
+        A receiver of a signal that is running needs ticks, which detect that it blocks others.
+        """
+        if self._readiness.needs_checks:
             return False
-        return not self._loop.callers.any_waiting and not self._loop.has_busy_receiver and is_idle(self._loop.raft)
+        return not self._callers.any_waiting and not self._dispatcher.running and is_idle(self._raft)
 
     def end(self) -> None:
         """End quiescence without waking the core, as the node stops."""
-        raft = self._loop.raft
+        raft = self._raft
         if self.state is QuiescenceState.AWAKE:
             return
         self.state = QuiescenceState.AWAKE
@@ -261,16 +279,16 @@ class Quiescence:
         was, self.state = self.state, QuiescenceState.AWAKE
         now = self._clock()
         self._idle_since = None
-        raft = self._loop.raft
+        raft = self._raft
         if was is QuiescenceState.AWAKE:
             return
-        self._loop.watchdog.reset_app_timer()
+        self._watchdog.reset_app_timer()
         if was is QuiescenceState.OFFERING:
             self._not_before = now + self._offer_pause_seconds
             self._offer_pause_seconds = min(2 * self._offer_pause_seconds, OFFER_PAUSE_SECONDS_MAX)
         else:
             self._resume()
-        step = self._loop.step
+        step = self._step
         tick = partial(Tick, was_quiescent=was is QuiescenceState.QUIESCENT)
         if raft.role is Role.LEADER:
             asked, self._asked = self._asked, {}
@@ -304,6 +322,6 @@ class Quiescence:
     def seen_at(self, peer: str) -> float:
         """Time of the last sign of life of the peer's process, if it replaces heartbeats; otherwise 0. Any thread."""
         keepalive = self._asked.get(peer)
-        if keepalive is None and peer == self._loop.raft.leader_id:
+        if keepalive is None and peer == self._raft.leader_id:
             keepalive = self._keepalive
         return keepalive.seen_at if keepalive is not None and self.state is QuiescenceState.QUIESCENT else 0.0

@@ -68,7 +68,7 @@ class StatusReporter:
         parts = self._parts
         if (wait := parts.entry_wait) is not None and wait.refused_by:
             return {wait.refused_by: wait.reason}
-        excluded = parts.loop.levels.excluded if parts.raft.role is Role.LEADER else {}
+        excluded = parts.calls.levels.excluded if parts.raft.role is Role.LEADER else {}
         return {**self.refusals, **excluded} if excluded else self.refusals
 
     def why_no_leader(self) -> str:
@@ -100,12 +100,12 @@ class StatusReporter:
 
     def lease_seconds(self) -> float:
         """How long no other node can lead. From the first call on, the leader requests leases from its followers."""
-        self._parts.loop.condition_monitor.lease_requested = True
+        self._parts.monitor.lease_requested = True
         leader = self._parts.raft.leadership
         return max(leader.exclusive_until_seconds - monotonic(), 0.0) if leader is not None else 0.0
 
     def measurements(self) -> Measurements:
-        parts, loop, timings = self._parts, self._parts.loop, self._parts.measure()
+        parts, timings = self._parts, self._parts.measure()
         raft = parts.raft
         return Measurements(
             commit=timings.commit.durations,
@@ -118,18 +118,18 @@ class StatusReporter:
                 "applier": parts.applier.queue.qsize(),
                 "signals": parts.dispatcher.waiting_count,
             },
-            elections=dict(loop.raft_signals.elections),
-            leader_changes=loop.raft_signals.leader_changes,
+            elections=dict(parts.raft_signals.elections),
+            leader_changes=parts.raft_signals.leader_changes,
             committed_entries=raft.commit_index - parts.began_at,
             failed_calls=failed_calls(),
         )
 
     def status(self, address: str) -> NodeStatus:
-        parts, raft, loop = self._parts, self._parts.raft, self._parts.loop
+        parts, raft = self._parts, self._parts.raft
         peers = self._peers()
-        waiting = loop.callers.waiting
-        apply_error = loop.watchdog.apply_error
-        newest, fetch = parts.snapshot_manager.newest, loop.fetch
+        waiting = parts.callers.waiting
+        apply_error = parts.watchdog.apply_error
+        newest, fetch = parts.snapshot_manager.newest, parts.snapshot_handler.fetch
         snapshot_error = "; ".join(filter(None, [parts.snapshot_manager.error, self._fetch_error()]))
         explanation = explain(
             raft,
@@ -148,7 +148,7 @@ class StatusReporter:
         leader = raft.leadership
         if difference := leader.tally.difference if leader is not None else "":
             explanation += f"; {difference}"
-        not_ready_reason = loop.readiness.not_ready_reason
+        not_ready_reason = parts.readiness.not_ready_reason
         if not_ready_reason and raft.leader_id and not (apply_error or fetch or raft.is_removed):
             explanation += f"; is not ready: {not_ready_reason}"  # the sentence already has the other reasons
         return NodeStatus(
@@ -192,14 +192,14 @@ class StatusReporter:
             identity=parts.applier.sessions.identity,
             feature_level=parts.applier.sessions.feature_level,
             feature_level_supported=FEATURE_LEVEL,
-            feature_level_allowed=loop.levels.allowed,
+            feature_level_allowed=parts.calls.levels.allowed,
             clock_ahead_seconds=raft.clock.clock_ahead_seconds(raft.id) if raft.role is Role.LEADER else 0.0,
             date_ahead_seconds=max(raft.clock.ahead_us(raft.now), 0) / 1e6 if raft.role is Role.LEADER else 0.0,
         )
 
     def _fetch_error(self) -> str:
         """Why the snapshot that this node needs could not be fetched; "" if there is no such error."""
-        fetch, raft = self._parts.last_failed_fetch, self._parts.raft
+        fetch, raft = self._parts.applier_events.last_failed_fetch, self._parts.raft
         if fetch is None or fetch.leader != raft.leader_id or fetch.last_entry.index <= raft.commit_index:
             return ""
         return f"the snapshot that this node needs could not be fetched from {fetch.leader}: {fetch.error}"

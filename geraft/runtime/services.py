@@ -141,31 +141,32 @@ class NodeServices(Services):
         # A reply shows that the peer accepts this node's messages; a request does not.
         if report.refusals and isinstance(message, REPLIES):
             report.refusals.pop(message.sender, None)
-        if self._parts.listening:
+        events = self._parts.events
+        if events.is_open:
             if type(message) is Heartbeat:
-                self._parts.loop.tick_with_heartbeat()
-            self._parts.loop.message_arrived(message)
+                self._parts.ticks.tick_with_heartbeat()
+            events.message_arrived(message)
 
     def deliver_note(self, note: QuiesceNote | MemberSupport) -> None:
         self._report.heard(note.sender)
-        self._parts.tell(note)
+        self._parts.events.put(note)
 
     def peer_connected(self, peer: str, carrier: str) -> None:
         self._report.carriers[peer] = carrier
-        self._parts.tell(PeerConnected(peer=peer))
+        self._parts.events.put(PeerConnected(peer=peer))
         self._parts.dispatcher.send(signals.peer_connected, peer=peer, carrier=carrier)
 
     def peer_disconnected(self, peer: str, reason: str) -> None:
         reason = printable(reason)
         log.info("%s: the stream to %s broke: %s", self._spec.label, peer, reason)
-        self._parts.tell(PeerDisconnected(peer=peer))
+        self._parts.events.put(PeerDisconnected(peer=peer))
         self._parts.dispatcher.send(signals.peer_lost, peer=peer, reason=reason)
 
     def peer_gone(self, peer: str) -> bool:
         log.event("%s: the process of %s has ended", self._spec.label, peer)
         led = peer == self._parts.raft.last_leader_id
         if led:  # the end of other processes needs no reaction, and quiescent nodes may stay quiescent
-            self._parts.tell(PeerExited(peer=peer))
+            self._parts.events.put(PeerExited(peer=peer))
         return led
 
     def peer_refused(self, peer: str, sentence: str, *, passing: bool = False) -> None:

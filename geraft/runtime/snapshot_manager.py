@@ -12,13 +12,19 @@ from typing import Any, NamedTuple, overload
 
 from gevent.event import Event
 
+from geraft import signals
 from geraft.app import RaftApp, needs_copied_snapshots
 from geraft.common.logs import Logger
-from geraft.core.events import SnapshotCreated, SnapshotDamaged
+from geraft.core.events import ReplaceDivergedState, SnapshotCreated, SnapshotDamaged
 from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageError, StorageFailed
 from geraft.replicated.sessions import SessionTable, commands_for_app
-from geraft.runtime.log_io import read_log
+from geraft.replicated.user_class import user_class_app
+from geraft.runtime.applier import AppliedStateRequest, Applier, SnapshotMaker
+from geraft.runtime.feed_retention import FeedLogRetention
+from geraft.runtime.log_io import ForgetSnapshot, LogWriter, read_log
+from geraft.runtime.loop_events import LoopEvents
+from geraft.runtime.signal_dispatcher import SignalDispatcher
 from geraft.runtime.snapshot_catalogue import SnapshotCatalogue, measure
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic, native_lock
@@ -120,44 +126,38 @@ class DeleteWork(NamedTuple):
     snapshot_index: int
 
 
-class SnapshotManager(WorkerThread):
+class SnapshotManager(WorkerThread, SnapshotMaker):
     """Makes snapshots on its own thread, beside the hub, the log writer and the applier. Any thread may call it.
 
-    tell: reports to the core that a snapshot is durable in the app, or has become unreadable. forget: removes a
-    snapshot from the store's catalogue, and then calls `forgotten`. request_applied_state: calls back on the applier's
-    thread between two entries, with the index of the last applied one and the encoded session table. after_writes:
-    calls back once the store has completed earlier writes; any thread. failed: gets the index and the error of each
-    snapshot that could not be made or read. renew: returns whether the app's state is in quarantine, so that there is
-    nothing to make a snapshot of. If it is, and its argument says that a caller waits for a snapshot, it fetches the
-    state of another node. Called on the applier's thread. catalogue: the snapshots that exist.
+    catalogue: the snapshots that exist.
     """
 
     def __init__(
         self,
         app: RaftApp,
         storage: RaftStorage,
-        *,
-        tell: Callable[[SnapshotCreated | SnapshotDamaged], None],
-        forget: Callable[[int], None],
-        request_applied_state: Callable[[Callable[[int, bytes], None]], None],
-        after_writes: Callable[[Callable[[], None]], None],
-        failed: Callable[[int, Exception], None],
-        renew: Callable[[bool], bool] = lambda asked: False,
+        applier: Applier,
+        log_writer: LogWriter,
+        feed_retention: FeedLogRetention,
+        events: LoopEvents,
+        dispatcher: SignalDispatcher,
         on_crash: Callable[[BaseException], None],
         pool: ThreadPool | None = None,
     ) -> None:
         super().__init__("geraft snapshots", on_crash, pool)
         self._app = app
         self._storage = storage
-        self.catalogue = SnapshotCatalogue(app, forget=forget, found_damaged=self._found_damaged, failed=failed)
+        self._applier = applier
+        self._log_writer = log_writer
+        self._feed_retention = feed_retention
+        self._events = events
+        self._dispatcher = dispatcher
+        self.catalogue = SnapshotCatalogue(
+            app, forget=self._forget, found_damaged=self._found_damaged, failed=self._report_failure
+        )
         self.reading = self.catalogue.reading
         self.recover = self.catalogue.recover
         self.keep = self.catalogue.keep
-        self._tell = tell
-        self._request_applied_state = request_applied_state
-        self._after_writes = after_writes
-        self._report_failure = failed
-        self._renew = renew
         self._failure = ""  # why the last attempt failed
         self._failures = 0  # since the last success, FAILURES_MAX at most
         self._log_bytes_min = 0
@@ -259,6 +259,8 @@ class SnapshotManager(WorkerThread):
     def arrives(self, index: int) -> None:
         """A fetched snapshot is about to be stored. Blocks while a snapshot is being deleted."""
         self.catalogue.arrives(index)
+        if (user_class := user_class_app(self._app)) is not None:
+            user_class._geraft_expect_snapshot(index)
 
     def discard(self, index: int, *, fetched: bool) -> None:
         """Delete a snapshot that will not be recorded. fetched: whether it comes from the leader, complete or not."""
@@ -276,6 +278,9 @@ class SnapshotManager(WorkerThread):
         self._answer_waiters(snapshot.index)
         self.catalogue.collect()
 
+    def _forget(self, index: int) -> None:
+        self._log_writer.queue.put(ForgetSnapshot(index, then=self.forgotten))
+
     def forgotten(self, index: int) -> None:
         """The store has removed the snapshot from its catalogue: delete it from the app."""
         self.catalogue.forgotten(index)
@@ -291,6 +296,9 @@ class SnapshotManager(WorkerThread):
     def make(self, waiter: Waiter | None = None) -> None:
         """Make a snapshot of the applied state, by a copy if the app supports that. The waiter gets its index."""
         self._ask(waiter, may_copy=True)
+
+    def run_in_background(self, run: Callable[[], None]) -> None:
+        self.queue.put(run)
 
     def _ask(self, waiter: Waiter | None, *, may_copy: bool, by_growth: bool = False) -> None:
         if waiter is None:
@@ -311,7 +319,9 @@ class SnapshotManager(WorkerThread):
             if may_copy and self._postpone(take_state):
                 return
             self._grown_bytes = 0
-            if self._renew(bool(waiting)):
+            if self._applier.state_error:  # there is nothing to make a snapshot of
+                if waiting:
+                    self._events.put(ReplaceDivergedState())
                 self._assign_index(index, waiting)
                 if self.catalogue.newest_index > index:  # another node's state has arrived and is about to be installed
                     self._answer_waiters(index)
@@ -319,9 +329,13 @@ class SnapshotManager(WorkerThread):
             if may_copy and self._copy_now(index, sessions, waiting, by_growth):
                 return
             # A fold reads from the store, which may still be writing the last applied entries.
-            self._after_writes(lambda: self.queue.put(FoldWork(index, sessions, waiting, by_growth)))
+            self._log_writer.queue.put(lambda: self.queue.put(FoldWork(index, sessions, waiting, by_growth)))
 
         self._request_applied_state(take_state)
+
+    def _request_applied_state(self, take_state: Callable[[int, bytes], None]) -> None:
+        """Call back on the applier's thread between two entries, with the last index and the encoded session table."""
+        self._applier.queue.put(AppliedStateRequest(take_state))
 
     def _postpone(self, take_state: Callable[[int, bytes], None]) -> bool:
         """Repeat the request later if a copy would hold up writes now; return whether this is so.
@@ -359,8 +373,16 @@ class SnapshotManager(WorkerThread):
     def _found_damaged(self, snapshot: Snapshot, error: Exception) -> None:
         """Report a damaged snapshot, and ask the app for a new one."""
         self._report_failure(snapshot.index, error)
-        self._tell(SnapshotDamaged(last_entry=snapshot.last_entry))
+        self._report(SnapshotDamaged(last_entry=snapshot.last_entry))
         self.make()
+
+    def _report(self, event: SnapshotCreated | SnapshotDamaged) -> None:
+        """Report a snapshot. Before that, update what feeds need: the core may compact the log behind the snapshot."""
+        self._feed_retention.renew()
+        self._events.put(event)
+
+    def _report_failure(self, index: int, error: Exception) -> None:
+        self._dispatcher.send(signals.snapshot_failed, index=index, error=error)
 
     def _answer_waiters(self, index: int, *, discarded: bool = False) -> None:
         newest = self.catalogue.newest_index
@@ -446,7 +468,7 @@ class SnapshotManager(WorkerThread):
             self.catalogue.delete(index)
             return
         self.catalogue.made(index)
-        self._tell(SnapshotCreated(index=index, size_bytes=size_bytes, checksum=checksum, sessions=sessions))
+        self._report(SnapshotCreated(index=index, size_bytes=size_bytes, checksum=checksum, sessions=sessions))
 
     def _fold(self, work: FoldWork) -> None:
         index = work.snapshot_index

@@ -48,7 +48,7 @@ class Ticker:
     pulse: shows the stall detector that the hub runs.
 
     Runs as a greenlet of the node, or is called by a SharedTicker. An idle follower ticks when heartbeats wake its loop
-    anyway (NodeLoop.tick_with_heartbeat), so the ticker itself hardly ever has to wake it.
+    anyway (TickSchedule.tick_with_heartbeat), so the ticker itself hardly ever has to wake it.
     """
 
     def __init__(

@@ -30,7 +30,7 @@ MUTATIONS = (
     Mutation(
         "quiesce while callers wait",
         QUIESCENCE,
-        "not self._loop.callers.any_waiting and ",
+        "not self._callers.any_waiting and ",
         "",
         ("test_leader_does_not_quiesce_while_anything_is_in_progress",),
     ),
@@ -44,14 +44,14 @@ MUTATIONS = (
     Mutation(
         "quiesce while a receiver keeps others",
         QUIESCENCE,
-        " and not self._loop.has_busy_receiver",
+        " and not self._dispatcher.running",
         "",
         ("test_group_stays_awake_while_heartbeats_or_ticks_are_needed",),
     ),
     Mutation(
         "a leader that quiesces takes itself for the only one",
         QUIESCENCE,
-        "        drop_exclusive_lease(self._loop.raft)\n",
+        "        drop_exclusive_lease(self._raft)\n",
         "",
         ("test_leader_without_heartbeats_has_no_lease",),
     ),
@@ -288,10 +288,10 @@ MUTATIONS = (
     Mutation(
         "who is woken is told nothing of the keep-alives",
         QUIESCENCE,
-        "        step = self._loop.step\n",
+        "        step = self._step\n",
         "        def step(event: Any) -> None:\n"
         "            if type(event) is Tick and event.now_seconds == now:\n"
-        "                self._loop.step(event)\n",
+        "                self._step(event)\n",
         (
             "test_waking_follower_gets_one_heartbeat_with_the_time_of_the_last_keepalive",
             "test_waking_leader_gets_one_reply_per_follower_with_the_time_of_its_last_keepalive",
@@ -321,7 +321,7 @@ MUTATIONS = (
     Mutation(
         "a promise is counted from before quiescence",
         QUIESCENCE,
-        "        self._loop.step(Tick(now_seconds=self._clock()))  # a granted",
+        "        self._step(Tick(now_seconds=self._clock()))  # a granted",
         "        # a granted",
         ("test_quiescent_follower_knows_when_its_granted_lease_ends",),
     ),
@@ -423,7 +423,7 @@ MUTATIONS = (
     Mutation(
         "an answer to a heartbeat is lost during an offer",
         QUIESCENCE,
-        "            self._loop.step(item)  # reply to a heartbeat before the offer\n",
+        "            self._step(item)  # reply to a heartbeat before the offer\n",
         "",
         (
             "test_replies_to_heartbeats_before_an_offer_do_not_end_it",

@@ -14,6 +14,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from runtime_parts import Journal
+
+from geraft import MemoryStorage
 from geraft.calls.requests import Call, CallKind, Consistency, RemoteCall
 from geraft.core.effects import Persist, Role
 from geraft.core.entries import Ballot, EntryId
@@ -22,11 +25,13 @@ from geraft.core.log import Log
 from geraft.core.messages import Heartbeat, PeerMessage
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
+from geraft.replicated.sessions import SessionLimits
 from geraft.runtime.applier import ApplyWork
-from geraft.runtime.node_loop import NodeLoop
-from geraft.runtime.quiescence import Quiescence, QuiescenceState
+from geraft.runtime.node_components import NodeComponents
+from geraft.runtime.quiescence import QuiescenceState
+from geraft.runtime.settings import ComponentSettings
 from geraft.runtime.ticker import TICK_DUE, WAKE_UP
-from geraft.runtime.watchdog import StallHistory
+from geraft.testing.simulation.parts import unexpected
 from geraft.testing.virtual import bootstrap_batch, configuration_of
 from geraft.transport.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
 
@@ -100,11 +105,30 @@ class Queue:
         self.put = put
 
 
+class HandParts(NodeComponents):
+    """The real node loop with its handlers. The test's node stands in for the threads that work for store and app."""
+
+    def __init__(self, node: Any, settings: Settings) -> None:
+        super().__init__(
+            Journal(),
+            MemoryStorage(),
+            ComponentSettings(
+                core=settings, sessions=SessionLimits(), compaction_log_bytes=0, compaction_interval_seconds=0.0
+            ),
+            dispatcher=node,
+            on_crash=unexpected,
+            clock=node.world.clock,
+            label=node.id,
+        )
+        self.log_writer.queue = self.applier.queue = node.queue
+        self.readers = node
+        self.raft, self.inbox = node.raft, node.inbox
+        self.events.connect(node.inbox, node.raft)
+
+
 class Node:
     """One node. sent: its messages as (peer, message) and notes of its quiescence, in order. disk_works: whether writes
     complete; messages that depend on them wait. ticking: whether it gets ticks."""
-
-    lacks_newest = False  # of its snapshots, as reported by the snapshot manager
 
     def __init__(self, world: World, id: str, settings: Settings, idle_seconds: float) -> None:
         self.world = world
@@ -131,34 +155,24 @@ class Node:
         self._for_disk: list[Persist] = []
         self.keepalives: dict[str, ProcessKeepalive] = {}  # of streams that it opened
         self.inbox = HandInbox()
-        self.position = 0
         self.queue = Queue(self._take_work)
-        loop: Any = NodeLoop
-        self.loop: NodeLoop = loop(
-            self.raft,
-            self.inbox,
-            transport=self,
-            log_writer=self,
-            applier=self,
-            readers=self,
-            snapshot_manager=self,
-            dispatcher=self,
-            log_reader=self,
-            stalls=StallHistory(),
-            append_bytes_max=1 << 20,
+        self.parts = parts = HandParts(self, settings)
+        parts.connect(
+            self,
             why_no_leader=lambda: "no leader is known",
-            clock=world.clock,
+            why_refused=lambda peer: "",
+            readiness_changed=lambda reason: None,
         )
-        self.quiescence = self.loop.quiescence = Quiescence(
-            self.loop,
+        parts.enable_quiescence(
             self,
             idle_seconds=idle_seconds,
             keepalive_seconds=BEAT_SECONDS,
             pause=self._pause,
             resume=self._resume,
             wake_in=self._wake_in,
-            clock=world.clock,
         )
+        parts.events.is_open = True
+        self.loop, self.quiescence = parts.loop, parts.quiescence
 
     def take(self, *items: Any) -> None:
         """Handle these items as one batch and carry out the effects. Messages stay in the network."""
@@ -208,11 +222,6 @@ class Node:
 
     # Disk and app, which complete at once
 
-    apply_error = state_error = ""
-
-    def busy_since(self) -> None:
-        pass
-
     def _take_work(self, work: Any) -> None:
         match work:
             case Persist():
@@ -220,8 +229,7 @@ class Node:
                 if self.disk_works:
                     self.write()
             case ApplyWork():
-                self.position = work.last_index
-                self.loop.app_applied(work.last_index)
+                self.parts.events.applied(work.last_index)
             case _:
                 raise AssertionError(f"{work} is none of a test of quiescence")
 
@@ -230,7 +238,9 @@ class Node:
         waiting, self._for_disk = self._for_disk, []
         for persist in waiting:
             last_entry = persist.batches[-1].last_entry if persist.batches else None
-            self.loop.disk_persisted(Persisted(sequence=persist.sequence, last_entry=last_entry, ballot=persist.ballot))
+            self.parts.events.persisted(
+                Persisted(sequence=persist.sequence, last_entry=last_entry, ballot=persist.ballot)
+            )
             for send in persist.then:
                 self._out(send.to, send.message)
 
@@ -357,7 +367,7 @@ class World:
         if isinstance(item, QuiesceOffer | QuiesceAnswer):
             node.take(item)
         else:
-            node.loop.message_arrived(item)
+            node.parts.events.message_arrived(item)
             node.take()
 
     def _run_posted(self) -> None:

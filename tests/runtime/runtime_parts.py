@@ -14,6 +14,7 @@ from geraft import Config, MakeSnapshot, MemoryStorage, RaftApp, RaftNode
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.snapshots import Snapshot
 from geraft.errors import NodeStopped
+from geraft.runtime.applier import ApplierEvents
 from geraft.storage.base import RaftStorage, StoredState
 from geraft.testing import cluster, fork_server
 
@@ -194,6 +195,15 @@ class TamedStorage(RaftStorage):
         if state is not None:
             self.inner.close()
         return found
+
+
+def applier_events(**methods: Callable[..., None]) -> ApplierEvents:
+    """Events of an applier that are ignored, except for those given."""
+    events = ApplierEvents()
+    for name, method in methods.items():
+        assert hasattr(events, name), name
+        setattr(events, name, method)
+    return events
 
 
 def lone_node(

@@ -9,7 +9,7 @@ import pytest
 
 from geraft.core.messages import AppendEntriesReply
 from geraft.core.raft import Raft
-from geraft.runtime.node_loop import NodeLoop
+from geraft.runtime.loop_events import LoopEvents
 from geraft.testing.simulation import Faults, Simulation
 
 
@@ -41,7 +41,9 @@ def arrival(raft: Raft, match_index: int) -> str:
     reply = AppendEntriesReply(
         sender=sender, sender_store=f"store{sender}", term=raft.term, match_index=match_index, rejected=None
     )
-    NodeLoop.message_arrived(SimpleNamespace(raft=raft, inbox=inbox), reply)  # type: ignore[arg-type]
+    events = LoopEvents()
+    events.connect(inbox, raft)
+    events.message_arrived(reply)
     [how] = came
     return how
 

@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from runtime_parts import Gate, Journal, TamedStorage, in_thread, wait_until
+from runtime_parts import Gate, Journal, TamedStorage, applier_events, in_thread, wait_until
 
 from geraft import MakeSnapshot
 from geraft.calls.requests import Call, CallKind, SessionWrite
@@ -30,7 +30,7 @@ from geraft.errors import (
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import sessions
 from geraft.replicated.encoding import encode_session_write
-from geraft.runtime.applier import Applier, ApplyWork, FetchWork
+from geraft.runtime.applier import Applier, ApplyWork, FetchWork, SnapshotMaker
 from geraft.runtime.callers import Proposal
 from geraft.runtime.read_workers import ReadWorkers
 from geraft.runtime.snapshot_fetch import SnapshotFetch
@@ -56,7 +56,7 @@ def work(first_index: int, *batches: EntryBatch, calls: list[Call] | None = None
     return ApplyWork(first_index, last_index, batches, proposals)
 
 
-class Bench:
+class Bench(SnapshotMaker):
     """An applier with its app and store; records the indexes that it reports."""
 
     def __init__(self, retry_seconds: float = 0.01, retry_max_seconds: float = 0.04) -> None:
@@ -72,11 +72,15 @@ class Bench:
             self.storage,
             retry_seconds=retry_seconds,
             retry_max_seconds=retry_max_seconds,
-            applied=self.applied.append,
-            apply_failed=lambda index, attempt, error: self.failures.append((index, attempt, str(error))),
-            snapshots=self,
             on_crash=self.crashes.append,
         )
+        events = applier_events(
+            applied=self.applied.append,
+            apply_failed=lambda index, attempt, error: self.failures.append((index, attempt, str(error))),
+            fetched=self.fetched,
+            installed=self.installed,
+        )
+        self.applier.connect(events, self)
         self.applier.start()
 
     def log_grew(self, size_bytes: int) -> None:
@@ -85,16 +89,16 @@ class Bench:
     def copied(self, index: int, sessions: bytes, store: Callable[[], None] | None) -> None:
         self.told.append(("copied", index))
 
-    def copy_failed(self, index: int, error: Exception) -> None:
+    def failed(self, index: int, error: Exception) -> None:
         self.told.append(("not copied", index))
 
-    def fold_requested(self) -> None:
+    def fold(self) -> None:
         self.told.append(("fold wanted", 0))
 
     def arrives(self, index: int) -> None:
         self.told.append(("arrives", index))
 
-    def fetch_discarded(self, index: int) -> None:
+    def discard(self, index: int, *, fetched: bool) -> None:
         self.told.append(("not fetched", index))
 
     def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:

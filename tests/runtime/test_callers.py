@@ -17,7 +17,7 @@ from geraft.core.effects import Effect
 from geraft.errors import NodeStopped, OutcomeUnknown
 from geraft.runtime import admin_requests as administration
 from geraft.runtime import call_handler as calls
-from geraft.runtime import node_loop, watchdog
+from geraft.runtime import effect_handlers, node_loop, snapshot_handler, watchdog
 from geraft.runtime.callers import WaitingCallers
 from geraft.runtime.ticker import TICK_DUE
 from geraft.threads.waiters import Waiter
@@ -77,7 +77,16 @@ def test_calls_left_in_the_inbox_get_an_answer() -> None:
 
 
 @pytest.mark.parametrize(
-    "part", [node_loop.NodeLoop, calls.CallHandler, administration.AdminRequestHandler, watchdog.Watchdog]
+    "part",
+    [
+        node_loop.NodeLoop,
+        calls.CallHandler,
+        administration.AdminRequestHandler,
+        watchdog.Watchdog,
+        effect_handlers.CommitHandler,
+        effect_handlers.PeerHandler,
+        snapshot_handler.SnapshotHandler,
+    ],
 )
 def test_no_component_of_the_loop_keeps_its_own_list_of_callers(part: type) -> None:
     """Calls in a list outside the registry would get no answer when the node ends."""

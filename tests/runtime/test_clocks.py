@@ -145,9 +145,9 @@ def test_idle_follower_wakes_once_per_heartbeat(monkeypatch: pytest.MonkeyPatch)
         servers.nodes[leader].apply(b"x", timeout_seconds=30)
         follower = servers.nodes[leader - 1]
         wait_until(lambda: follower.status().last_applied >= servers.nodes[leader].status().last_applied)
-        loop = follower._runtime.parts.loop
+        parts = follower._runtime.parts
         turns, heartbeats = [0], [0]
-        start, arrived = loop.calls.start, loop.message_arrived
+        start, arrived = parts.calls.start, parts.events.message_arrived
 
         def turn() -> None:
             turns[0] += 1
@@ -157,8 +157,8 @@ def test_idle_follower_wakes_once_per_heartbeat(monkeypatch: pytest.MonkeyPatch)
             heartbeats[0] += isinstance(message, Heartbeat)
             arrived(message)
 
-        monkeypatch.setattr(loop.calls, "start", turn)
-        monkeypatch.setattr(loop, "message_arrived", heard)
+        monkeypatch.setattr(parts.calls, "start", turn)
+        monkeypatch.setattr(parts.events, "message_arrived", heard)
 
         def in_step() -> bool:
             turns[0] = heartbeats[0] = 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 
 import pytest
-from runtime_parts import Journal, wait_until
+from runtime_parts import Journal, applier_events, wait_until
 
 from geraft import MakeSnapshot, MemoryStorage
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind
@@ -19,8 +19,8 @@ from geraft.runtime.applier import (
     Applier,
     ApplyWork,
     FetchWork,
-    IgnoredSnapshotEvents,
     InstallWork,
+    SnapshotMaker,
 )
 from geraft.runtime.costly_entries import ClusterView
 from geraft.runtime.snapshot_fetch import SnapshotFetch
@@ -78,12 +78,10 @@ class Bench:
             self.storage,
             retry_seconds=0.01,
             retry_max_seconds=0.01,
-            applied=lambda index: None,
-            apply_failed=lambda *failed: self.crashes.append(failed[-1]),
-            snapshots=IgnoredSnapshotEvents(),
             on_crash=self.crashes.append,
-            cluster=view if cluster else None,
         )
+        events = applier_events(apply_failed=lambda *failed: self.crashes.append(failed[-1]))
+        self.applier.connect(events, SnapshotMaker(), view if cluster else None)
         self.applier.start()
 
     def propose(self, verdict: Verdict) -> None:

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Callable, Iterator
 
 import pytest
-from runtime_parts import ALONE, QUICK, Journal, TamedStorage, wait_until, wait_until_log_is_idle
+from runtime_parts import ALONE, QUICK, Journal, TamedStorage, applier_events, wait_until, wait_until_log_is_idle
 
 from geraft import MakeSnapshot, RaftNode
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
@@ -15,7 +15,7 @@ from geraft.errors import ReadTimeout, Refused
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import sessions
 from geraft.replicated.encoding import encode_level
-from geraft.runtime.applier import Applier, ApplyWork, IgnoredSnapshotEvents, InstallWork
+from geraft.runtime.applier import Applier, ApplyWork, InstallWork, SnapshotMaker
 from geraft.storage import MemoryStorage
 from geraft.testing.cluster import free_addresses
 
@@ -41,11 +41,10 @@ class Bench:
             MemoryStorage(),
             retry_seconds=0.001,
             retry_max_seconds=0.001,
-            applied=lambda index: None,
-            apply_failed=lambda index, attempt, error: self.failures.append((index, str(error))),
-            snapshots=IgnoredSnapshotEvents(),
             on_crash=lambda error: None,
         )
+        events = applier_events(apply_failed=lambda index, attempt, error: self.failures.append((index, str(error))))
+        self.applier.connect(events, SnapshotMaker())
 
     def apply(self, *batches: EntryBatch) -> list[bytes]:
         """What the app has got so far."""

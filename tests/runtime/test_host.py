@@ -367,7 +367,7 @@ def test_message_that_a_node_cannot_handle_does_not_end_the_stream_of_others(
     hosts.quiesce("a", "b")
     multiplexer = hosts.hosts[other]._shared.multiplexer
     arrivals = set(multiplexer._inbound)
-    monkeypatch.setattr(hosts.node("a", other)._runtime.parts.loop, "message_arrived", fault)
+    monkeypatch.setattr(hosts.node("a", other)._runtime.parts.events, "message_arrived", fault)
     leader.apply(b"x", timeout_seconds=20)  # forwarded by the third node
     wait_until(lambda: "internal error of node" in refusals_of(leader, other))
     raft = hosts.node("a", other)._runtime.parts.raft
@@ -591,7 +591,7 @@ def test_app_without_work_during_long_quiescence_does_not_count_as_stuck(hosts: 
     hosts.add("a")
     hosts.quiesce("a")
     leader = hosts.leader("a")
-    watchdog = leader._runtime.parts.loop.watchdog
+    watchdog = leader._runtime.parts.watchdog
     silent: list[float] = []
 
     def write(command: bytes, index: int) -> None:

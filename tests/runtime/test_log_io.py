@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -38,14 +39,8 @@ class Desk:
         self.storage.initialise(Identity("c1", "n1", "s1"), [batch(1)])
         self.said: list[Any] = []
         self.crashes: list[BaseException] = []
-        self.writer = LogWriter(
-            self.storage,
-            lambda to, message: self.said.append(message.term),
-            self.said.append,
-            self.said.append,
-            self.said.append,
-            self.crashes.append,
-        )
+        self.writer = LogWriter(self.storage, self.said.append, self.said.append, self.crashes.append)
+        self.writer.connect(SimpleNamespace(send=lambda to, message: self.said.append(message.term)))
         self.writer.start()
 
     def hold(self) -> None:
@@ -155,7 +150,7 @@ def test_snapshots_and_compactions_are_ordered_with_writes(desk: Desk) -> None:
     put(RecordSnapshot(snapshot=record(3)))
     put(Persist(sequence=2, batches=(batch(4),), then=(reply(2),)))
     put(CompactLog(index=3, bytes_max=2**30))
-    put(ForgetSnapshot(2))
+    put(ForgetSnapshot(2, then=desk.said.append))
     desk.storage.write_gate.open()
     wait_until(lambda: desk.said.count(2) == 2)
     after_hold = desk.said[1:]

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from runtime_parts import wait_until
+from runtime_parts import applier_events, wait_until
 
 import geraft
 from geraft import LogTime, SimpleRaftApp
@@ -22,7 +22,7 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import sessions
 from geraft.replicated.applied_time import AppliedTime, due_in_us
 from geraft.replicated.encoding import encode_level
-from geraft.runtime.applier import Applier, ApplyWork, IgnoredSnapshotEvents, InstallWork
+from geraft.runtime.applier import Applier, ApplyWork, InstallWork, SnapshotMaker
 from geraft.runtime.raft_driver import RaftDriver, raft_from
 from geraft.simple import MemoryRepository, to_raft_app
 from geraft.storage import MemoryStorage
@@ -84,12 +84,13 @@ class Bench:
             MemoryStorage(),
             retry_seconds=0.001,
             retry_max_seconds=0.001,
-            applied=lambda index: None,
-            apply_failed=lambda index, attempt, error: self.failures.append(str(error)),
-            snapshots=IgnoredSnapshotEvents(),
             on_crash=lambda error: None,
+        )
+        events = applier_events(
+            apply_failed=lambda index, attempt, error: self.failures.append(str(error)),
             deadline_changed=lambda time, due_us: self.told.append((time, due_us)),
         )
+        self.applier.connect(events, SnapshotMaker())
 
     def apply(self, *batches: EntryBatch) -> None:
         self.applier.work(ApplyWork(batches[0].first_index, batches[-1].last_index, batches, []))

@@ -50,7 +50,7 @@ def test_durations_are_counted_in_the_bucket_of_their_upper_bound() -> None:
 
 def test_nothing_is_measured_before_the_first_request(node: RaftNode) -> None:
     node.apply(b"x", 20)
-    assert node._runtime.parts.timings is None and waiters.call_failures is None
+    assert node._runtime.parts.driver.timings is None and waiters.call_failures is None
     first = node.measurements()
     assert sum(first.commit.counts) == sum(first.log_write.counts) == 0
     assert first.committed_entries >= 3 and first.elections["no_leader"] >= 1 and first.leader_changes >= 1

@@ -408,12 +408,12 @@ def test_leader_that_can_neither_read_nor_make_a_snapshot_transfers_leadership(
     node = late.start()
     wait_until(lambda: "there is no snapshot" in node.status().explanation)
     assert leader.id in node.status().snapshot_error
-    leader._runtime.parts.loop.watchdog._make_snapshot_at = 0.0  # due at its next tick
+    leader._runtime.parts.watchdog._make_snapshot_at = 0.0  # due at its next tick
     wait_until(lambda: "no space left" in leader.status().explanation)
     said = leader.status().explanation
     assert "n3 lacks" in said and "needs a snapshot" in said
     monkeypatch.setattr(watchdog, "SNAPSHOT_AGAIN_SECONDS", 1.5)
-    leader._runtime.parts.loop.watchdog._make_snapshot_at = 0.0
+    leader._runtime.parts.watchdog._make_snapshot_at = 0.0
     wait_until(lambda: late.app.words == follower.app.words)
     assert node.status().leader_id == follower.id
     assert node.status().snapshot_error == ""

@@ -141,7 +141,7 @@ def write(entry_index):
         failed = True
         node._runtime.hub.call(geraft_logs)  # as a part of the node on its own hub does
 def geraft_logs():
-    from geraft.runtime.node_loop import log
+    from geraft.runtime.lifecycle import log
     assert gevent.get_hub() not in homes
     try:
         raise KeyError("why")
@@ -149,7 +149,7 @@ def geraft_logs():
         log.exception("the %s of it", "end")
 def told():
     (record,) = [record for record in Keep.records if record.getMessage() == "the end of it"]
-    assert (record.name, record.levelname, record.funcName) == ("geraft.runtime.node_loop", "ERROR", "geraft_logs")
+    assert (record.name, record.levelname, record.funcName) == ("geraft.runtime.lifecycle", "ERROR", "geraft_logs")
     assert record.exc_info[0] is KeyError and record.created <= time.time()
     assert "KeyError: 'why'" in open(directory + "/site.log").read()
 """)
@@ -492,7 +492,7 @@ def test_last_log_lines_are_written_before_the_interpreter_exits() -> None:
 import atexit, gevent, logging, sys
 logging.basicConfig(stream=sys.stdout, format="%(message)s")
 from geraft.threads.hub import acquire_hub
-from geraft.runtime.node_loop import log
+from geraft.runtime.lifecycle import log
 hub = acquire_hub()
 sleep_natively = monkey.get_original("time", "sleep")
 

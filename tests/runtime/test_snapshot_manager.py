@@ -6,6 +6,7 @@ import dataclasses
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,6 +20,8 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageCorrupt, StorageFailed
 from geraft.replicated.encoding import encode_session_write
 from geraft.replicated.sessions import SessionLimits, SessionTable, commands_for_app, open_session_command
+from geraft.runtime.applier import AppliedStateRequest
+from geraft.runtime.log_io import ForgetSnapshot
 from geraft.runtime.snapshot_catalogue import measure
 from geraft.runtime.snapshot_manager import BATCH_BYTES, LoggedCommands, SnapshotManager
 from geraft.storage import MemoryStorage
@@ -73,30 +76,35 @@ class Desk:
         self.failures: list[tuple[int, Exception]] = []
         self.applied = 0
         self.answer_at_once = True
-        self.is_wrong = False  # whether the app's state is in quarantine
         self.after_writes: Callable[[Callable[[], None]], object] = lambda then: then()
+        self.applier = SimpleNamespace(queue=SimpleNamespace(put=self.request_applied_state), state_error="")
         self.snapshot_manager = SnapshotManager(
             self.app,
             self.storage,
-            tell=self.tell,
-            forget=lambda index: self.app.said.append(("forget", index)),
-            request_applied_state=self.request_applied_state,
-            after_writes=lambda then: self.after_writes(then),
-            failed=lambda index, error: self.failures.append((index, error)),
-            renew=lambda asked: self.is_wrong,
+            applier=self.applier,
+            log_writer=SimpleNamespace(queue=SimpleNamespace(put=self.write)),
+            feed_retention=SimpleNamespace(renew=lambda: None),
+            events=SimpleNamespace(put=self.tell),
+            dispatcher=SimpleNamespace(send=lambda signal, index, error: self.failures.append((index, error))),
             on_crash=self.crashes.append,
         )
         self.snapshot_manager.start()
 
-    def tell(self, event: SnapshotCreated | SnapshotDamaged) -> None:
+    def tell(self, event: object) -> None:
         if isinstance(event, SnapshotCreated):
             self.made.append(event)
-        else:
+        elif isinstance(event, SnapshotDamaged):
             self.damaged.append(event.last_entry.index)
 
-    def request_applied_state(self, answer: Callable[[int, bytes], None]) -> None:
+    def write(self, item: ForgetSnapshot | Callable[[], None]) -> None:
+        if isinstance(item, ForgetSnapshot):
+            self.app.said.append(("forget", item.snapshot_index))
+        else:
+            self.after_writes(item)
+
+    def request_applied_state(self, request: AppliedStateRequest) -> None:
         if self.answer_at_once:
-            answer(self.applied, b"sessions")
+            request.answer(self.applied, b"sessions")
 
     def record(self, index: int) -> Snapshot:
         """Report a snapshot as recorded, as the node loop does."""
@@ -577,7 +585,7 @@ def test_waiters_for_a_fetched_snapshot_get_an_error_when_it_is_discarded(desk: 
 
 def test_request_while_another_nodes_state_is_being_installed_gets_its_index(desk: Desk) -> None:
     """No other record follows, as the core has no reason to fetch the snapshot again."""
-    desk.is_wrong, desk.applied = True, 20
+    desk.applier.state_error, desk.applied = "in quarantine", 20
     early, late = Waiter(), Waiter()
     desk.snapshot_manager.make(early)
     assert not early.done

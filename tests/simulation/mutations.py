@@ -132,7 +132,7 @@ MUTATIONS = (
         "replies leave before the disk has what they tell of",
         "runtime/log_io.py",
         "        if ballot is not None or batches:\n            self._writes_bytes = size_bytes",
-        "        for send in then:\n            self._send(send.to, send.message)\n"
+        "        for send in then:\n            self._transport.send(send.to, send.message)\n"
         "        if ballot is not None or batches:\n            self._writes_bytes = size_bytes",
     ),
     Mutation(
@@ -166,8 +166,8 @@ MUTATIONS = (
     Mutation(
         1,
         "an effect is forgotten",
-        "runtime/node_loop.py",
-        "            LoadEntries: log_reader.queue.put,",
+        "runtime/node_components.py",
+        "            LoadEntries: self.log_reader.queue.put,",
         "            LoadEntries: lambda effect: None,",
     ),
     Mutation(

@@ -20,7 +20,10 @@ from geraft.core.events import EntriesLoaded, Persisted
 from geraft.core.snapshots import Snapshot
 from geraft.errors import ReadTimeout, StorageCorrupt, StorageFailed
 from geraft.runtime.applier import Applier, FetchWork
+from geraft.runtime.applier_events import NodeApplierEvents
+from geraft.runtime.loop_events import LoopEvents
 from geraft.runtime.node_components import NodeComponents
+from geraft.runtime.raft_driver import PeerTransport
 from geraft.runtime.read_workers import ReadWorkers
 from geraft.runtime.settings import ComponentSettings
 from geraft.runtime.signal_dispatcher import SignalDispatcher
@@ -31,7 +34,7 @@ from geraft.storage.base import StoredState
 from geraft.testing.simulation.own_disk import RegistersOnDisk
 from geraft.testing.simulation.referee import Referee, Watched
 from geraft.testing.simulation.register import HashedRegisters, Registers, TimedRegisters
-from geraft.testing.simulation.world import Server, World
+from geraft.testing.simulation.world import Server
 from geraft.threads.inbox import Inbox
 from geraft.threads.waiters import fail, finish
 from geraft.threads.worker import END
@@ -54,18 +57,41 @@ class NothingMore(Exception):
 
 
 class CountingSnapshotManager(SnapshotManager):
-    """Counts the outcomes of folds."""
+    """Counts the outcomes of folds, and permits only the failures that were injected."""
 
-    world: World
+    server: Server
+
+    def _request_applied_state(self, take_state: Callable[[int, bytes], None]) -> None:
+        app_under_test = self.server.app_under_test
+
+        def tell(index: int, sessions: bytes) -> None:
+            if app_under_test is not None:
+                app_under_test.compare(index)  # a later fold of this index must give the same state
+            take_state(index, sessions)
+
+        super()._request_applied_state(tell)
+
+    def _report_failure(self, index: int, error: Exception) -> None:
+        if isinstance(error, StorageCorrupt) and is_of_wrong_state(error):
+            self.server.world.count("snapshot of a wrong state not used")
+        elif isinstance(error, StorageCorrupt):
+            damaged = self.server.repository.damaged
+            assert index in damaged, f"{self.server.id} takes snapshot {index} for damaged: {error}"
+            self.server.world.count("damage found while the server runs")
+        elif isinstance(error, StorageFailed):
+            self.server.world.count("snapshot that could not be stored")
+        else:
+            raise error
+        super()._report_failure(index, error)
 
     def _fold(self, work: FoldWork) -> None:
         newest = self.newest
         overtaken = newest is not None and newest.index >= work.snapshot_index
         super()._fold(work)
-        self.world.count("fold that a newer snapshot made needless", overtaken)
+        self.server.world.count("fold that a newer snapshot made needless", overtaken)
         if not overtaken and work.snapshot_index:
             made = work.snapshot_index in self.catalogue.unrecorded
-            self.world.count("snapshot folded" if made else "fold without its log")
+            self.server.world.count("snapshot folded" if made else "fold without its log")
 
 
 class AgendaInbox(Inbox):
@@ -163,6 +189,60 @@ class PromptApplier(Applier):
     def _pause(self, seconds: float) -> None:
         pass
 
+    def _snapshot_request(self, snapshot_request: MakeSnapshot, index: int) -> None:
+        if snapshot_request is not MakeSnapshot.COPY:
+            self.server.world.count("fold requested by the app")
+        super()._snapshot_request(snapshot_request, index)
+
+    def _copy(self, index: int) -> None:
+        manager = self._snapshots
+        assert isinstance(manager, SnapshotManager)
+        error = manager.error
+        super()._copy(index)
+        assert manager.error == error, f"{self.server.id}: {manager.error}"
+
+
+class FragileEvents(LoopEvents):
+    """Power may fail when a worker reports to the node loop."""
+
+    server: Server
+
+    def put(self, event: object) -> None:
+        if type(event) is not EntriesLoaded:  # the request for these already allowed a power loss
+            self.server.may_lose_power()
+        super().put(event)
+
+    def persisted(self, event: Persisted) -> None:
+        self.server.may_lose_power()
+        super().persisted(event)
+
+
+class CheckedApplierEvents(NodeApplierEvents):
+    """Checks and counts what the applier reports. on_installed: gets each installed snapshot."""
+
+    server: Server
+    on_installed: Callable[[Snapshot], None]
+
+    def state_hashed(self, made: StateHash) -> None:
+        self.server.world.count("state compared")
+        super().state_hashed(made)
+
+    def apply_failed(self, index: int, attempt: int, error: BaseException) -> None:
+        if not isinstance(error, AppTrouble):
+            raise error
+        self.server.world.count("app raised and the command was repeated")
+        super().apply_failed(index, attempt, error)
+
+    def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
+        if fetch is self.server.arrives_damaged:
+            assert snapshot is None, f"{self.server.id} takes snapshot {fetch.last_entry.index}, which came damaged"
+            self.server.world.count("snapshot damaged in transfer rejected")
+        super().fetched(fetch, snapshot)
+
+    def installed(self, snapshot: Snapshot) -> None:
+        self.on_installed(snapshot)
+        super().installed(snapshot)
+
 
 OF_THE_LOOP = (
     signals.role_changed,
@@ -235,13 +315,17 @@ class SimulatedParts(NodeComponents):
     applied_index: index of the last entry in the app's state.
     """
 
+    events_kind = FragileEvents
     applier_kind = PromptApplier
+    applier_events_kind = CheckedApplierEvents
     readers_kind = LaterReaders
     snapshot_manager_kind = CountingSnapshotManager
     raft_kind = Watched
 
     raft: Watched
+    events: FragileEvents
     applier: PromptApplier
+    applier_events: CheckedApplierEvents
     readers: LaterReaders
     snapshot_manager: CountingSnapshotManager
     dispatcher: CheckingDispatcher
@@ -270,9 +354,8 @@ class SimulatedParts(NodeComponents):
             wall_clock=server.wall_clock,
             label=server.id,
         )
-        self.readers.server = self.applier.server = server
+        self.events.server = self.readers.server = self.applier.server = self.snapshot_manager.server = server
         self.applier.referee = referee
-        self.snapshot_manager.world = world
         self._write_due_at: float | None = None
         self._applying = False
         self._fetch_held: FetchWork | None = None
@@ -290,6 +373,17 @@ class SimulatedParts(NodeComponents):
             self._referee.installed(self.label, own_index, self.registers.cells())
         self.dispatcher.committed_index = self.applied_index
         return snapshot
+
+    def connect_mail(self, mail: PeerTransport) -> None:
+        """Create the node loop. A simulated server has no status and no health service."""
+        self.connect(
+            mail,
+            why_no_leader=lambda: "no leader is known",
+            why_refused=lambda peer: "",
+            readiness_changed=lambda reason: None,
+        )
+        self.applier_events.server = self._server
+        self.applier_events.on_installed = self._installed
 
     # The workers ------------------------------------------------------------------------------------------------------
 
@@ -387,18 +481,7 @@ class SimulatedParts(NodeComponents):
     def _load_entries(self) -> None:
         self.log_reader.work(self.log_reader.queue.get_nowait())
 
-    # Reports to the node loop -----------------------------------------------------------------------------------------
-
-    def tell(self, event: Any) -> None:
-        self._server.may_lose_power()
-        super().tell(event)
-
-    def persisted(self, event: Persisted) -> None:
-        self._server.may_lose_power()
-        super().persisted(event)
-
-    def loaded(self, event: EntriesLoaded) -> None:
-        super().tell(event)  # no power loss here: the request already allowed one
+    # The app ----------------------------------------------------------------------------------------------------------
 
     def doubt_state(self) -> bool:
         """Make the applier find its state wrong. Returns False if the applier had found that before."""
@@ -407,63 +490,10 @@ class SimulatedParts(NodeComponents):
         self.applier._quarantine(self.applier.done_index)
         return True
 
-    def state_hashed(self, made: StateHash) -> None:
-        self._world.count("state compared")
-        super().state_hashed(made)
-
-    def apply_failed(self, index: int, attempt: int, error: BaseException) -> None:
-        if not isinstance(error, AppTrouble):
-            raise error
-        self._world.count("app raised and the command was repeated")
-        super().apply_failed(index, attempt, error)
-
-    def request_applied_state(self, answer: Callable[[int, bytes], None]) -> None:
-        app_under_test = self._server.app_under_test
-
-        def tell(index: int, sessions: bytes) -> None:
-            if app_under_test is not None:
-                app_under_test.compare(index)  # a later fold of this index must give the same state
-            answer(index, sessions)
-
-        super().request_applied_state(tell)
-
-    def snapshot_failed(self, index: int, error: Exception) -> None:
-        if isinstance(error, StorageCorrupt) and is_of_wrong_state(error):
-            self._world.count("snapshot of a wrong state not used")
-        elif isinstance(error, StorageCorrupt):
-            damaged = self._server.repository.damaged
-            assert index in damaged, f"{self.label} takes snapshot {index} for damaged: {error}"
-            self._world.count("damage found while the server runs")
-        elif isinstance(error, StorageFailed):
-            self._world.count("snapshot that could not be stored")
-        else:
-            raise error
-        super().snapshot_failed(index, error)
-
-    def copy_failed(self, index: int, error: Exception) -> None:
-        raise error
-
-    def fold_requested(self) -> None:
-        self._world.count("fold requested by the app")
-        super().fold_requested()
-
-    def periodic_fold_due(self) -> None:
-        self._world.count("fold at the interval")
-        super().periodic_fold_due()
-
-    def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
-        if fetch is self._server.arrives_damaged:
-            assert snapshot is None, f"{self.label} takes snapshot {fetch.last_entry.index}, which came damaged"
-            self._world.count("snapshot damaged in transfer rejected")
-        super().fetched(fetch, snapshot)
-
-    def installed(self, snapshot: Snapshot) -> None:
+    def _installed(self, snapshot: Snapshot) -> None:
         assert snapshot.index > self.applied_index, f"{self.label} installs {snapshot.index} over {self.applied_index}"
         self._world.count("snapshot installed")
         self._state_is(snapshot)
-        super().installed(snapshot)
-
-    # The app ----------------------------------------------------------------------------------------------------------
 
     def _app_writes(self, index: int, command: bytes) -> MakeSnapshot:
         world = self._world
@@ -476,7 +506,7 @@ class SimulatedParts(NodeComponents):
         return MakeSnapshot.FOLD if world.chance.random() < world.fold_share else MakeSnapshot.COPY
 
     def _app_may_fail(self) -> None:
-        if self._server.app_errors_due and self.listening:  # an error during the start would end the start
+        if self._server.app_errors_due and self.events.is_open:  # an error during the start would end the start
             self._server.app_errors_due -= 1
             raise AppTrouble("the simulated app raises an error")
 

@@ -182,7 +182,7 @@ class SimulatedServer(Server):
         self.app_errors_due = 0
         self.heard.clear()
         self.transfers.clear()
-        parts.connect(self._mail, why_no_leader=lambda: "no leader is known")
+        parts.connect_mail(self._mail)
         self.loop = parts.loop
         self._wait_for_interval()
         keepalives = self._mail.keepalives
@@ -324,7 +324,7 @@ class SimulatedServer(Server):
         ballots = [item.ballot for item in waiting[written:] if isinstance(item, Persist) and item.ballot is not None]
         if any(ballot.voted_for for ballot in ballots):
             self.world.count("crash that lost a vote")
-        if self.loop.fetch is not None:
+        if self._parts.snapshot_handler.fetch is not None:
             self.world.count("crash during a snapshot transfer")
         if self.world.own_disks:
             self.app_disk.lose_power(self.world.chance)
@@ -472,8 +472,8 @@ class SimulatedServer(Server):
         """Receive a message from a peer."""
         self.heard[message.sender] = self._agenda.now
         if self.world.clock_jumps:  # with the peers' feature level, date and time may go back
-            self.loop.levels.heard(MemberSupport(message.sender, CLOCK_LEVEL, CLOCK_LEVEL))
-        self.loop.message_arrived(message)
+            self._parts.calls.levels.heard(MemberSupport(message.sender, CLOCK_LEVEL, CLOCK_LEVEL))
+        self._parts.events.message_arrived(message)
 
     def answered(self, number: int) -> None:
         """Forget a call of this server that has been answered."""
@@ -509,6 +509,8 @@ class SimulatedServer(Server):
             self.later(seconds, self._look_whether_to_fold)
 
     def _look_whether_to_fold(self) -> None:
+        if self._parts.compactor.seconds_left(self.clock()) == 0.0:
+            self.world.count("fold at the interval")
         self._parts.compactor.look(self.clock())
         self._wait_for_interval()
 

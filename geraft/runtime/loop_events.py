@@ -1,0 +1,90 @@
+"""LoopEvents: passes the events of other threads to the node loop, and decides which of them wake it."""
+
+from __future__ import annotations
+
+from geraft.core.effects import (
+    Role,
+)
+from geraft.core.events import (
+    Applied,
+    Persisted,
+)
+from geraft.core.messages import AppendEntriesReply, PeerMessage
+from geraft.core.progress import ReplicationState
+from geraft.core.raft import Raft
+from geraft.core.replication import agreed_index
+from geraft.runtime.ticker import TICK_DUE
+from geraft.threads.inbox import Inbox
+
+ACKS_TO_WAIT_MAX = 8
+"""Acknowledgements of a peer may be processed late while no more messages than this are in flight to it."""
+
+
+class LoopEvents:
+    """The way of events into the node loop's inbox. Any thread; never blocks.
+
+    The threads of a node start before its core and its inbox exist, and end after the loop. Their events are dropped
+    unless is_open is true, which it is while the node runs.
+    """
+
+    inbox: Inbox
+    raft: Raft
+
+    def __init__(self) -> None:
+        self.is_open = False
+        self.applied_is_urgent = False
+        """Whether a call or the core waits for the app, so that its progress wakes the loop. Set by the loop."""
+
+    def connect(self, inbox: Inbox, raft: Raft) -> None:
+        self.inbox = inbox
+        self.raft = raft
+
+    def put(self, event: object) -> None:
+        if self.is_open:
+            self.inbox.put(event)
+
+    def put_without_waking(self, event: object) -> None:
+        """Add an event that can wait for the next one, at the latest for the next tick."""
+        if self.is_open:
+            self.inbox.put_without_waking(event)
+
+    def applied(self, index: int) -> None:
+        """The app has applied the log up to index."""
+        if self.is_open:
+            self.inbox.put_without_waking(Applied(index=index))
+            if self.applied_is_urgent:
+                self.inbox.put(TICK_DUE)
+
+    def persisted(self, event: Persisted) -> None:
+        """The log writer has made entries durable.
+
+        Wakes the loop only if something depends on it: an election, or a commit that lacks only this node's disk.
+        """
+        if not self.is_open:
+            return
+        self.inbox.put_without_waking(event)  # first: if it becomes urgent meanwhile, the loop finds it
+        raft = self.raft
+        if raft.role is Role.CANDIDATE or (
+            (leader := raft.leadership) is not None
+            and event.last_entry is not None
+            and agreed_index(raft, leader, event.last_entry.index) > raft.commit_index
+        ):
+            self.inbox.wake()
+
+    def message_arrived(self, message: PeerMessage) -> None:
+        """Take a message of a peer, if is_open. Acknowledgements of committed entries do not wake the loop."""
+        raft = self.raft
+        if (
+            type(message) is AppendEntriesReply
+            and message.rejected is None
+            and message.match_index <= raft.commit_index
+            and message.term == raft.term
+            and not raft.is_transferring
+            and (progress := raft.progress_of(message.sender)) is not None
+            and progress.state is ReplicationState.PIPELINE
+            and len(progress.inflight) <= ACKS_TO_WAIT_MAX
+            and progress.next_index > raft.log.last_entry.index  # otherwise the message makes room for further entries
+        ):
+            self.inbox.put_without_waking(message)
+        else:
+            self.inbox.put(message)

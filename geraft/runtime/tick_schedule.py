@@ -1,0 +1,84 @@
+"""TickSchedule: when the node loop needs its next tick, so that an idle node seldom wakes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from geraft.core.effects import (
+    Role,
+)
+from geraft.core.quiescence import IDLE_HEARTBEATS
+from geraft.runtime.callers import WaitingCallers
+from geraft.runtime.raft_driver import RaftDriver
+from geraft.runtime.snapshot_handler import SnapshotHandler
+from geraft.runtime.ticker import TICK_DUE, WAKE_UP
+from geraft.threads.inbox import Inbox
+
+FOLLOWER_TICK_HEARTBEATS = 5
+"""An idle follower without heartbeats ticks after this many heartbeat intervals."""
+
+
+class TickSchedule:
+    """Estimates for the ticker when the next tick is due, and corrects the estimate after events. Hub only."""
+
+    def __init__(self, driver: RaftDriver, inbox: Inbox, callers: WaitingCallers, snapshots: SnapshotHandler) -> None:
+        self._driver = driver
+        self._raft = driver.raft
+        self._inbox = inbox
+        self._callers = callers
+        self._snapshots = snapshots
+        self.may_quiesce = False
+        self.ticked_at = -math.inf
+        self.expected_at = -math.inf
+        """Time of an idle leader's next tick, as last estimated."""
+        self.tick_now: Callable[[], None] = lambda: None
+        """Makes the ticker tick at once, for events that make its last estimate of the next tick wrong."""
+
+    def due_seconds(self) -> float:
+        """Seconds until a tick can have an effect if no event arrives; 0 if it may have one at any time.
+
+        So an idle leader ticks once per heartbeat, and an idle follower together with the heartbeats that it gets
+        (tick_with_heartbeat). The start of a campaign is not rounded: otherwise two followers that lose their leader at
+        the same moment would start theirs together.
+        """
+        raft, now = self._raft, self._driver.clock()
+        leader = raft.leadership
+        interval_seconds = raft.settings.heartbeat_interval_seconds
+        campaign_in_seconds = math.inf if raft.campaign_at_seconds is None else raft.campaign_at_seconds - now
+        if (
+            self._inbox.items
+            or self._callers.any_waiting
+            or self._snapshots.fetch is not None
+            or (raft.detector.has_exited and raft.campaign_at_seconds is None)
+            or (leader.transfer is not None if leader is not None else raft.role is not Role.FOLLOWER)
+        ):
+            return campaign_in_seconds if campaign_in_seconds < interval_seconds / 4 else 0.0
+        if leader is not None:
+            heartbeats = 1 if self.may_quiesce else IDLE_HEARTBEATS  # quiescence begins in a tick
+            due_at = min(self.ticked_at + heartbeats * interval_seconds, leader.heartbeat_at_seconds)
+            self.expected_at = due_at
+            return due_at - now
+        followed_until = self.ticked_at + FOLLOWER_TICK_HEARTBEATS * interval_seconds
+        suspected_from = raft.detector.heard_at_seconds + raft.detector.floor_seconds
+        return min(followed_until - now, suspected_from - now, campaign_in_seconds)
+
+    def end_idle_pause(self) -> None:
+        """Have an idle leader tick before expected_at."""
+        self.expected_at = -math.inf
+        self.tick_now()
+
+    def tick_with_heartbeat(self) -> None:
+        """Add a tick to the turn of the loop that an arriving heartbeat causes, unless the last tick was recent."""
+        if (
+            not self.may_quiesce
+            and self._driver.clock() - self.ticked_at >= self._raft.settings.heartbeat_interval_seconds / 2
+        ):
+            self._inbox.put_without_waking(TICK_DUE)
+
+    def tick_soon(self) -> None:
+        """Cause a tick soon, which looks at the parked calls. A quiescent node has to be woken for that."""
+        if self.may_quiesce:
+            self._inbox.put(WAKE_UP)
+        else:
+            self.tick_now()
