@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -143,19 +144,19 @@ def test_client_refuses_to_apply_a_query(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 def test_many_threads_share_one_stream(cluster: Cluster) -> None:
-    with Client(cluster.seeds, 30.0) as client:
-        answers: list[bytes] = []
+    commands = [[b"%d.%d" % (name, number) for number in range(20)] for name in range(50)]
+    all_started = threading.Barrier(len(commands))
+    with Client(cluster.seeds, 30.0) as client, ThreadPoolExecutor(len(commands)) as threads:
 
-        def caller(name: int) -> None:
-            for number in range(20):
-                answers.append(client.apply(b"%d.%d" % (name, number)))
+        def write(own: list[bytes]) -> list[bytes]:
+            all_started.wait(60)
+            return [client.apply(command) for command in own]
 
-        threads = [threading.Thread(target=caller, args=(name,)) for name in range(50)]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join(60)
-        assert len(answers) == 1000
+        answers = list(threads.map(write, commands))
+    assert answers == [[b"echo " + command for command in own] for own in commands]
+    # A server creates one RemoteCaller for each stream that it accepts.
+    (caller,) = {call.caller for peer in cluster.peers.values() for call in peer.calls}
+    assert caller is not None
 
 
 def test_client_calls_block_only_their_greenlets(cluster: Cluster) -> None:
