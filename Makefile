@@ -79,7 +79,7 @@ proto: $(VENV)/dev ## Generate geraft/pb from proto/
 bench: $(VENV)/runtime ## Writes and reads per second, compared with the parts without Raft: some five minutes
 	$(BIN)/python benchmarks/writes.py $(ARGS)
 
-bench-peers: $(VENV)/peers ## The same for etcd, ZooKeeper and PySyncObj, called from Python: some ten minutes
+bench-peers: $(VENV)/peers ## geraft beside etcd, ZooKeeper, PySyncObj and Redis, called from Python: some 15 minutes (ARGS="--only redis": two)
 	$(BIN)/python benchmarks/peers.py $(ARGS)
 
 docs: $(VENV)/docs ## The pages of docs/ and the reference as HTML, in build/docs
@@ -104,6 +104,10 @@ $(VENV)/dev: setup.cfg pyproject.toml $(wildcard plugins/*/setup.cfg) | $(VENV)/
 	PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e '.[dev]' $(addprefix -e ,$(dir $(wildcard plugins/*/setup.cfg)))
 	@touch $@ $(VENV)/runtime
 
-$(VENV)/docs $(VENV)/peers $(VENV)/release: $(VENV)/%: setup.cfg pyproject.toml | $(VENV)/made
+$(VENV)/peers: setup.cfg pyproject.toml plugins/geraft-django/setup.cfg | $(VENV)/made
+	PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e '.[peers]' -e plugins/geraft-django
+	@touch $@
+
+$(VENV)/docs $(VENV)/release: $(VENV)/%: setup.cfg pyproject.toml | $(VENV)/made
 	PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e '.[$*]'
 	@touch $@

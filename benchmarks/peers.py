@@ -1,12 +1,16 @@
 """Other replicated stores on this machine, called from Python, compared with geraft: `make bench-peers`.
 
-    python benchmarks/peers.py [--rounds 3] [--seconds 5]
+    python benchmarks/peers.py [--rounds 5] [--seconds 3] [--only etcd zookeeper pysyncobj geraft redis]
 
 Three servers each, on loopback and one disk, with values of 100 bytes. etcd and ZooKeeper sync them, as geraft does;
 PySyncObj keeps them in memory. The stores are measured in turns, each alone on the machine. A figure is the median of
 the rounds, with minimum and maximum; a ratio is the median of the ratios of each round.
 
-etcd and ZooKeeper come from Debian's packages. A store that is not installed is left out, with the command that
+etcd and ZooKeeper are called by threads of a process without a server, so they stand beside threads that call geraft
+through a Client. The part "geraft" adds greenlets, and callers in the leader's process, where PySyncObj has its callers
+too. The part "redis" is web_worker.py, with its own times.
+
+etcd, ZooKeeper and Redis come from Debian's packages. A store that is not installed is left out, with the command that
 installs it.
 """
 
@@ -14,6 +18,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import http.client
 import logging
 import os
 import shutil
@@ -31,6 +36,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import web_worker
 from nodes import IDS, Raw, bench, lead, open_node, start
 
 import geraft
@@ -120,13 +126,14 @@ class Etcd(Servers):
             }
             options = [f"--{key}={value}" for key, value in given.items()]
             self.run(["etcd", *options], folder / f"log{number}", ETCD_UNSUPPORTED_ARCH="arm64")
-        self._address = min(clients, key=self._seconds_for_one)  # the leader's
+        self._address = clients[0]
+        wait_until_it_writes(self.writer())
+        self._address = next(filter(self._is_leader, clients))
 
-    def _seconds_for_one(self, address: str) -> float:
-        self._address = address
-        write = self.writer()
-        wait_until_it_writes(write)
-        return load([write], 0.2).p50_ms
+    def _is_leader(self, address: str) -> bool:
+        with contextlib.closing(http.client.HTTPConnection(address, timeout=CALL_SECONDS)) as connection:
+            connection.request("GET", "/metrics")
+            return b"\netcd_server_is_leader 1\n" in connection.getresponse().read()
 
     def _call(self, method: str) -> Any:
         """Return the gRPC method without a client library, which is the fastest way in Python."""
@@ -263,7 +270,17 @@ class PySyncObjPipelined(PySyncObj):
         return {case("writes", ON_THEIR_WAY): Figure(answered[0] / (time.perf_counter() - began), 0.0)}
 
 
-STORES: tuple[type[Store], ...] = (Etcd, ZooKeeper, PySyncObj, PySyncObjPipelined)
+STORES: dict[str, tuple[type[Store], ...]] = {
+    "etcd": (Etcd,),
+    "zookeeper": (ZooKeeper,),
+    "pysyncobj": (PySyncObj, PySyncObjPipelined),
+}
+PARTS = (*STORES, "geraft", "redis")
+"""Values of --only."""
+CLIENT_THREADS = "geraft, Client, threads"
+CLIENT_GREENLETS = "geraft, Client, greenlets"
+LEADER_THREADS = "geraft, in the leader, threads"
+LEADER_GREENLETS = "geraft, in the leader, greenlets"
 
 
 def case(what: str, callers: int) -> str:
@@ -311,8 +328,11 @@ def measured(kind: type[Store], seconds: float) -> dict[str, Figure]:
             store.stop()
 
 
-def of_geraft(through: str, what: str, callers: int, *, threads: bool) -> dict[str, Figure]:
-    answer = bench(what, "--callers", callers, "--through", through, *["--threads"] * threads)
+def of_geraft(through: str, what: str, callers: int, seconds: float, *, threads: bool) -> dict[str, Figure]:
+    """Run `geraft bench`, with as many operations as take about that many seconds on two cores."""
+    per_second = 1_000 if callers == 1 else 10_000 if threads else 25_000
+    options = ["--callers", callers, "--through", through, "--operations", max(callers, int(per_second * seconds))]
+    answer = bench(what, *options, *["--threads"] * threads)
     return {case(f"{what}s", callers): Figure(answer["operations_per_second"], answer["p50_ms"])}
 
 
@@ -360,15 +380,18 @@ def geraft_pipelined(seconds: float) -> dict[str, Figure]:
     return {case("writes", ON_THEIR_WAY): Figure(rate, 0.0)}
 
 
-def measure_geraft(note: Callable[[str, dict[str, Figure]], None], seconds: float) -> None:
-    """Measure geraft. Many callers are greenlets, which cost less than threads; etcd is faster with threads, and gets
-    those."""
-    for through, name in (("node", "geraft, node"), ("client", "geraft, Client")):
-        for what in ("write", "read"):
-            for callers in (1, 64):
-                note(name, of_geraft(through, what, callers, threads=callers == 1))
-    note("geraft, Client, threads", of_geraft("client", "write", 64, threads=True))
-    note("geraft, node", geraft_pipelined(seconds))
+def measure_geraft(note: Callable[[str, dict[str, Figure]], None], seconds: float, parts: list[str]) -> None:
+    """Measure threads that call through a Client, and the other callers that the parts need."""
+    for what in ("write", "read"):
+        for callers in (1, 64):
+            note(CLIENT_THREADS, of_geraft("client", what, callers, seconds, threads=True))
+            if "geraft" in parts or "pysyncobj" in parts:
+                note(LEADER_THREADS, of_geraft("node", what, callers, seconds, threads=True))
+        if "geraft" in parts:
+            note(CLIENT_GREENLETS, of_geraft("client", what, 64, seconds, threads=False))
+            note(LEADER_GREENLETS, of_geraft("node", what, 64, seconds, threads=False))
+    if "geraft" in parts or "pysyncobj" in parts:
+        note(LEADER_THREADS, geraft_pipelined(seconds))
 
 
 Found = dict[str, dict[str, list[Figure]]]
@@ -383,55 +406,61 @@ def print_tables(found: Found) -> None:
                 rates, p50s = zip(*cases[one], strict=True)
                 spread = f"{statistics.median(rates):,.0f} ({min(rates):,.0f} to {max(rates):,.0f})"
                 time_taken = f"{statistics.median(p50s):.2f} ms" if p50s[0] else ""
-                print(f"  {store:26}{spread:34}{time_taken}")
+                print(f"  {store:34}{spread:34}{time_taken}")
 
 
 def print_ratios(found: Found) -> None:
-    print("\ngeraft beside the others, as ratios")
-    one, many, reads = case("writes", 1), case("writes", 64), case("reads", 1)
-    rows: tuple[tuple[str, str, str, tuple[str, ...], int], ...] = (
-        ("time of a lone write, beside the faster of etcd and ZooKeeper", "node", one, ("etcd", "ZooKeeper"), 1),
-        ("time of a lone write through Client, beside etcd", "Client", one, ("etcd",), 1),
-        ("rate of 64 callers through Client, beside etcd", "Client", many, ("etcd",), 0),
-        ("the same if ours are threads too", "Client, threads", many, ("etcd",), 0),
-        ("time of a lone linearizable read, beside etcd", "node", reads, ("etcd",), 1),
-        ("rate of 2,000 writes at a time, beside PySyncObj", "node", case("writes", 2000), (PySyncObj.name,), 0),
-    )
-    for said, through, what, others, column in rows:
-        theirs = [found[other][what] for other in others if what in found.get(other, {})]
-        if theirs:
-            ours = found[f"geraft, {through}"][what]
-            best = min if column else max
-            ratios = [
-                mine[column] / best(other[column] for other in their)
-                for mine, *their in zip(ours, *theirs, strict=True)
-            ]
-            print(f"  {said}: {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+    """Print ratios between callers of the same kind in the same place."""
+    for ours, theirs in ((CLIENT_THREADS, Etcd), (CLIENT_THREADS, ZooKeeper), (LEADER_THREADS, PySyncObj)):
+        if theirs.name not in found:
+            continue
+        print(f"\n{ours} / {theirs.name}: ratio (least to most)")
+        for one, figures in found[theirs.name].items():
+            pairs = list(zip(found[ours][one], figures, strict=True))
+            if one in (case("writes", 1), case("reads", 1)):
+                what, ratios = "time", [mine.p50_ms / other.p50_ms for mine, other in pairs]
+            else:
+                what, ratios = "rate", [mine.per_second / other.per_second for mine, other in pairs]
+            print(f"  {one:24}{what} {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
 
 
-def main() -> None:
-    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("--rounds", type=int, default=3)
-    arguments.add_argument("--seconds", type=float, default=5.0, help="for each figure of the others")
-    given = arguments.parse_args()
-    for kind in STORES[:3]:
-        if kind.missing:
-            print(f"{kind.name} is left out: {kind.missing}")
+def compare_stores(parts: list[str], rounds: int, seconds: float) -> None:
+    stores: list[type[Store]] = []
+    for kinds in (STORES[part] for part in STORES if part in parts):
+        if kinds[0].missing:
+            print(f"{kinds[0].name} is left out: {kinds[0].missing}")
+        else:
+            stores += kinds
     found: Found = {}
 
     def note(store: str, figures: dict[str, Figure]) -> None:
         for what, figure in figures.items():
             found.setdefault(store, {}).setdefault(what, []).append(figure)
 
-    for number in range(given.rounds):
-        print(f"round {number + 1} of {given.rounds}: {'geraft':24}", end="\r", file=sys.stderr, flush=True)
-        measure_geraft(note, given.seconds)
-        for kind in STORES:
-            if not kind.missing:
-                print(f"round {number + 1} of {given.rounds}: {kind.name:24}", end="\r", file=sys.stderr, flush=True)
-                note(kind.name, measured(kind, given.seconds))
+    load_before = os.getloadavg()[0]
+    for number in range(rounds):
+        print(f"round {number + 1} of {rounds}: {'geraft':24}", end="\r", file=sys.stderr, flush=True)
+        measure_geraft(note, seconds, parts)
+        for kind in stores:
+            print(f"round {number + 1} of {rounds}: {kind.name:24}", end="\r", file=sys.stderr, flush=True)
+            note(kind.name, measured(kind, seconds))
     print_tables(found)
     print_ratios(found)
+    print(f"\nload average: {load_before:.2f} before, {os.getloadavg()[0]:.2f} after", flush=True)
+
+
+def main() -> None:
+    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    arguments.add_argument("--rounds", type=int, default=5)
+    arguments.add_argument("--seconds", type=float, default=3.0, help="for each figure, except the web worker's")
+    arguments.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS), help="the parts to measure")
+    given = arguments.parse_args()
+    if given.rounds < 1 or given.seconds <= 0:
+        arguments.error("--rounds and --seconds must be above 0")
+    if set(given.only) != {"redis"}:
+        compare_stores(given.only, given.rounds, given.seconds)
+    if "redis" in given.only:
+        web_worker.compare(given.rounds)
 
 
 if __name__ == "__main__":
