@@ -226,6 +226,8 @@ def test_figures_of_the_readme_equal_those_of_the_page_about_performance() -> No
     assert len(headlines) >= 3
     for row in (header, *headlines):
         assert row in [other[: len(row)] for other in measured], f"README.md has {row}, docs/performance.md has not"
+    for figure in re.findall(r"\[([\d.,]+ \w+)\]\(docs/performance.md", section):  # figures within sentences
+        assert any(figure in row for row in measured), f"README.md has {figure}, docs/performance.md has not"
 
 
 def every_verb() -> list[tuple[str, ...]]:
