@@ -31,10 +31,8 @@ class Node:
         self.applied_index = self.durable_index = batches[-1].last_index
         self.newest: Snapshot | None = None
         self.recent, self.sessions = RecentEntries(), SessionTable()
-        applier: Any = self
-        self.log = AppliedLog(
-            applier, self.storage, durable_index=lambda: self.durable_index, newest=lambda: self.newest
-        )
+        node: Any = self
+        self.log = AppliedLog(node, self.storage, node, durable_index=lambda: self.durable_index)
 
     def after(self, index: int, bytes_max: int = 1 << 20) -> list[bytes]:
         return commands(self.log.read(index, bytes_max).items)
