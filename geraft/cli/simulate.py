@@ -66,6 +66,7 @@ class SeedRangeParam(click.ParamType[range]):
 @click.option("--own-disks", is_flag=True, help="Simulate apps that store their state on disk, as a DiskRaftApp does.")
 @click.option("--state-checks", is_flag=True, help="Let nodes compare their states, and exclude those that differ.")
 @click.option("--clock-jumps", is_flag=True, help="Let wall clocks jump by hours or years for some seconds.")
+@click.option("--followers-read", is_flag=True, help="Let followers answer linearizable reads, as real nodes do.")
 @click.option("--verbose", is_flag=True, help="Print how often each rare situation occurred.")
 def simulate(
     seeds: range,
@@ -78,6 +79,7 @@ def simulate(
     own_disks: bool,
     state_checks: bool,
     clock_jumps: bool,
+    followers_read: bool,
     verbose: bool,
 ) -> None:
     """Simulate clusters under crashes, partitions, lost and late messages, slow and failing disks.
@@ -117,6 +119,7 @@ def simulate(
             own_disks=own_disks,
             state_checks=state_checks,
             clock_jumps=clock_jumps,
+            followers_read=followers_read,
         )
         try:
             simulation.run()

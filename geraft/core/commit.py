@@ -6,6 +6,7 @@ Source: Raft dissertation 3.5, 3.6.2. Followers learn the commit index from appe
 from __future__ import annotations
 
 from geraft.core import membership_changes, reads, replication, transfer
+from geraft.core.events import CommitReported
 from geraft.core.leadership import Leadership
 from geraft.core.messages import AppendEntriesReply
 from geraft.core.state import RaftState
@@ -44,3 +45,9 @@ def advance_commit_index(raft: RaftState, leader: Leadership) -> None:
         transfer.request_election_when_ready(raft, leader)
     reads.start_read_round(raft, leader)
     membership_changes.advance(raft, leader)
+
+
+def adopt_reported(raft: RaftState, reported: CommitReported) -> None:
+    """Adopt a leader's commit index if our last entry is of its term: then our whole log is a part of its log (3.5)."""
+    if raft.log.last_entry.term == reported.term:
+        raft.commit_to(reported.index)

@@ -221,6 +221,14 @@ class SnapshotRecorded:
 
 
 @frozen_dataclass
+class CommitReported:
+    """The leader of `term` has answered a question of this server with its commit index."""
+
+    term: int
+    index: int
+
+
+@frozen_dataclass
 class SnapshotDamaged:
     """The bytes of a recorded snapshot are unreadable, or differ from the record."""
 
@@ -256,6 +264,7 @@ Event = (
     | Found
     | Propose
     | ReadRequested
+    | CommitReported
     | Persisted
     | Applied
     | DeadlineUpdated

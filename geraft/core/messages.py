@@ -174,6 +174,18 @@ class TimeoutNow(RaftMessage):
     """Ask the receiver to start an election at once, to take over leadership (Raft dissertation 3.10)."""
 
 
+class ReadIndexAnswer(NamedTuple):
+    """A leader's answer to a follower that has asked what is committed. It needs no step of the leader's core.
+
+    term: that of the question. commit_index: 0 unless the asked server leads that term. read_index: the entry that
+    linearizable reads from before the question must wait for; 0 if the question does not confirm the leader.
+    """
+
+    term: int
+    commit_index: int = 0
+    read_index: int = 0
+
+
 PeerMessage = (
     RequestVote
     | RequestVoteReply

@@ -1,4 +1,6 @@
-"""Linearizable reads without log entries (Raft dissertation 6.4): shared ReadIndex rounds, and leases."""
+"""Linearizable reads without log entries (Raft dissertation 6.4): shared ReadIndex rounds, leases, and reads of a
+follower that confirms the leader itself.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from geraft.core import replication, state_checks
 from geraft.core.effects import ReadConfirmed, ReadRefused, RefusalReason
+from geraft.core.messages import ReadIndexAnswer
 from geraft.core.quorum import agreed_value, is_quorum
 
 if TYPE_CHECKING:
@@ -123,6 +126,40 @@ def _acked_round(raft: RaftState, leader: Leadership, id: str) -> int:
         return leader.round
     progress = replication.progress_for_quorum(raft, leader, id)
     return progress.acked_round if progress is not None else 0
+
+
+def confirming_term(raft: RaftState) -> int:
+    """Return our term if a question in it can confirm our leader, else 0. Changes nothing; any thread.
+
+    Call it after the read has arrived: it proves that we had helped to elect no later leader by then.
+    """
+    term, leader_id = raft.term, raft.leader_id
+    if raft.heartbeat_term != term or raft.lost_data:
+        return 0  # our store may have lost a vote in a later term
+    return term if leader_id not in ("", raft.id) and _is_quorum_with(raft, leader_id) else 0
+
+
+def answer_follower(raft: RaftState, sender: str, sender_store: str, term: int) -> ReadIndexAnswer:
+    """Answer a follower that was in `term` after its reads had arrived. Changes nothing.
+
+    If we still lead that term and the two of us are a quorum, no later leader existed when the reads arrived. So the
+    question replaces the round of heartbeats (6.4, step 3), and the sender must count as it would in a round.
+    """
+    leader = raft.leadership
+    if leader is None or term != raft.term:
+        return ReadIndexAnswer(term)
+    is_confirmed = (
+        leader.noop_index <= raft.commit_index
+        and not raft.diverged
+        and raft.store_ids.get(sender) == sender_store
+        and replication.progress_for_quorum(raft, leader, sender) is not None
+        and _is_quorum_with(raft, sender)
+    )
+    return ReadIndexAnswer(term, raft.commit_index, raft.commit_index if is_confirmed else 0)
+
+
+def _is_quorum_with(raft: RaftState, other: str) -> bool:
+    return is_quorum((raft.id, other), raft.configuration.quorum_groups)
 
 
 def _extend_lease(raft: RaftState, leader: Leadership, progress: FollowerProgress, reply: HeartbeatReply) -> None:

@@ -474,6 +474,7 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
     roles.hear_leader(raft, request.sender)
     acknowledged = request.acknowledged
     lacks_acknowledged = detect_lost_entries(raft, acknowledged)
+    raft.heartbeat_term = request.term  # after the check, as other threads read both results
     if acknowledged is None or (acknowledged.entry.term and not lacks_acknowledged):
         raft.commit_to(request.commit_index)
     if raft.clock.has_leapt(request.term, request.elapsed_us, raft.now):

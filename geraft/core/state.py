@@ -143,6 +143,7 @@ class RaftState:
         # reads may rest.
         self.leader_alive_until_seconds = now_seconds + (settings.election_timeout_seconds if ballot.term > 0 else 0)
         self.last_leader_id = ""  # the last known leader; "" once we have voted for another server
+        self.heartbeat_term = 0  # the last term in which a heartbeat has checked our store for lost data
         self.campaign = 0  # number of our latest campaign
         self.campaign_at_exit = 0  # its value when we learned that the leader's process had ended
         # servers whose process had ended, and when

@@ -480,7 +480,7 @@ class RaftNode(NodeMethods):
             min_index=min_index,
         )
         try:
-            self._runtime.put(call)
+            (local_reads.submit if type(call) is InlineRead else self._runtime.put)(call)
         except NodeForked:
             asked = self.reached_at if consistency in LOCAL_CONSISTENCIES else ""
             return self._client_of_parent().read(

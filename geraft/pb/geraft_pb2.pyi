@@ -110,6 +110,9 @@ class _ItemKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ItemKind.Val
     ITEM_KIND_CLUSTER_INFO_REP: _ItemKind.ValueType  # 19
     ITEM_KIND_TIMEOUT_NOW_REQ: _ItemKind.ValueType  # 20
     """Only in frames, to a member whose HelloRep permits it: a serialized TimeoutNowReq. Has no reply."""
+    ITEM_KIND_READ_INDEX_REQ: _ItemKind.ValueType  # 40
+    """Only in frames, to a member whose HelloRep permits it: a serialized ReadIndexReq, and its ReadIndexRep."""
+    ITEM_KIND_READ_INDEX_REP: _ItemKind.ValueType  # 41
 
 class ItemKind(_ItemKind, metaclass=_ItemKindEnumTypeWrapper): ...
 
@@ -147,6 +150,9 @@ serialized ClusterInfoRep.
 ITEM_KIND_CLUSTER_INFO_REP: ItemKind.ValueType  # 19
 ITEM_KIND_TIMEOUT_NOW_REQ: ItemKind.ValueType  # 20
 """Only in frames, to a member whose HelloRep permits it: a serialized TimeoutNowReq. Has no reply."""
+ITEM_KIND_READ_INDEX_REQ: ItemKind.ValueType  # 40
+"""Only in frames, to a member whose HelloRep permits it: a serialized ReadIndexReq, and its ReadIndexRep."""
+ITEM_KIND_READ_INDEX_REP: ItemKind.ValueType  # 41
 Global___ItemKind: _TypeAlias = ItemKind  # noqa: Y015
 
 class _Consistency:
@@ -1479,6 +1485,7 @@ class HelloRep(_message.Message):
     TELLS_CLUSTER_FIELD_NUMBER: _builtins.int
     TAKES_TIMEOUT_NOW_FIELD_NUMBER: _builtins.int
     TAKES_PIECES_FIELD_NUMBER: _builtins.int
+    TELLS_READ_INDEX_FIELD_NUMBER: _builtins.int
     message_bytes_max: _builtins.int
     """Largest frame that the sender of this message accepts."""
     tells_cluster: _builtins.bool
@@ -1487,6 +1494,8 @@ class HelloRep(_message.Message):
     """Whether it accepts ITEM_KIND_TIMEOUT_NOW_REQ on this connection."""
     takes_pieces: _builtins.bool
     """Whether it accepts large messages in pieces on this connection."""
+    tells_read_index: _builtins.bool
+    """Whether it answers ITEM_KIND_READ_INDEX_REQ on this connection."""
     def __init__(
         self,
         *,
@@ -1494,14 +1503,68 @@ class HelloRep(_message.Message):
         tells_cluster: _builtins.bool = ...,
         takes_timeout_now: _builtins.bool = ...,
         takes_pieces: _builtins.bool = ...,
+        tells_read_index: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["message_bytes_max", b"message_bytes_max", "takes_pieces", b"takes_pieces", "takes_timeout_now", b"takes_timeout_now", "tells_cluster", b"tells_cluster"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message_bytes_max", b"message_bytes_max", "takes_pieces", b"takes_pieces", "takes_timeout_now", b"takes_timeout_now", "tells_cluster", b"tells_cluster", "tells_read_index", b"tells_read_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HelloRep: _TypeAlias = HelloRep  # noqa: Y015
+
+@_typing.final
+class ReadIndexReq(_message.Message):
+    """A follower asks its leader what is committed. The sender is the member in the HelloReq of the connection."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """Repeated in the answer."""
+    term: _builtins.int
+    """The sender's term, after the reads that wait for the answer have arrived."""
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        term: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number", "term", b"term"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadIndexReq: _TypeAlias = ReadIndexReq  # noqa: Y015
+
+@_typing.final
+class ReadIndexRep(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    COMMIT_INDEX_FIELD_NUMBER: _builtins.int
+    READ_INDEX_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    commit_index: _builtins.int
+    """0 unless the receiver of the request leads its term."""
+    read_index: _builtins.int
+    """The entry that those reads must wait for. 0 unless the request confirms the leader: the two are a quorum."""
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        commit_index: _builtins.int = ...,
+        read_index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_index", b"commit_index", "number", b"number", "read_index", b"read_index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadIndexRep: _TypeAlias = ReadIndexRep  # noqa: Y015
 
 @_typing.final
 class MessageBatch(_message.Message):

@@ -43,6 +43,7 @@ snapshot_fetch     a snapshot that streams from the leader into the app
 Reads
 read_workers       threads that run process_read
 inline_reads       stale and lease reads in the calling thread
+leader_questions   a follower asks its leader what is committed
 follower_reads     linearizable reads on followers
 topic_waits        calls that wait on the leader until an entry notifies one of their topics
 key_authorizer     enforces access rules for keys

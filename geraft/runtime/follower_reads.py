@@ -1,16 +1,23 @@
 """Linearizable reads on followers: the leader sends only the read index, and the follower's app answers.
 
-Raft dissertation 6.4. The leader spends no time on the read itself.
+Raft dissertation 6.4. The leader spends no time on the read itself. If follower and leader are a quorum, the follower's
+question confirms the leader, and the read takes one round trip. Otherwise the follower sends the call READ_INDEX, which
+the leader answers after a round of heartbeats.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from geraft.calls.requests import Call, CallKind, Consistency, RemoteCall
+from geraft.core.events import CommitReported
+from geraft.core.messages import ReadIndexAnswer
+from geraft.core.reads import confirming_term
 from geraft.errors import NothingHappened, ReadTimeout, Rejected
 from geraft.runtime.callers import WaitingCallers
+from geraft.runtime.leader_questions import LeaderQuestions
 from geraft.runtime.raft_driver import PeerTransport, RaftDriver
 from geraft.threads.inbox import Inbox
 from geraft.threads.waiters import fail
@@ -18,12 +25,12 @@ from geraft.threads.waiters import fail
 LAG_ENTRIES_MAX = 1000
 """If a follower's app lags by more entries, the leader answers the read, which is faster."""
 
-# The heartbeat that confirms the leader for a read also carries its commit index, which mostly covers the read index.
-# If it does not, the follower would have to wait for the next heartbeat; then the leader answers instead.
+# The answer or heartbeat that confirms the leader for a read also carries its commit index, which mostly covers the
+# read index. If it does not, the follower would have to wait for the next message; then the leader answers instead.
 
 
 class ReadIndexReply(NamedTuple):
-    """The leader's answer to READ_INDEX. token: of the waiting reads. error: why there is no index."""
+    """The read index for the waiting reads of this token; 0 if the leader is to answer them. error: why they fail."""
 
     token: int
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not used
@@ -31,8 +38,9 @@ class ReadIndexReply(NamedTuple):
 
 
 class FollowerReads:
-    """Requests a read index from the leader, once for all reads of a turn of the node loop. For the node loop only.
+    """Requests a read index from the leader, once for all reads of a turn of the node loop.
 
+    For the node loop, unless stated otherwise.
     forward: has the leader answer reads. enabled: whether followers answer reads at all (Config.followers_read).
     """
 
@@ -52,6 +60,24 @@ class FollowerReads:
         self._transport = transport
         self._forward = forward
         self._refused_in = 0  # the term whose leader does not support READ_INDEX
+        self._questions = LeaderQuestions(transport, "", 0)
+
+    def confirming_questions(self) -> LeaderQuestions | None:
+        """Where reads that have arrived by now are confirmed in one round trip; None if they can't be. Any thread."""
+        term = confirming_term(self._raft)
+        return self._questions_in(term) if term else None
+
+    def _questions_in(self, term: int) -> LeaderQuestions | None:
+        """The questions to the leader of this term; None if it can't be asked.
+
+        Each leader has its own, so that no read waits behind a question to a silent former leader.
+        """
+        leader_id, questions = self._raft.leader_id, self._questions
+        if not self.enabled or not self._transport.can_ask_read_index(leader_id):
+            return None
+        if questions.term != term or questions.leader_id != leader_id:
+            questions = self._questions = LeaderQuestions(self._transport, leader_id, term)
+        return questions
 
     def take(self, calls: list[Call]) -> list[Call]:
         """Start the reads that this follower can answer; return the others."""
@@ -68,8 +94,10 @@ class FollowerReads:
             else:
                 others.append(call)
         for wait_for_leader, reads in own.items():
-            token = next(self._driver.tokens)
-            self._callers.awaiting_read_index[token] = reads
+            token = self.register(reads)
+            if (questions := self.confirming_questions()) is not None:
+                questions.ask(partial(self.pass_answer, token))
+                continue
             question = RemoteCall(
                 CallKind.READ_INDEX,
                 b"",
@@ -81,6 +109,21 @@ class FollowerReads:
             self._transport.forward(leader_id, [question])
         return others
 
+    def register(self, reads: list[Call]) -> int:
+        """Keep the reads until take_reply gets the token that this returns. On the hub."""
+        token = next(self._driver.tokens)
+        self._callers.awaiting_read_index[token] = reads
+        return token
+
+    def pass_answer(self, token: int, answer: ReadIndexAnswer | None) -> None:
+        """Pass the result of a question to the node loop. Any thread."""
+        self._pass_commit_index(answer)
+        self._inbox.put(ReadIndexReply(token, answer.read_index if answer is not None else 0, None))
+
+    def _pass_commit_index(self, answer: ReadIndexAnswer | None) -> None:
+        if answer is not None and answer.commit_index > self._raft.commit_index:
+            self._inbox.put(CommitReported(term=answer.term, index=answer.commit_index))
+
     def _answered(self, questions: Sequence[RemoteCall]) -> None:
         """Pass the leader's answers to the node loop. Any thread."""
         for question in questions:
@@ -91,7 +134,8 @@ class FollowerReads:
         reads = self._callers.awaiting_read_index.pop(reply.token, [])
         error = reply.error
         raft = self._raft
-        if error is None and reply.index <= raft.commit_index and reply.index - raft.last_applied <= LAG_ENTRIES_MAX:
+        is_committed = error is None and 0 < reply.index <= raft.commit_index
+        if is_committed and reply.index - raft.last_applied <= LAG_ENTRIES_MAX:
             for call in reads:
                 self._callers.reads.wait_for(reply.index, call)
         elif error is None:

@@ -1,15 +1,22 @@
-"""Stale reads and lease reads that run in the calling thread, so that no other thread has to wake up."""
+"""Reads that bypass the node loop and run in the calling thread, so that few other threads have to wake up."""
 
 from __future__ import annotations
 
+from functools import partial
+
 import gevent
 
-from geraft.calls.requests import Consistency
+from geraft.calls.requests import Call, Consistency
+from geraft.core.messages import ReadIndexAnswer
+from geraft.core.reads import answer_follower
 from geraft.errors import GeraftError, ReadFailed, ReadTimeout
+from geraft.runtime.leader_questions import LeaderQuestions
 from geraft.runtime.lifecycle import Lifecycle
 from geraft.runtime.node_components import NodeComponents
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
+from geraft.threads.native import on_own_thread
 from geraft.threads.signal_handlers import passed_signal_handler
+from geraft.threads.waiters import finish
 
 
 class InlineReader:
@@ -17,8 +24,8 @@ class InlineReader:
 
     A lease read needs two values, each written by a single thread: RaftDriver.lease_view and Applier.applied_index. The
     caller reads them in this order, after the call has begun, and checks the clock last. So at one moment within the
-    call no other node could lead, and this app had applied every write that was ever acknowledged. Other reads go
-    through the node loop, which may return them as requests.InlineRead.
+    call no other node could lead, and this app had applied every write that was ever acknowledged. Other reads are
+    submitted as requests.InlineRead.
 
     threads: the kind of threads or greenlets on which user code runs.
     """
@@ -45,6 +52,41 @@ class InlineReader:
             return applied_index >= lease_view.commit_index and parts.clock() < lease_view.sole_until_seconds
         return consistency is not Consistency.LINEARIZABLE and applied_index >= min_index
 
+    @property
+    def confirms_in_one_round_trip(self) -> bool:
+        """Whether this node leads, or is a follower that can confirm its leader itself. Any thread; never blocks."""
+        return self._life.runs_here and (self._parts.raft.leadership is not None or self._questions() is not None)
+
+    def _questions(self) -> LeaderQuestions | None:
+        parts = self._parts
+        if not self._life.runs_here or parts.applier.apply_error:
+            return None
+        return parts.calls.follower_reads.confirming_questions()
+
+    def submit(self, call: Call) -> None:
+        """Start an InlineRead. Its answer is None once the caller may run `read`. Raises as Lifecycle.put.
+
+        On a follower a linearizable read bypasses the node loop, if one round trip confirms it and the app is current.
+        """
+        questions = self._questions() if call.consistency is Consistency.LINEARIZABLE else None
+        if questions is None:
+            self._life.put(call)
+        elif on_own_thread():
+            questions.ask(partial(self._answered, call))
+        else:  # a signal handler could interrupt this thread while it holds the connection to the leader
+            self._life.post(questions.ask, partial(self._answered, call))
+
+    def _answered(self, call: Call, answer: ReadIndexAnswer | None) -> None:
+        """Let the caller read, or leave the call to the node loop. On the hub if there is an answer."""
+        applier = self._parts.applier
+        if answer is None or not answer.read_index or not self._life.runs_here:
+            self._life.put_all([call])
+        elif applier.applied_index >= answer.read_index and not applier.state_error:
+            finish([call], [None])
+        else:
+            follower_reads = self._parts.calls.follower_reads
+            follower_reads.pass_answer(follower_reads.register([call]), answer)
+
     def read(self, request: bytes) -> bytes:
         """Run process_read in the calling thread, after can_answer. Blocks as long as the app does.
 
@@ -67,3 +109,15 @@ class InlineReader:
         if not isinstance(answer, bytes):
             raise ReadFailed(f"process_read must give bytes, not {type(answer).__name__}")
         return answer
+
+
+def answer_read_question(parts: NodeComponents, life: Lifecycle, sender: str, store: str, term: int) -> ReadIndexAnswer:
+    """Answer a follower's question from the state of the core. On the hub, so between two steps.
+
+    The core of a node that has stopped may still lead, while the next process over its store has voted again.
+    """
+    if not life.runs_here:
+        return ReadIndexAnswer(term)
+    answer = answer_follower(parts.raft, sender, store, term)
+    raised_index = parts.calls.levels.raised_index
+    return answer._replace(read_index=raised_index) if 0 < answer.read_index < raised_index else answer

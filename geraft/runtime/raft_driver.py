@@ -19,6 +19,7 @@ from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
 from geraft.runtime.measurements import Timings
 from geraft.storage.base import RaftStorage, StoredState
+from geraft.transport.read_questions import OnReadIndex
 from geraft.transport.services import SnapshotSink
 
 
@@ -135,6 +136,14 @@ class PeerTransport(Protocol):
     def keep_connected(self, peer: str) -> bool:
         """Open a connection to the peer if there is none. Returns whether calls can reach the peer now."""
         return True
+
+    def can_ask_read_index(self, leader_id: str) -> bool:
+        """Whether ask_read_index can reach the leader now. Any thread."""
+        return False
+
+    def ask_read_index(self, leader_id: str, term: int, answered: OnReadIndex) -> None:
+        """Ask the leader of the term what is committed. answered: called once. Any thread."""
+        answered(None)
 
     def request_feature_level(self, member: str) -> None:
         """Ask a member of a release before 0.2.0 for its feature level. A MemberSupport arrives as the answer."""

@@ -14,7 +14,14 @@ from geraft.config import Config
 from geraft.core.entries import EntryId
 from geraft.core.events import PeerConnected, PeerDisconnected, PeerExited
 from geraft.core.membership import Configuration, PeerRefusal
-from geraft.core.messages import AppendEntriesReply, Heartbeat, HeartbeatReply, PeerMessage, RequestVoteReply
+from geraft.core.messages import (
+    AppendEntriesReply,
+    Heartbeat,
+    HeartbeatReply,
+    PeerMessage,
+    ReadIndexAnswer,
+    RequestVoteReply,
+)
 from geraft.core.snapshots import Snapshot
 from geraft.errors import GeraftError, NoLeader
 from geraft.feeds.items import FeedPage, FeedRequest
@@ -22,6 +29,7 @@ from geraft.names import printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import encode_configuration
 from geraft.rights import AccessRules
+from geraft.runtime.inline_reads import answer_read_question
 from geraft.runtime.lifecycle import Lifecycle
 from geraft.runtime.measurements import encode_measurements
 from geraft.runtime.node_components import NodeComponents
@@ -150,6 +158,9 @@ class NodeServices(Services):
     def deliver_note(self, note: QuiesceNote | MemberSupport) -> None:
         self._report.heard(note.sender)
         self._parts.events.put(note)
+
+    def answer_read_question(self, sender: str, sender_store: str, term: int) -> ReadIndexAnswer:
+        return answer_read_question(self._parts, self._life, sender, sender_store, term)
 
     def peer_connected(self, peer: str, carrier: str) -> None:
         self._report.carriers[peer] = carrier

@@ -13,6 +13,7 @@ peer_inbound         messages from other members: who may send them, and which s
 snapshots            transfer of snapshots between members, and backups for clients
 liveness             detection of members that stopped responding, and of processes that have exited
 member_support       feature level of each member
+read_questions       a follower asks its leader for the read index, without a call
 multiplexer          connections between processes that hold nodes of many groups
 keepalive            signs of life between such processes, in place of heartbeats of quiescent groups
 

@@ -441,17 +441,26 @@ class FrameConnection(FrameReader):
         if self._socket.send(said, MSG_NOSIGNAL) != len(said):
             raise OSError(errno.EAGAIN, "a new connection has no room for its first bytes")
 
-    def accept_hello(self, bytes_max: int, *, tells_cluster: bool = False, takes_timeout_now: bool = False) -> None:
+    def accept_hello(
+        self,
+        bytes_max: int,
+        *,
+        tells_cluster: bool = False,
+        takes_timeout_now: bool = False,
+        tells_read_index: bool = False,
+    ) -> None:
         """Accept the connection: answer the hello and start the outbox. Raises OSError.
 
         bytes_max: largest message that this end takes. tells_cluster: whether this end answers the question who leads
         over the connection. takes_timeout_now: whether a leader may transfer its leadership over it.
+        tells_read_index: whether a follower may ask for the read index over it.
         """
         answer = pb.HelloRep(
             message_bytes_max=bytes_max,
             tells_cluster=tells_cluster,
             takes_timeout_now=takes_timeout_now,
             takes_pieces=self.takes_pieces,
+            tells_read_index=tells_read_index,
         )
         self.send_now(PREFACE + frame(pb.ITEM_KIND_HELLO_REP, answer.SerializeToString()))
         self.begin()

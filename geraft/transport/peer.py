@@ -24,6 +24,8 @@ from geraft.transport.lazy_grpc import grpc
 from geraft.transport.member_support import SupportTracker, support_from_status
 from geraft.transport.peer_inbound import admission_refusal
 from geraft.transport.peer_streams import PeerConnection, PeerConnectionOwner
+from geraft.transport.peer_streams_frames import FramedPeerConnection
+from geraft.transport.read_questions import ReadQuestions
 from geraft.transport.services import Services, SnapshotSink
 from geraft.transport.snapshots import SnapshotFetcher
 from geraft.transport.wire import BadMessage
@@ -96,6 +98,12 @@ class PeerLink:
     def keepalive(self) -> ProcessKeepalive | None:
         """Signs of life of the peer's process, if it holds many groups and its stream is up."""
         return self._connection.keepalive
+
+    @property
+    def read_questions(self) -> ReadQuestions | None:
+        """Takes questions for the read index; None while the peer can't be asked in frames."""
+        connection = self._connection
+        return connection.read_questions if isinstance(connection, FramedPeerConnection) else None
 
     def header(self) -> bytes:
         """Header that opens a stream: it names this node and the peer."""

@@ -37,6 +37,7 @@ from geraft.transport.keepalive import QuiesceOffer
 from geraft.transport.lazy_grpc import grpc
 from geraft.transport.limits import ConcurrencyLimit, ConcurrencySlot, MemoryBudget
 from geraft.transport.member_support import SupportTracker
+from geraft.transport.read_questions import answer_question
 from geraft.transport.rpcs import Context, OpenStreams, accept_stream, limited_by_deadline, opening_header
 from geraft.transport.services import Services
 from geraft.transport.wire import BadMessage
@@ -527,18 +528,21 @@ class FramedPeerService:
     ) -> None:
         """Deliver messages until the connection ends, which raises an exception. hello: first message of the
         connection."""
-        stream = self._enter(connection, hello)
+        opening = wire.parse(pb.HelloReq.FromString, hello)
+        stream = self._enter(connection, opening)
         try:
             identified()
             connection.share = self._strangers.share()
             connection.bytes_max = self._bytes_max
-            connection.accept_hello(self._bytes_max, takes_timeout_now=True)
+            connection.accept_hello(self._bytes_max, takes_timeout_now=True, tells_read_index=True)
             if stream.slot is None:
                 self._allow_large(connection)
             for kind, encoded in frames:
                 if kind in wire.REQUEST_KINDS:
                     self._members.receive(stream, kind, encoded)
                     encoded = b""  # frees a large message while the connection waits for the next one
+                elif kind == pb.ITEM_KIND_READ_INDEX_REQ:
+                    stream.put(pb.ITEM_KIND_READ_INDEX_REP, answer_question(self._services, opening.header, encoded))
                 elif kind == pb.ITEM_KIND_KEEPALIVE_REQ:
                     stream.put(pb.ITEM_KIND_KEEPALIVE_REP, b"")
                 else:
@@ -557,9 +561,8 @@ class FramedPeerService:
         connection.share = None
         connection.large = LargeMessages(pb.ITEM_KIND_APPEND_ENTRY_REQ, self._large_bytes_max, self._large.share())
 
-    def _enter(self, connection: FrameConnection, encoded: bytes) -> FramedInboundStream:
+    def _enter(self, connection: FrameConnection, hello: pb.HelloReq) -> FramedInboundStream:
         """Check the hello and register the stream. Raises one of failures.EXPECTED."""
-        hello = wire.parse(pb.HelloReq.FromString, encoded)
         header = wire.header_of(hello)
         check_sender(header.sender, connection.proven_member)
         check_admitted(header, self._services)

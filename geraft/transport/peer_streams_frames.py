@@ -30,6 +30,7 @@ from geraft.transport.grpc_mode import GrpcMode, SendQueue
 from geraft.transport.keepalive import ProcessKeepalive
 from geraft.transport.liveness import KeepaliveTimeout
 from geraft.transport.peer_streams import GrpcPeerConnection, PeerConnectionOwner, ReconnectingStream
+from geraft.transport.read_questions import ReadQuestions
 from geraft.transport.tls_socket import frame_connection
 from geraft.transport.wire import BadMessage
 
@@ -175,9 +176,15 @@ class FramedPeerConnection:
         if calls is None or isinstance(calls.error, FramesUnsupported):
             self._others.open()
             return self._others.up
+        self._others.open()  # for read_questions
         if calls.broken:
             self.forward([], returned)
         return calls.is_up
+
+    @property
+    def read_questions(self) -> ReadQuestions | None:
+        """Takes questions for the read index; None while the member can't be asked. Any thread."""
+        return self._others.read_questions
 
     def _not_forwarded(self, returned: ReturnUnexecuted, calls: list[Call], error: GeraftError) -> None:
         if isinstance(error, FramesUnsupported):
@@ -213,6 +220,8 @@ class FramedPeerStream(ReconnectingStream):
         self._unanswered = 0
         self._close_reason = ""
         self._takes_timeout_now = False
+        self.read_questions: ReadQuestions | None = None
+        """Set while the connection is up, if the member answers such questions."""
 
     @property
     def takes_timeout_now(self) -> bool:
@@ -297,10 +306,14 @@ class FramedPeerStream(ReconnectingStream):
         connection.begin()
         self._is_up(outbox)
         watch = None if self._appends else KeepaliveTimeout(self._hub, connection, self._streams.reopen)
+        questions = ReadQuestions(outbox)
         try:
+            self.read_questions = questions if answer.tells_read_index else None
             for kind, encoded in frames:
                 if kind in wire.REPLY_KINDS:
                     self._streams.link.take_encoded(kind, encoded)
+                elif kind == pb.ITEM_KIND_READ_INDEX_REP:
+                    questions.take_answer(encoded)
                 elif kind == pb.ITEM_KIND_FAILURE:
                     return self._report_failure(encoded)
                 elif kind != pb.ITEM_KIND_KEEPALIVE_REP:
@@ -309,6 +322,8 @@ class FramedPeerStream(ReconnectingStream):
         finally:
             if watch is not None:
                 watch.end()
+            self.read_questions = None
+            questions.end()
 
     def _report_failure(self, encoded: bytes) -> str:
         """The member ended the connection with this failure. Returns its text."""

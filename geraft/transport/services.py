@@ -10,7 +10,7 @@ from geraft.calls.requests import AdminRequest, Call
 from geraft.config import Config
 from geraft.core.entries import EntryId
 from geraft.core.membership import PeerRefusal
-from geraft.core.messages import PeerMessage
+from geraft.core.messages import PeerMessage, ReadIndexAnswer
 from geraft.core.snapshots import Snapshot
 from geraft.feeds.items import FeedPage, FeedRequest
 from geraft.pb import geraft_pb2 as pb
@@ -51,6 +51,9 @@ class Services(Protocol):
 
     def deliver_note(self, note: QuiesceNote | MemberSupport) -> None:
         """Process an admitted peer's note about quiescence or its feature level."""
+
+    def answer_read_question(self, sender: str, sender_store: str, term: int) -> ReadIndexAnswer:
+        """Answer an admitted peer that asks in this term what is committed. On the hub."""
 
     def submit(self, *calls: Waiter) -> None:
         """Process callers' writes, reads and tuning requests. Each is answered with waiters.finish or waiters.fail."""

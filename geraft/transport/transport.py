@@ -33,6 +33,7 @@ from geraft.transport.peer_inbound import FramedPeerService
 from geraft.transport.peer_streams import GrpcPeerConnection, PeerConnection, PeerConnectionOwner
 from geraft.transport.peer_streams_frames import FramedPeerConnection
 from geraft.transport.port import FrameRouter, ServeFrames
+from geraft.transport.read_questions import OnReadIndex
 from geraft.transport.server import SERVICE, HostedHandler, HostedServer, RaftHandlers, RaftServer
 from geraft.transport.services import Services, SnapshotSink
 
@@ -241,6 +242,20 @@ class Transport:
         if calls and calls[0].kind is not CallKind.READ_INDEX:  # costs next to nothing
             self.server_limits.budget.note_forwarding()
         link.forward(calls)
+
+    def can_ask_read_index(self, leader_id: str) -> bool:
+        """Whether a connection to the leader is up that takes ask_read_index. Any thread; never blocks."""
+        link = self._links.get(leader_id)
+        return link is not None and link.read_questions is not None
+
+    def ask_read_index(self, leader_id: str, term: int, answered: OnReadIndex) -> None:
+        """Ask the leader of the term what is committed. answered: called once. Any thread; never blocks."""
+        link = self._links.get(leader_id)
+        questions = link.read_questions if link is not None else None
+        if questions is None:
+            answered(None)
+        else:
+            questions.ask(term, answered)
 
     def forward_admin_request(self, leader_id: str, admin_request: AdminRequest) -> None:
         """Forward an admin request to the leader; it is answered or resubmitted. Any thread; never blocks."""

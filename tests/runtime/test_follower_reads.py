@@ -17,7 +17,9 @@ class Asked:
     """A follower with its reads and its requests to the leader. passed_on: reads that the leader is to answer."""
 
     def __init__(self) -> None:
-        raft = SimpleNamespace(id="2", leader_id="1", term=3, commit_index=COMMITTED, last_applied=APPLIED)
+        raft = SimpleNamespace(
+            id="2", leader_id="1", term=3, heartbeat_term=0, commit_index=COMMITTED, last_applied=APPLIED
+        )
         driver: Any = SimpleNamespace(raft=raft, tokens=iter(range(1, 10)))
         mail: Any = SimpleNamespace(forward=lambda leader_id, questions: self.questions.extend(questions))
         inbox: Any = None

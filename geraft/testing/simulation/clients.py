@@ -60,7 +60,9 @@ class Client:
         if kind is CallKind.READ:
             message = key
             consistency = rng.choice((Consistency.LINEARIZABLE, Consistency.LEASE, Consistency.LEASE))
-            if rng.random() < 0.05:
+            if world.followers_read and rng.random() < 0.5:
+                consistency = Consistency.LINEARIZABLE
+            elif rng.random() < 0.05:
                 consistency = Consistency.STALE
         elif rng.random() < 0.3:
             message = b"cas %s %d %d" % (key, self.seen[key].number, number)
@@ -87,7 +89,8 @@ class Client:
                 f"is asked #{number}: {kind.name} {consistency.name} {message.decode(errors='backslashreplace')}",
             )
         world.at(timeout, self._give_up, operation)
-        if kind is CallKind.READ and consistency is not Consistency.LINEARIZABLE and rng.random() < 0.5:
+        may_bypass_loop = world.followers_read or consistency is not Consistency.LINEARIZABLE
+        if kind is CallKind.READ and may_bypass_loop and rng.random() < 0.5:
             # The read runs in a thread of the server's process, possibly in the middle of a turn of the node loop.
             begin = server.amid_effects if rng.random() < 0.5 else server.at_once
             begin(self._read_here, operation, call)

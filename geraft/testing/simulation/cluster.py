@@ -22,6 +22,7 @@ from geraft.core.messages import (
     OfferSnapshot,
     PeerMessage,
     RaftMessage,
+    ReadIndexAnswer,
     RequestVoteReply,
 )
 from geraft.core.raft import Raft
@@ -46,6 +47,7 @@ from geraft.testing.simulation.turned_bit import RENEWAL_SECONDS, compare_states
 from geraft.testing.simulation.world import Server, World
 from geraft.testing.virtual import bootstrap_batch, configuration_of
 from geraft.threads.waiters import fail, finish
+from geraft.transport.read_questions import OnReadIndex
 
 LATE_SECONDS = 3.0
 """How long after the faults delayed messages may still arrive, including those for a paused server."""
@@ -97,11 +99,13 @@ class SimulationFailed(AssertionError):
         own_disks: bool,
         state_checks: bool,
         clock_jumps: bool = False,
+        followers_read: bool = False,
     ) -> None:
         self.reason, self.seed, self.now, self.trace = reason, seed, now, trace
         command = f"geraft simulate --trace {seed} --nodes {nodes} --seconds {seconds:g}"
         command += " --quiescent" * quiescent + " --own-disks" * own_disks
         command += " --state-checks" * state_checks + " --clock-jumps" * clock_jumps
+        command += " --followers-read" * followers_read
         if with_app:
             command += ", with the same app and commands (--app, --commands)"
         super().__init__("\n".join([f"seed {seed}, at {now:.6f} s: {reason}", *trace, f"replay it: {command}"]))
@@ -279,6 +283,7 @@ class Simulation(World):
                 own_disks=self.own_disks,
                 state_checks=self.state_checks,
                 clock_jumps=self.clock_jumps,
+                followers_read=self.followers_read,
             ) from error
         finally:
             logger.setLevel(level)
@@ -696,6 +701,34 @@ class Simulation(World):
         server = self.servers.get(to)
         if server is not None:  # None for a server that was never started
             server.at_once(server.arrived, message)
+
+    def ask_read_index(self, origin: Server, leader_id: str, term: int, answered: OnReadIndex) -> None:
+        leader, life = self.servers[leader_id], origin.life
+        check = self.referee.read_question_sent(origin.id)
+
+        def come_back(answer: ReadIndexAnswer | None) -> None:
+            if origin.life == life:
+                answered(answer)
+
+        def broke() -> None:
+            self.at(self.rng.uniform(0.0, 0.5), origin.at_once, come_back, None)
+
+        def arrive() -> None:
+            if leader.paused_until > self.now:
+                self.at(leader.paused_until - self.now, arrive)
+                return
+            if leader.raft is None or not self.injector.reaches(leader_id, origin.id):
+                broke()
+                return
+            answer = leader.answer_read_question(origin.id, origin.store_id, term)
+            check(answer)
+            self.log(leader_id, f"-> {origin.id} {answer}")
+            self.at(self._delay(leader_id, origin.id), origin.at_once, come_back, answer)
+
+        if self.injector.reaches(origin.id, leader_id):
+            self.at(self._delay(origin.id, leader_id), arrive)
+        else:
+            broke()
 
     def forward(self, origin: Server, leader_id: str, call: Call) -> None:
         """Forward a call to the leader over a stream that may break. If it breaks, a write that may have reached the

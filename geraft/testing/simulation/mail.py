@@ -16,6 +16,7 @@ from geraft.testing.simulation.keepalives import KeepAlives
 from geraft.testing.simulation.world import Server
 from geraft.threads.waiters import fail
 from geraft.transport.keepalive import ProcessKeepalive
+from geraft.transport.read_questions import OnReadIndex
 from geraft.transport.services import SnapshotSink
 
 
@@ -40,6 +41,12 @@ class SimulatedMail(PeerTransport, QuiescenceTransport, NodeNetwork):
     def forward(self, leader_id: str, calls: list[Call]) -> None:
         for call in calls:
             self._world.forward(self._server, leader_id, call)
+
+    def can_ask_read_index(self, leader_id: str) -> bool:
+        return self.keepalives is None and leader_id not in ("", self._server.id)  # groups have no frames
+
+    def ask_read_index(self, leader_id: str, term: int, answered: OnReadIndex) -> None:
+        self._world.ask_read_index(self._server, leader_id, term, answered)
 
     def forward_admin_request(self, leader_id: str, admin_request: AdminRequest) -> None:
         fail([admin_request], NotLeader(f"{leader_id} leads, not {self._server.id}"))

@@ -45,6 +45,7 @@ from geraft.core.messages import (
     HeartbeatReply,
     OfferSnapshot,
     PeerMessage,
+    ReadIndexAnswer,
     RequestVote,
     RequestVoteReply,
     TimeoutNow,
@@ -601,6 +602,20 @@ class Referee:
                 effect.read_index >= committed,
                 f"{raft.id} confirms a read at {effect.read_index}; {committed} was committed before it began",
             )
+
+    def read_question_sent(self, sender: str) -> Callable[[ReadIndexAnswer], None]:
+        """Return the check of the answer to a follower's question, with the requirements of _read_confirmed."""
+        committed, led = self._committed, self._led
+
+        def check(answer: ReadIndexAnswer) -> None:
+            self.counters["follower confirmed its leader" if answer.read_index else "follower's question refused"] += 1
+            require(
+                not answer.read_index or (led <= answer.term and answer.read_index >= committed),
+                f"a read of {sender} is confirmed at {answer.read_index} in term {answer.term}; before it began,"
+                f" {committed} was committed and term {led} had a leader",
+            )
+
+        return check
 
     def _read_refused(self, raft: Watched, event: Event, effect: ReadRefused) -> None:
         for token in effect.tokens:

@@ -16,13 +16,13 @@ from geraft.calls.requests import Call, Consistency, RemoteCall, TransferRequest
 from geraft.core.effects import Persist
 from geraft.core.entries import EntryBatch, EntryId
 from geraft.core.events import SettingsChanged
-from geraft.core.messages import PeerMessage
+from geraft.core.messages import PeerMessage, ReadIndexAnswer
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
 from geraft.errors import BootstrapRefused, StorageCorrupt, StorageFailed
 from geraft.feeds.items import FeedPage
-from geraft.runtime.inline_reads import InlineReader
+from geraft.runtime.inline_reads import InlineReader, answer_read_question
 from geraft.runtime.lifecycle import Lifecycle, StartDeadline
 from geraft.runtime.settings import ComponentSettings
 from geraft.runtime.ticker import TICK_DUE, WAKE_UP
@@ -37,7 +37,7 @@ from geraft.testing.simulation.referee import Referee, Watched, term_in
 from geraft.testing.simulation.register import parts_of
 from geraft.testing.simulation.world import Server, World
 from geraft.testing.virtual import bootstrap_batch, configuration_of
-from geraft.threads.waiters import Waiter, finish
+from geraft.threads.waiters import Waiter, fail, finish
 from geraft.transport.member_support import MemberSupport
 from geraft.transport.services import SnapshotSink
 
@@ -457,8 +457,30 @@ class SimulatedServer(Server):
                 self._answer_here(call)
             else:
                 self.later(self.world.app_seconds(), self._answer_here, call)
+        elif call.consistency is Consistency.LINEARIZABLE and self.can_answer(Consistency.STALE):
+            inline = RemoteCall(
+                call.kind,
+                call.message,
+                deadline=call.deadline,
+                number=call.number,
+                sink=lambda calls: self._inline_read_ended(call, calls[0]),
+                wait_for_leader=call.wait_for_leader,
+            )
+            self._local_reads.submit(inline)
         else:
             self.later(0.0, self.put, call)
+
+    def _inline_read_ended(self, call: RemoteCall, inline: RemoteCall) -> None:
+        if inline.error is not None:
+            fail([call], inline.error)
+        elif inline.value is not None:
+            finish([call], [inline.value])
+        else:
+            self.world.count("follower read without the node loop")
+            self._answer_here(call)
+
+    def answer_read_question(self, sender: str, sender_store: str, term: int) -> ReadIndexAnswer:
+        return answer_read_question(self._parts, self._lifecycle, sender, sender_store, term)
 
     def _answer_here(self, call: RemoteCall) -> None:
         finish([call], [self._local_reads.read(call.message)])

@@ -30,6 +30,7 @@ from geraft.testing.simulation.app_under_test import AppFactory, AppUnderTest, C
 from geraft.testing.simulation.disk import SimulatedDisk, SimulatedFiles
 from geraft.testing.simulation.faults import Faults
 from geraft.testing.simulation.own_disk import AppDisk
+from geraft.transport.read_questions import OnReadIndex
 from geraft.transport.services import SnapshotSink
 
 GAP_SECONDS_MAX = 4.0
@@ -298,6 +299,10 @@ class World(ABC):
     def forward(self, origin: Server, leader_id: str, call: Call) -> None:
         """Forward a call to the leader over a stream that may break. If it breaks, a write that may have reached the
         leader fails with OutcomeUnknown. Any other call returns to the server and waits for a leader."""
+
+    @abstractmethod
+    def ask_read_index(self, origin: Server, leader_id: str, term: int, answered: OnReadIndex) -> None:
+        """Send a follower's question to the leader, over a connection that may break."""
 
     @abstractmethod
     def ask_for(self, server: Server, change: MembershipChange, timeout_seconds: float) -> None:
