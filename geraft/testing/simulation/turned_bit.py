@@ -71,7 +71,7 @@ def _lose_leader_beside(
     """
     (leader,) = world.leaders()
     others = [id for id in servers if id not in (leader, victim.id)]
-    holding = {leader, *others[: len(servers) // 2 - 1]}  # with the victim, the smallest majority
+    holding = [leader, *others[: len(servers) // 2 - 1]]  # with the victim, the smallest majority
     behind = [id for id in others if id not in holding]
     injector.cut([(a, b) for id in behind for a, b in ((leader, id), (id, leader))], WRITES_SECONDS)
     world.agenda.run_until(world.now + WRITES_SECONDS)
