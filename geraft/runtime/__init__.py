@@ -24,7 +24,7 @@ call_handler       writes and reads: proposes, confirms, forwards or parks them
 callers            registry of all waiting calls, so that each gets an answer
 admin_requests     changes of members and transfers of leadership
 feature_levels     feature levels of the members, and what they may be sent
-tick_schedule      when the next tick is due
+tick_schedule      when the next tick is due; the ticker sleeps until then
 ticker             ticks of the node loop; detects a hanging disk
 quiescence         stops ticks and heartbeats of idle groups
 

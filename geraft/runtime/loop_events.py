@@ -13,11 +13,24 @@ from geraft.core.messages import AppendEntriesReply, PeerMessage
 from geraft.core.progress import ReplicationState
 from geraft.core.raft import Raft
 from geraft.core.replication import agreed_index
-from geraft.runtime.ticker import TICK_DUE
 from geraft.threads.inbox import Inbox
 
 ACKS_TO_WAIT_MAX = 8
 """Acknowledgements of a peer may be processed late while no more messages than this are in flight to it."""
+
+
+class TickDue:
+    """Item in the inbox: time has passed."""
+
+
+TICK_DUE = TickDue()
+
+
+class WakeUp:
+    """Item in the inbox: wakes a quiescent node, as its keep-alive has stopped or forwarded calls have returned."""
+
+
+WAKE_UP = WakeUp()
 
 
 class LoopEvents:

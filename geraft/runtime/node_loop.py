@@ -33,14 +33,13 @@ from geraft.runtime.admin_requests import AdminRequestHandler
 from geraft.runtime.call_handler import CallHandler
 from geraft.runtime.callers import LeaderRequest, WaitingCallers
 from geraft.runtime.follower_reads import ReadIndexReply
-from geraft.runtime.loop_events import LoopEvents
+from geraft.runtime.loop_events import LoopEvents, TickDue, WakeUp
 from geraft.runtime.node_signals import ConditionMonitor
 from geraft.runtime.quiescence import Quiescence
 from geraft.runtime.raft_driver import RaftDriver
 from geraft.runtime.settings import SettingsRequest
 from geraft.runtime.snapshot_handler import SnapshotHandler
 from geraft.runtime.tick_schedule import TickSchedule
-from geraft.runtime.ticker import TickDue, WakeUp
 from geraft.threads.waiters import fail, finish
 from geraft.transport.keepalive import QuiesceAnswer, QuiesceOffer
 from geraft.transport.member_support import MemberSupport

@@ -273,13 +273,12 @@ class NodeRuntime:
         ticker = self.ticker = Ticker(
             parts.inbox,
             parts.log_writer,
+            parts.ticks,
             interval_seconds=config.heartbeat_interval_seconds / 4,
             stall_seconds=config.storage_stall_seconds,
             stalled=life.failed,
             pulse=pulse,
-            due_seconds=parts.ticks.due_seconds,
         )
-        parts.ticks.tick_now = ticker.tick_now
         self.tuner.also += [ticker.tune, transport.tune]
         if shared is not None:
             life.stop_ticks = partial(shared.ticker.discard, ticker)

@@ -34,10 +34,10 @@ from geraft.core.quiescence import (
 )
 from geraft.core.raft import Raft
 from geraft.runtime.callers import WaitingCallers
+from geraft.runtime.loop_events import WAKE_UP, TickDue
 from geraft.runtime.raft_driver import RaftDriver
 from geraft.runtime.readiness import Readiness
 from geraft.runtime.signal_dispatcher import SignalDispatcher
-from geraft.runtime.ticker import WAKE_UP, TickDue
 from geraft.runtime.watchdog import Watchdog
 from geraft.threads.inbox import Inbox
 from geraft.transport.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from typing import Any
+
+import gevent
+from gevent.hub import Waiter
 
 from geraft.core.effects import (
     Role,
 )
 from geraft.core.quiescence import IDLE_HEARTBEATS
 from geraft.runtime.callers import WaitingCallers
+from geraft.runtime.loop_events import TICK_DUE, WAKE_UP
 from geraft.runtime.raft_driver import RaftDriver
 from geraft.runtime.snapshot_handler import SnapshotHandler
-from geraft.runtime.ticker import TICK_DUE, WAKE_UP
 from geraft.threads.inbox import Inbox
 
+EARLY_TICK_SECONDS = 0.006
+"""Delay of a tick that was asked for by tick_now. So frequent requests cause one tick per interval."""
 FOLLOWER_TICK_HEARTBEATS = 5
 """An idle follower without heartbeats ticks after this many heartbeat intervals."""
 
@@ -32,8 +37,7 @@ class TickSchedule:
         self.ticked_at = -math.inf
         self.expected_at = -math.inf
         """Time of an idle leader's next tick, as last estimated."""
-        self.tick_now: Callable[[], None] = lambda: None
-        """Makes the ticker tick at once, for events that make its last estimate of the next tick wrong."""
+        self._waiter: Any = None  # set while the ticker sleeps
 
     def due_seconds(self) -> float:
         """Seconds until a tick can have an effect if no event arrives; 0 if it may have one at any time.
@@ -62,6 +66,26 @@ class TickSchedule:
         followed_until = self.ticked_at + FOLLOWER_TICK_HEARTBEATS * interval_seconds
         suspected_from = raft.detector.heard_at_seconds + raft.detector.floor_seconds
         return min(followed_until - now, suspected_from - now, campaign_in_seconds)
+
+    def sleep(self, seconds: float) -> None:
+        """Sleep for the time given, or until shortly after tick_now. For the ticker's greenlet."""
+        hub = gevent.get_hub()
+        waiter = self._waiter = Waiter(hub)
+        timer = hub.loop.timer(seconds)
+        timer.start(waiter.switch, False)
+        try:
+            hurried = waiter.get()
+        finally:
+            self._waiter = None
+            timer.stop()
+            timer.close()
+        if hurried:
+            gevent.sleep(EARLY_TICK_SECONDS)
+
+    def tick_now(self) -> None:
+        """End the ticker's sleep, for events that make the last estimate of the next tick wrong."""
+        if self._waiter is not None:
+            self._waiter.hub.loop.run_callback(self._waiter.switch, True)
 
     def end_idle_pause(self) -> None:
         """Have an idle leader tick before expected_at."""

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable
-from typing import Any
 
 import gevent
-from gevent.hub import Waiter
 
 from geraft.config import Config
 from geraft.errors import StorageFailed
 from geraft.runtime.log_io import LogWriter
+from geraft.runtime.loop_events import TICK_DUE, WAKE_UP
+from geraft.runtime.tick_schedule import TickSchedule
 from geraft.threads.inbox import Inbox
 from geraft.threads.native import monotonic
 from geraft.threads.stalls import WatchedHub
@@ -21,31 +21,14 @@ LATE_SECONDS = 0.5
 
 TIMER_TOLERANCE_SECONDS = 0.001
 """Added to the time until a tick is due: a timer may end early by so much, and the tick would have no effect."""
-EARLY_TICK_SECONDS = 0.006
-"""Delay of a tick that was asked for by tick_now. So frequent requests cause one tick per interval."""
 SLOWEST_BYTES_PER_SECOND = 1024 * 1024
 """Large writes get additional time, as if the disk wrote at this rate."""
-
-
-class TickDue:
-    """Item in the inbox: time has passed."""
-
-
-TICK_DUE = TickDue()
-
-
-class WakeUp:
-    """Item in the inbox: wakes a quiescent node, as its keep-alive has stopped or forwarded calls have returned."""
-
-
-WAKE_UP = WakeUp()
 
 
 class Ticker:
     """Puts ticks into the node loop's inbox, up to four per heartbeat interval.
 
-    due_seconds: returns for how long no tick can have an effect. stalled: called once, when a write to the store hangs.
-    pulse: shows the stall detector that the hub runs.
+    stalled: called once, when a write to the store hangs. pulse: shows the stall detector that the hub runs.
 
     Runs as a greenlet of the node, or is called by a SharedTicker. An idle follower ticks when heartbeats wake its loop
     anyway (TickSchedule.tick_with_heartbeat), so the ticker itself hardly ever has to wake it.
@@ -55,15 +38,15 @@ class Ticker:
         self,
         inbox: Inbox,
         log_writer: LogWriter,
+        schedule: TickSchedule,
         *,
         interval_seconds: float,
         stall_seconds: float,
         stalled: Callable[[BaseException], None],
         pulse: WatchedHub,
-        due_seconds: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self.pulse = pulse
-        self._due_seconds = due_seconds
+        self._schedule = schedule
         self._inbox = inbox
         self._log_writer = log_writer
         self.interval_seconds = interval_seconds
@@ -72,7 +55,6 @@ class Ticker:
         self._ticked_at = monotonic()
         self._write_since: float | None = None  # start of the write that was running at the last tick
         self._write_seconds = 0.0  # how long it has run, without pauses of this process
-        self._waiter: Any = None  # set while the greenlet sleeps
 
     def tune(self, config: Config) -> None:
         """Apply changed settings."""
@@ -82,40 +64,20 @@ class Ticker:
 
     def run(self) -> None:
         while True:
-            due_seconds = self._due_seconds()
+            due_seconds = self._schedule.due_seconds()
             seconds = due_seconds + TIMER_TOLERANCE_SECONDS if due_seconds > 0 else self.interval_seconds
             self.pulse.beat(seconds)
-            self._sleep(seconds)
+            self._schedule.sleep(seconds)
             if not self.tick():
                 return
             gevent.sleep(0)  # lets the node loop run first, as it determines when the next tick is due
-
-    def _sleep(self, seconds: float) -> None:
-        """Sleep for the time given, or until shortly after tick_now."""
-        hub = gevent.get_hub()
-        waiter = self._waiter = Waiter(hub)
-        timer = hub.loop.timer(seconds)
-        timer.start(waiter.switch, False)
-        try:
-            hurried = waiter.get()
-        finally:
-            self._waiter = None
-            timer.stop()
-            timer.close()
-        if hurried:
-            gevent.sleep(EARLY_TICK_SECONDS)
-
-    def tick_now(self) -> None:
-        """Cause a tick soon, as an event needs one. Hub only."""
-        if self._waiter is not None:
-            self._waiter.hub.loop.run_callback(self._waiter.switch, True)
 
     def tick(self) -> bool:
         """Tick if one is due, and check the current write. False once the store hangs. Hub only.
 
         Pauses of this process or its machine do not count as time of the write.
         """
-        if self._due_seconds() <= 0:
+        if self._schedule.due_seconds() <= 0:
             self._inbox.put(TICK_DUE)
         now = monotonic()
         passed_seconds, self._ticked_at = now - self._ticked_at, now

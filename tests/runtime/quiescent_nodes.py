@@ -27,10 +27,10 @@ from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.replicated.sessions import SessionLimits
 from geraft.runtime.applier import ApplyWork
+from geraft.runtime.loop_events import TICK_DUE, WAKE_UP
 from geraft.runtime.node_components import NodeComponents
 from geraft.runtime.quiescence import QuiescenceState
 from geraft.runtime.settings import ComponentSettings
-from geraft.runtime.ticker import TICK_DUE, WAKE_UP
 from geraft.testing.simulation.parts import unexpected
 from geraft.testing.virtual import bootstrap_batch, configuration_of
 from geraft.transport.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer

@@ -19,7 +19,7 @@ from geraft.runtime import admin_requests as administration
 from geraft.runtime import call_handler as calls
 from geraft.runtime import effect_handlers, node_loop, snapshot_handler, watchdog
 from geraft.runtime.callers import WaitingCallers
-from geraft.runtime.ticker import TICK_DUE
+from geraft.runtime.loop_events import TICK_DUE
 from geraft.threads.waiters import Waiter
 
 UNKNOWN = OutcomeUnknown("it may still be committed")

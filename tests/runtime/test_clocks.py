@@ -57,7 +57,7 @@ def test_lease_must_be_valid_after_the_read_began_with_real_clocks() -> None:
 
 
 class Ticked:
-    """A log writer and an inbox, as the ticker uses them."""
+    """A log writer, an inbox and a schedule, as the ticker uses them."""
 
     def __init__(self) -> None:
         self.since: float | None = None
@@ -69,6 +69,9 @@ class Ticked:
     def busy_since(self) -> float | None:
         return self.since
 
+    def due_seconds(self) -> float:
+        return 0.0
+
     def put(self, item: object) -> None:
         self.ticks += 1
 
@@ -78,7 +81,7 @@ def test_pause_of_the_process_does_not_count_as_a_hanging_disk(monkeypatch: pyte
     monkeypatch.setattr(ticker, "monotonic", lambda: now)
     desk: Any = Ticked()
     stalls: list[BaseException] = []
-    ticks = Ticker(desk, desk, interval_seconds=0.025, stall_seconds=10.0, stalled=stalls.append, pulse=PULSE)
+    ticks = Ticker(desk, desk, desk, interval_seconds=0.025, stall_seconds=10.0, stalled=stalls.append, pulse=PULSE)
     desk.since = now
     assert ticks.tick()
     now += 3600.0  # the machine slept during a write
@@ -101,32 +104,28 @@ def test_large_write_gets_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 100.0
     monkeypatch.setattr(ticker, "monotonic", lambda: now)
     desk: Any = Ticked()
-    ticks = Ticker(desk, desk, interval_seconds=0.025, stall_seconds=10.0, stalled=lambda error: None, pulse=PULSE)
+    ticks = Ticker(
+        desk, desk, desk, interval_seconds=0.025, stall_seconds=10.0, stalled=lambda error: None, pulse=PULSE
+    )
     desk.since, desk.writes_bytes = now, 20 * 1024 * 1024
     while ticks.tick():
         now += 0.1
     assert now - desk.since == pytest.approx(30.1, abs=0.3)
 
 
-def test_sleeping_ticker_can_be_made_to_tick_at_once() -> None:
+def test_sleeping_ticker_can_be_made_to_tick_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise an election would begin a heartbeat later, or more."""
     desk: Any = Ticked()
     due = [3600.0]
-    ticks = Ticker(
-        desk,
-        desk,
-        interval_seconds=0.025,
-        stall_seconds=10.0,
-        stalled=[].append,
-        pulse=PULSE,
-        due_seconds=lambda: due[0],
-    )
+    schedule = World().leader.parts.ticks
+    monkeypatch.setattr(schedule, "due_seconds", lambda: due[0])
+    ticks = Ticker(desk, desk, schedule, interval_seconds=0.025, stall_seconds=10.0, stalled=[].append, pulse=PULSE)
     sleeper = gevent.spawn(ticks.run)
     try:
         gevent.sleep(0.05)
         assert desk.ticks == 0
         due[0] = 0.0
-        ticks.tick_now()
+        schedule.tick_now()
         with gevent.Timeout(30):
             while desk.ticks < 3:
                 gevent.sleep(0.01)

@@ -39,6 +39,7 @@ from geraft.core.progress import ReplicationState
 from geraft.core.quiescence import implied_heartbeat, implied_heartbeat_reply
 from geraft.core.reads import holds_lease
 from geraft.runtime.callers import LeaderRequest
+from geraft.runtime.loop_events import TICK_DUE, WAKE_UP
 from geraft.runtime.quiescence import (
     CATCH_UP_PART,
     OFFER_PAUSE_SECONDS,
@@ -46,7 +47,6 @@ from geraft.runtime.quiescence import (
     OFFER_SECONDS,
     QuiescenceState,
 )
-from geraft.runtime.ticker import TICK_DUE, WAKE_UP
 from geraft.transport.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
 
 

@@ -24,8 +24,8 @@ from geraft.errors import BootstrapRefused, StorageCorrupt, StorageFailed
 from geraft.feeds.items import FeedPage
 from geraft.runtime.inline_reads import InlineReader, answer_read_question
 from geraft.runtime.lifecycle import Lifecycle, StartDeadline
+from geraft.runtime.loop_events import TICK_DUE, WAKE_UP
 from geraft.runtime.settings import ComponentSettings
-from geraft.runtime.ticker import TICK_DUE, WAKE_UP
 from geraft.storage.base import Identity, StoredState
 from geraft.testing.simulation.app_under_test import AppUnderTest
 from geraft.testing.simulation.disk import SimulatedDisk, SimulatedFiles
