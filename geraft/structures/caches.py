@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from heapq import nsmallest
 from typing import Any, Generic, TypeVar
 
-from geraft.errors import Refused
+from geraft.errors import FeatureLevelTooLow, ReadFailed, Refused
 from geraft.objects.methods import command, query
 from geraft.replicated.layered_dict import first_keys
 from geraft.structures.dict_state import DictState, add_numbers, seconds_left, set_time_to_live
-from geraft.structures.handle import StructureHandle, call_store, checked_key, checked_ttl
-from geraft.structures.pages import StructurePage, make_page
+from geraft.structures.handle import StructureHandle, call_store, checked_key, checked_ttl, is_unknown_query
+from geraft.structures.pages import PAGE_BYTES, StructurePage, make_page
 from geraft.structures.state import StructureState, check_seconds, describe_argument, register_structure
 
 V = TypeVar("V")
+
+PAGE_KEYS = 10_000
+"""Maximum number of keys in an answer of cache_keys. It is high because each answer takes a pass over the cache."""
 
 
 @register_structure
@@ -121,6 +125,23 @@ class CacheCommands(StructureState):
     cache_page.of_node = True
 
     @query
+    def cache_keys(self, name: str, prefix: str, after: str | None) -> tuple[list[str], bool]:
+        """Return the first text keys with the prefix that sort behind `after`, and whether more of them follow.
+
+        Unlike a position, `after` stays valid while writes reorder the items, and on every node.
+        """
+        held = self._find(CacheState, name)
+        keys = () if held is None else held.items
+        wanted = [key for key in keys if type(key) is str and key.startswith(prefix) and (after is None or key > after)]
+        page, characters = [], 0
+        for key in nsmallest(PAGE_KEYS, wanted):
+            page.append(key)
+            characters += len(key)
+            if characters >= PAGE_BYTES:
+                break
+        return page, len(page) < len(wanted)
+
+    @query
     def cache_length(self, name: str) -> int:
         held = self._find(CacheState, name)
         return 0 if held is None else len(held.items)
@@ -165,6 +186,25 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
 
     def __len__(self) -> int:
         return call_store(self.store.cache_length, self.name)
+
+    def iter_keys(self, prefix: str = "") -> Iterator[str]:
+        """Iterate over the text keys that begin with the prefix, in sorted order, with one query for some thousand.
+
+        Keys that exist throughout come once; added and removed ones may come. Each query passes over the whole cache.
+        Raises FeatureLevelTooLow if a member of a release before 0.3.0 answers.
+        """
+        if type(prefix) is not str:
+            raise TypeError(f"the prefix must be text, not {describe_argument(prefix)}")
+        after, has_more = None, True
+        while has_more:
+            try:
+                page, has_more = call_store(self.store.cache_keys, self.name, prefix, after)
+            except ReadFailed as error:
+                if not is_unknown_query(error):
+                    raise
+                raise FeatureLevelTooLow("listing keys of a cache needs geraft 0.3.0: upgrade all members") from None
+            after = page[-1] if page else None
+            yield from page
 
     def set(self, key: Any, value: V, *, ttl_seconds: float | None = None) -> None:
         """Set the key; it expires after ttl_seconds."""

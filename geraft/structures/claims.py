@@ -231,6 +231,10 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
         """Raises LeaseLost if the lease had ended before. After any exception the caller has to end the lease."""
         self._renewer.forget(lease)
         lease.check()
+        self._end_claim(lease)
+
+    def _end_claim(self, lease: Lease) -> None:
+        """End the claim, in the background if the cluster does not answer. Raises LeaseLost if it had ended before."""
         attempts = 0
 
         def end() -> ClaimStatus:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from geraft.errors import Refused, WrongKind
+from geraft.errors import FeatureLevelTooLow, ReadFailed, Refused, WrongKind
 from geraft.structures import Cache, Structures
 
 
@@ -46,6 +46,34 @@ def test_full_cache_drops_the_oldest_writes(store: Structures) -> None:
     emptied: Cache[int] = store.cache("emptied", 2, cull_frequency=0)
     emptied.set_many({"a": 1, "b": 2, "c": 3})
     assert emptied.get_many("abc") == {"c": 3}
+
+
+@pytest.mark.parametrize(("limit", "value"), [("PAGE_KEYS", 3), ("PAGE_BYTES", 8)])
+def test_listing_skips_no_key_while_items_are_written(
+    store: Structures, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+) -> None:
+    monkeypatch.setattr(f"geraft.structures.caches.{limit}", value)
+    pages: Cache[int] = store.cache("pages")
+    keys = [f"a{number:02}" for number in range(20)]
+    pages.set_many(dict.fromkeys([7, b"a", "b", "", *reversed(keys)], 0))
+    assert store.cache_keys("pages", "a", None) == (keys[:3], True)
+    assert list(pages.iter_keys()) == ["", *keys, "b"]
+    found = []
+    for key in pages.iter_keys("a"):
+        found.append(key)
+        pages.set("a19", 1)
+        pages.delete(key)
+    assert found == keys
+    assert list(store.cache("missing").iter_keys()) == []
+
+
+def test_listing_at_a_member_of_an_earlier_release_asks_for_an_upgrade(store: Structures) -> None:
+    def unknown(*arguments: Any) -> None:
+        raise ReadFailed("this is no query that this node's Structures has")
+
+    vars(store)["cache_keys"] = unknown
+    with pytest.raises(FeatureLevelTooLow, match="upgrade all members"):
+        list(store.cache("pages").iter_keys())
 
 
 def test_invalid_cache_call_changes_nothing(store: Structures) -> None:

@@ -11,6 +11,8 @@ opened      store: the object that the site's processes share, opened at its fir
 conf        the setting GERAFT
 checks      errors in the settings, for manage.py check
 cache       GeraftCache
+locks       the locks of the cache, and LockError
+patterns    the glob patterns of cache.keys and cache.delete_pattern
 sessions    SessionStore, the session engine
 middleware  responses for errors
 signals     signals of geraft as Django signals

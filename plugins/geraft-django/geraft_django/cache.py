@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import datetime, timedelta
 from decimal import Decimal
 from typing import Any, NamedTuple, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
 
 from geraft.common.logs import Logger
 from geraft.errors import CommandTooLarge
 from geraft.security.signed_pickles import KEY_CHARACTERS_MAX as KEY_CHARACTERS_MAX
 from geraft.security.signed_pickles import SIGNATURE_BYTES as SIGNATURE_BYTES
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
-from geraft.structures import Cache, Lock
+from geraft.structures import Cache
 from geraft.structures.state import SECONDS_MAX
+from geraft_django.locks import CacheLock, TimedLock
+from geraft_django.locks import ViewLock as ViewLock
 from geraft_django.opened import OpenedSite, opened_site, store
+from geraft_django.patterns import KeyPattern, escaped
 
 log = Logger(__name__)
 
@@ -28,6 +35,9 @@ MAX_ENTRIES = 10_000
 NUMBERS = (int, float, Decimal)
 """Types that are stored as numbers, so that nodes can add to them. All other values are stored as bytes."""
 SALT = "geraft_django.cache"
+DELETE_KEYS_MAX = 1000
+DELETE_CHARACTERS_MAX = 32 * 1024
+"""A write of delete_pattern ends with the key that reaches one of these limits."""
 
 
 class _Items(NamedTuple):
@@ -69,6 +79,8 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     Values other than numbers are pickled, and signed with SECRET_KEY. So access to the port of a node is not enough to
     run code in a worker, or to move a value to another key, such as another visitor's session. A value with the
     signature of another secret or key counts as missing.
+
+    The methods beyond those of Django have the arguments and results of django-redis.
     """
 
     def __init__(self, location: str, params: Mapping[str, Any]) -> None:
@@ -79,6 +91,8 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         self._name = f"django cache {location}".rstrip()
         self._timeout_seconds = options.get("TIMEOUT_SECONDS")
         self._consistency = options.get("CONSISTENCY")
+        reverse = params.get("REVERSE_KEY_FUNCTION")
+        self._reverse_key: Callable[[str], str] | None = import_string(reverse) if isinstance(reverse, str) else reverse
 
     def _items(self) -> _Items:
         """Return the items in the cluster. Backends with equal options share the object."""
@@ -105,6 +119,12 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     def _cache(self) -> Cache[Any]:
         return self._items().cache
 
+    @property
+    def _latest(self) -> Cache[Any]:
+        """The cache for reads that decide about a write, which a lagging node must not answer."""
+        cache = self._cache
+        return Cache(cache.store.with_options(consistency="linearizable"), cache.name)
+
     def _own_name(self, site: OpenedSite) -> str:
         """Return the name of the cache in the cluster."""
         return site.names.own(self._name)
@@ -115,16 +135,20 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         made_key, items = self.make_and_validate_key(key, version), self._items()
         return items.value_of(made_key, items.cache.get(made_key), default)
 
-    def set(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
-        self._write(self.make_and_validate_key(key, version), value, self._ttl_seconds(timeout))
+    def set(
+        self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None, *, nx: bool = False
+    ) -> bool:
+        """Return whether the value was stored; for a timeout of 0, whether the key was deleted. nx: like add."""
+        if nx:
+            return self.add(key, value, timeout, version)
+        return self._write(self.make_and_validate_key(key, version), value, self._ttl_seconds(timeout))
 
     def _write(self, made_key: str, value: Any, ttl_seconds: float | None) -> bool:
-        """Return False if the value is too large to be stored. The older value is deleted then."""
+        """Return the result of set. If the value is too large to be stored, the older one is deleted."""
         items = self._items()
         data = items.stored_form(made_key, value)
         if ttl_seconds == 0:
-            items.cache.delete(made_key)
-            return True
+            return items.cache.delete(made_key)
         try:
             items.cache.set(made_key, data, ttl_seconds=ttl_seconds)
         except CommandTooLarge as error:
@@ -167,14 +191,119 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         except KeyError:
             raise ValueError(f"Key {key!r} not found") from None
 
-    def lock(self, key: str, version: int | None = None, *, lease_seconds: float = 15.0) -> Lock:
+    def lock(
+        self,
+        key: str,
+        version: int | None = None,
+        timeout: float | None = None,
+        sleep: float = 0.1,
+        *,
+        blocking: bool = True,
+        blocking_timeout: float | None = None,
+        thread_local: bool = True,
+        lease_seconds: float = 15.0,
+    ) -> CacheLock:
         """Return a lock for all processes of the cluster: with cache.lock("report"): ...
 
-        It works like threading.Lock. If its holder dies, it becomes free after lease_seconds; a living holder keeps it.
+        timeout: the lock becomes free this many seconds after it was acquired. Without one, a living holder keeps it,
+        and it becomes free lease_seconds after its holder has died.
+        blocking, blocking_timeout: whether and how long to wait for other holders; a with block then raises LockError.
+        sleep: ignored, as a release wakes the waiters.
+
         While the cluster can't be reached, taking it raises the same errors as any call, such as NoLeader.
         """
         name = f"{self._cache.name} {self.make_and_validate_key(key, version)}"
-        return ViewLock(store(), name, lease_seconds=lease_seconds)
+        kind = CacheLock
+        if timeout and not timeout > SECONDS_MAX:
+            kind, lease_seconds = TimedLock, float(timeout)
+        return kind(
+            store(),
+            name,
+            lease_seconds=lease_seconds,
+            blocking=blocking,
+            blocking_timeout=blocking_timeout,
+            thread_local=thread_local,
+        )
+
+    # The time to live of a key. The methods that change it return whether the key exists.
+
+    def ttl(self, key: str, version: int | None = None) -> int | None:
+        """Return the seconds until the key expires, rounded; None if it never does, 0 if it is missing."""
+        milliseconds = self.pttl(key, version)
+        return None if milliseconds is None else (milliseconds + 500) // 1000
+
+    def pttl(self, key: str, version: int | None = None) -> int | None:
+        """Like ttl, in milliseconds."""
+        made_key, cache = self.make_and_validate_key(key, version), self._cache
+        seconds = cache.ttl_seconds(made_key)
+        if seconds is None:
+            if made_key not in cache:
+                return 0
+            seconds = cache.ttl_seconds(made_key)  # the key may have been set between the two queries
+        return None if seconds is None else round(seconds * 1000)
+
+    def expire(self, key: str, timeout: Any, version: int | None = None) -> bool:
+        """Let the key expire after `timeout`, seconds or a timedelta. 0 or less deletes it."""
+        return self.touch(key, timeout.total_seconds() if isinstance(timeout, timedelta) else timeout, version)
+
+    def pexpire(self, key: str, timeout: Any, version: int | None = None) -> bool:
+        """Like expire, in milliseconds."""
+        is_number = timeout is not None and timeout is not DEFAULT_TIMEOUT and not isinstance(timeout, timedelta)
+        return self.expire(key, timeout / 1000 if is_number else timeout, version)
+
+    def expire_at(self, key: str, when: float | datetime, version: int | None = None) -> bool:
+        """Let the key expire at a datetime or Unix time, by the clock of this machine."""
+        return self.touch(key, (when.timestamp() if isinstance(when, datetime) else when) - time.time(), version)
+
+    def pexpire_at(self, key: str, when: float | datetime, version: int | None = None) -> bool:
+        """Like expire_at, in milliseconds."""
+        return self.expire_at(key, when if isinstance(when, datetime) else when / 1000, version)
+
+    def persist(self, key: str, version: int | None = None) -> bool:
+        """Remove the timeout of the key; return whether it had one."""
+        expires = self._latest.ttl_seconds(self.make_and_validate_key(key, version)) is not None
+        return expires and self.touch(key, None, version)
+
+    # Keys that match a glob pattern of Redis. itersize is ignored: the nodes limit the size of their answers.
+
+    def keys(self, search: str, version: int | None = None) -> list[str]:
+        return list(self.iter_keys(search, version=version))
+
+    def iter_keys(self, search: str, itersize: int | None = None, *, version: int | None = None) -> Iterator[str]:
+        """Iterate over the matching keys. Those that exist throughout come once; added and removed ones may come."""
+        for made_key in self._matching(self._cache, search, version, None):
+            yield self._key_of(made_key, version)
+
+    def delete_pattern(
+        self, pattern: str, version: int | None = None, prefix: str | None = None, *, itersize: int | None = None
+    ) -> int:
+        """Delete the matching keys, many with several writes; return their number. prefix: in place of KEY_PREFIX."""
+        cache, deleted = self._latest, 0
+        batch, characters = [], 0
+        for made_key in self._matching(cache, pattern, version, prefix):
+            batch.append(made_key)
+            characters += len(made_key)
+            if len(batch) >= DELETE_KEYS_MAX or characters >= DELETE_CHARACTERS_MAX:
+                deleted += cache.delete_many(batch)
+                batch, characters = [], 0
+        return deleted + (cache.delete_many(batch) if batch else 0)
+
+    def _matching(self, cache: Cache[Any], glob: str, version: int | None, prefix: str | None) -> Iterator[str]:
+        """Iterate over the made keys that match. The nodes only compare prefixes, so no pattern can slow them down."""
+        if not isinstance(glob, str):
+            raise TypeError(f"a pattern must be text, not {type(glob).__name__}")
+        parts = self.key_prefix if prefix is None else prefix, self.version if version is None else version
+        pattern = KeyPattern(self.key_func(glob, *(escaped(one) if isinstance(one, str) else one for one in parts)))
+        return filter(pattern.matches, cache.iter_keys(pattern.prefix))
+
+    def _key_of(self, made_key: str, version: int | None) -> str:
+        """Reverse make_key: by REVERSE_KEY_FUNCTION, or else by removing the text that it puts around a key."""
+        if self._reverse_key is not None:
+            return self._reverse_key(made_key)
+        before, found, after = self.make_key("\0", version).partition("\0")
+        if not (found and made_key.startswith(before) and made_key.endswith(after)):
+            raise ImproperlyConfigured("the KEY_FUNCTION of this cache changes keys: set a REVERSE_KEY_FUNCTION")
+        return made_key.removeprefix(before).removesuffix(after)
 
     # Many keys, with one call of the cluster each time
 
@@ -243,16 +372,6 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
     async def aincr(self, key: str, delta: Any = 1, version: int | None = None) -> Any:
         return await sync_to_async(self.incr)(key, delta, version)
-
-
-class ViewLock(Lock):
-    """A lock that raises an error while the cluster can't be reached. Other locks wait, which would block all threads
-    of a site."""
-
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        if blocking and timeout == -1 and super().acquire(blocking=False):
-            return True
-        return super().acquire(blocking, timeout)
 
 
 def encode(place: str, value: Any) -> Any:
