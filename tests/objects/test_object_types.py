@@ -116,6 +116,12 @@ def use_structures() -> None:
 
 
 NAMES = [*geraft.__all__, "errors.NotLeader", "signals.leader_changed", "kv.put", "RaftNoed"]
+VIEWS = """\
+from geraft_flask import current_geraft
+
+reveal_type(current_geraft.lock("report").locked())
+current_geraft.dcit("notes")
+"""
 
 
 @pytest.fixture(scope="module")
@@ -124,11 +130,15 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> str:
     directory = tmp_path_factory.mktemp("project")
     (directory / "bank.py").write_text(USER)
     (directory / "names.py").write_text("import geraft\n" + "".join(f"reveal_type(geraft.{name})\n" for name in NAMES))
+    (directory / "views.py").write_text(VIEWS)
     options = ["--strict", "--no-error-summary", "--config-file=", "--follow-imports=silent"]  # as if it were installed
     done = subprocess.run(
-        [sys.executable, "-m", "mypy", *options, "bank.py", "names.py"],
+        [sys.executable, "-m", "mypy", *options, "bank.py", "names.py", "views.py"],
         cwd=directory,
-        env={"MYPYPATH": str(ROOT), "MYPY_CACHE_DIR": str(ROOT / ".mypy_cache" / "of_users")},
+        env={
+            "MYPYPATH": f"{ROOT}:{ROOT / 'plugins' / 'geraft-flask'}",
+            "MYPY_CACHE_DIR": str(ROOT / ".mypy_cache" / "of_users"),
+        },
         capture_output=True,
         text=True,
         check=False,
@@ -142,6 +152,13 @@ def test_type_checker_knows_exactly_the_existing_names(told: str) -> None:
     assert len([line for line in lines if "Revealed type" in line and line.split('"')[1] != "Any"]) == len(NAMES) - 1
     (error,) = [line for line in lines if ": error: " in line]
     assert 'has no attribute "RaftNoed"' in error
+
+
+@pytest.mark.slow
+def test_type_checker_knows_the_methods_of_current_geraft(told: str) -> None:
+    revealed, error = [line for line in told.splitlines() if line.startswith("views.py:")]
+    assert revealed.endswith('bool"')
+    assert '"Structures" has no attribute "dcit"' in error
 
 
 @pytest.mark.slow

@@ -5,7 +5,8 @@
     app.config["SESSION_TYPE"] = "cachelib"                            # Flask-Session
     app.config["SESSION_CACHELIB"] = GeraftCache("sessions")
 
-Nothing is pickled.
+A value is stored in one of two forms. The signed form is a pickle with a signature, and needs a secret key. The plain
+form has only the types of replicated objects: releases before 0.3.0 and caches without a key write it.
 """
 
 from __future__ import annotations
@@ -16,8 +17,9 @@ from collections import Counter, OrderedDict, deque, namedtuple
 from datetime import date, datetime, timedelta
 from enum import Enum, EnumType
 from functools import lru_cache
+from pickle import PicklingError
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple, cast
 
 from cachelib import BaseCache
 from flask import Flask, current_app, has_app_context
@@ -26,11 +28,14 @@ from werkzeug.exceptions import HTTPException, default_exceptions
 from werkzeug.wrappers import Response
 
 from geraft.common.logs import Logger
+from geraft.errors import ConfigError
 from geraft.objects.registry import by_kind
 from geraft.objects.values import Unserializable, pack
+from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
 from geraft.structures import Cache, Structures
+from geraft.structures.dict_state import NUMBERS
 from geraft.structures.state import SECONDS_MAX
-from geraft_flask.extension import current_geraft, object_of, own_name
+from geraft_flask.extension import object_of, own_name, secret_keys_of
 
 log = Logger(__name__)
 
@@ -41,6 +46,10 @@ NAMED = "flask named tuple"
 """First item of the tuple that stands for a named tuple, within a value marked by MARKUP."""
 ENUM = "flask enum"
 """First item of the tuple that stands for a member of an enum, within an exact value marked by MARKUP."""
+SIGNED = "signed"
+"""Last item of (MARKUP, copy, signed pickle, SIGNED), the signed form. Releases before 0.3.0 return the copy: None for
+a missing value, or the value from _marked."""
+SALT = "geraft_flask.cache"
 
 SCALARS = (type(None), bool, int, float, str, bytes)
 DICTS = (dict, OrderedDict, Counter)
@@ -55,16 +64,32 @@ PREFIX = "flask_cache_"
 
 Timeout = int | float | timedelta | None
 
+_MISSING = object()
+
+
+class _Items(NamedTuple):
+    """A cache in the cluster, with the keys that sign its values; None if there are no keys."""
+
+    cache: Cache[Any]
+    pickles: SignedPickles | None
+
 
 class GeraftCache(BaseCache):
     """A cache in the cluster, which all processes share and which survives the loss of any of them.
 
     name: of the cache; sites with other secret keys have another one under the same name. store: the Structures that
     hold the cache, by default those of the current site; with a store of your own, all sites share the cache of a name.
-    maxsize: beyond this number the oldest items are removed; 0: no limit. Values may be those of replicated objects,
-    responses, and exceptions of abort(). Nothing is pickled: otherwise access to the cluster would be enough to run
-    code here.
+    maxsize: beyond this number the oldest items are removed; 0: no limit.
+
+    Values other than numbers are pickled and signed, so that access to the cluster is not enough to run code here.
+    secret_key: signs them; by default the SECRET_KEY of the site, and none with a store of your own. Without a key
+    nothing is pickled: values may be those of replicated objects, responses, and exceptions of abort().
+    signed_only: values without a valid signature count as missing, also those of releases before 0.3.0. Only then is
+    access to the cluster not enough to forge a value, such as a session. Calls raise ConfigError if there is no key.
     """
+
+    _keeps_types = False
+    """Whether a value is left out if it would come back with another type."""
 
     def __init__(
         self,
@@ -74,19 +99,35 @@ class GeraftCache(BaseCache):
         default_timeout: int = 300,
         maxsize: int = 0,
         ignore_delete_many_errors: bool = True,
+        secret_key: str | bytes | None = None,
+        signed_only: bool = False,
     ) -> None:
         super().__init__(0 if default_timeout == math.inf else default_timeout)
+        if not isinstance(secret_key, str | bytes | None):
+            raise ConfigError(f"secret_key must be text or bytes, not {type(secret_key).__name__}")
         self.ignore_delete_many_errors = ignore_delete_many_errors
         self._name = name
         self._store = store
         self._maxsize = maxsize
+        self._pickles = SignedPickles(SALT, [secret_key]) if secret_key else None
+        self._signed_only = signed_only
+        self._app: Flask | None = None
+        self._reported: set[str] = set()
+
+    def _items(self) -> _Items:
+        store, name, pickles = self._store, self._name, self._pickles
+        if store is None:
+            app = self._app or cast(Any, current_app)._get_current_object()
+            store, name = object_of(app), own_name(name, app)
+            if pickles is None and (secret_keys := secret_keys_of(app)):
+                pickles = SignedPickles(SALT, secret_keys)
+        if pickles is None and self._signed_only:
+            raise ConfigError("signed_only needs a key: set SECRET_KEY, or secret_key for a cache with its own store")
+        return _Items(Cache(store, name, self._maxsize), pickles)
 
     @property
     def _cache(self) -> Cache[Any]:
-        if self._store is None:
-            store: Structures = current_geraft
-            return store.cache(own_name(self._name), self._maxsize)
-        return self._store.cache(self._name, self._maxsize)
+        return self._items().cache
 
     def _ttl_seconds(self, timeout: Timeout) -> float | None:
         """Return the time to live; None: for ever, 0 or less: expired already."""
@@ -96,23 +137,74 @@ class GeraftCache(BaseCache):
         return None if seconds == 0 or seconds > SECONDS_MAX else float(seconds)
 
     def get(self, key: str) -> Any:
-        return _given(self._cache.get(key))
+        items = self._items()
+        return self._value_of(items, key, items.cache.get(key, _MISSING), None)
 
     def get_many(self, *keys: str) -> list[Any]:
-        found = self._cache.get_many(keys)
-        return [_given(found.get(key)) for key in keys]
+        items = self._items()
+        found = items.cache.get_many(keys)
+        return [self._value_of(items, key, found.get(key, _MISSING), None) for key in keys]
 
     def has(self, key: str) -> bool:
-        return key in self._cache
+        items = self._items()
+        return self._value_of(items, key, items.cache.get(key, _MISSING), _MISSING) is not _MISSING
+
+    def _value_of(self, items: _Items, key: str, stored: Any, default: Any) -> Any:
+        """Return the value of a stored form; default if there is none, or if it can't be trusted or decoded."""
+        if stored is _MISSING:
+            return default
+        if type(stored) in NUMBERS:
+            return stored
+        try:
+            if type(stored) is tuple and len(stored) == 4 and stored[0] == MARKUP and stored[3] == SIGNED:
+                try:
+                    return _unpickled(items, key, stored[2])
+                except Exception:
+                    if stored[1] is None:  # there is no copy
+                        raise
+            if self._signed_only:
+                raise BadSignature
+            return _given(stored)
+        except BadSignature:
+            log.warning("%s has no signature of this site's SECRET_KEY: taken as missing", begin_of(str(key)))
+        except Exception as error:  # such as for a class that the present code lacks
+            log.warning("%s can't be decoded (%s): taken as missing", begin_of(str(key)), type(error).__name__)
+        return default
 
     def set(self, key: str, value: Any, timeout: Timeout = None) -> bool:
         if self._holds_sessions() and self._is_fresh(key, value, timeout):
             return True
         return bool(self.set_many({key: value}, timeout))
 
-    def _stored_forms(self, mapping: dict[str, Any]) -> dict[str, Any]:
+    def _stored_forms(self, items: _Items, mapping: dict[str, Any]) -> dict[str, Any]:
         """Return the items that this cache accepts, in the form in which the cluster stores them."""
-        return {key: _kept(value) for key, value in mapping.items()}
+        forms, is_session = {}, self._holds_sessions()
+        for key, value in mapping.items():
+            try:
+                forms[key] = self._stored_form(items, key, value, is_session)
+            except _TypeLost as error:
+                if (name := str(error)) not in self._reported:
+                    self._reported.add(name)
+                    cause = "can't be pickled" if items.pickles else "need a SECRET_KEY"
+                    log.warning("values with a %s are not cached: they %s, or would lose their type", name, cause)
+        return forms
+
+    def _stored_form(self, items: _Items, key: str, value: Any, is_session: bool) -> Any:
+        """Raises _TypeLost, and the errors of pickle."""
+        exact = self._keeps_types and not is_session
+        if items.pickles is None or type(value) in NUMBERS:
+            return _kept(value, exact)
+        # A miss would log the visitor out. So a session stays readable for workers of earlier releases, and for those
+        # that have the same GERAFT_SITE and another key.
+        copy = _plain_copy(value) if is_session and not self._signed_only else None
+        if copy is not None and copy is value:
+            return value
+        place = place_of(items.cache.name, key)
+        try:
+            signed = items.pickles.dumps(place, (False, value))
+        except (PicklingError, TypeError, AttributeError):  # such as a streamed response, or a local subclass of dict
+            signed = items.pickles.dumps(place, (True, _kept(value, exact)))
+        return MARKUP, copy, signed, SIGNED
 
     def _holds_sessions(self) -> bool:
         """Whether Flask-Session uses this cache. It saves each session at each request, to prolong it."""
@@ -121,12 +213,12 @@ class GeraftCache(BaseCache):
     def _is_fresh(self, key: str, value: Any, timeout: Timeout) -> bool:
         """Whether the cache holds this value with nearly all of its time to live. If so, it need not be written
         again."""
-        ttl_seconds, cache = self._ttl_seconds(timeout), self._cache
+        ttl_seconds, items = self._ttl_seconds(timeout), self._items()
         # A node that lags may hold the same value from before a later write.
-        cache = Cache(cache.store.with_options(consistency="linearizable"), cache.name, self._maxsize)
+        cache: Cache[Any] = Cache(items.cache.store.with_options(consistency="linearizable"), items.cache.name)
         held = cache.get(key)
         try:
-            if held is None or pack(held) != pack(_kept(value)):
+            if held is None or pack(held) != pack(self._stored_form(items, key, value, True)):
                 return False
         except Unserializable:
             return False  # the write that follows reports the error
@@ -140,19 +232,21 @@ class GeraftCache(BaseCache):
         if ttl_seconds is not None and ttl_seconds < 0:
             self._cache.delete_many(mapping)
             return [*mapping]
-        items = self._stored_forms(mapping)
-        if outdated := mapping.keys() - items:
-            self._cache.delete_many(outdated)
-        if items:
-            self._cache.set_many(items, ttl_seconds=ttl_seconds)
-        return [*items]
+        items = self._items()
+        forms = self._stored_forms(items, mapping)
+        if outdated := mapping.keys() - forms:
+            items.cache.delete_many(outdated)
+        if forms:
+            items.cache.set_many(forms, ttl_seconds=ttl_seconds)
+        return [*forms]
 
     def add(self, key: str, value: Any, timeout: Timeout = None) -> bool:
         ttl_seconds = self._ttl_seconds(timeout)
         if ttl_seconds is not None and ttl_seconds < 0:
             return not self.has(key)
-        items = self._stored_forms({key: value})
-        return bool(items) and self._cache.add(key, items[key], ttl_seconds=ttl_seconds)
+        items = self._items()
+        forms = self._stored_forms(items, {key: value})
+        return bool(forms) and items.cache.add(key, forms[key], ttl_seconds=ttl_seconds)
 
     def delete(self, key: str) -> bool:
         return self._cache.delete(key)
@@ -182,12 +276,33 @@ def add_up(cache: Cache[Any], key: str, amount: int, ttl_seconds: float | None) 
                 return amount
 
 
+def _unpickled(items: _Items, key: str, signed: Any) -> Any:
+    """Return the value of a signed pickle, which holds either the value or its plain form. Raises BadSignature."""
+    if items.pickles is None:
+        raise BadSignature
+    is_plain_form, value = items.pickles.loads(place_of(items.cache.name, key), signed)
+    return _given(value) if is_plain_form else value
+
+
+def _plain_copy(value: Any) -> Any:
+    """Return the value from _marked; None if the cluster can't hold that."""
+    try:
+        copy = _marked(value, False)
+        pack(copy)
+    except (Unserializable, RecursionError):
+        return None
+    return copy
+
+
+# The plain form -------------------------------------------------------------------------------------------------------
+
+
 class _TypeLost(Exception):
     """A value would come back with another type. The argument is the name of its class."""
 
 
 def _kept(value: Any, exact: bool = False) -> Any:
-    """Return the form in which the cluster stores the value. exact: as in _marked."""
+    """Return the plain form of the value. exact: as in _marked."""
     if isinstance(value, Response):
         return RESPONSE, value.status, value.headers.to_wsgi_list(), value.get_data()
     if isinstance(value, HTTPException) and value.code in default_exceptions:
@@ -200,14 +315,12 @@ def _kept(value: Any, exact: bool = False) -> Any:
 
 
 def _given(value: Any) -> Any:
+    """Return the value of a plain form. Raises _TypeLost."""
     if type(value) is not tuple or len(value) != 4 or value[0] not in (RESPONSE, ABORT, MARKUP):
         return value
     kind, status, about, body = value
     if kind == MARKUP:
-        try:
-            return _unmarked(about if status is None else status)
-        except _TypeLost:
-            return None
+        return _unmarked(about if status is None else status)
     if kind == ABORT:
         return default_exceptions[status](about, _given(body))
     return Response(body, status, about)
@@ -309,39 +422,25 @@ def _named_tuple(name: str, fields: tuple[str, ...]) -> Any:
     return namedtuple(name, fields, rename=True)
 
 
+# Flask-Caching --------------------------------------------------------------------------------------------------------
+
+
 class _CacheOfSite(GeraftCache):
     """The cache of Flask-Caching for one site, which also works outside of requests.
 
     A hit stands in for the result of a function, so a value that would come back with another type is not cached.
     """
 
+    _keeps_types = True
+
     def __init__(self, app: Flask, name: str, **options: Any) -> None:
         super().__init__(name, **options)
         self._app = app
-        self._reported: set[str] = set()
-
-    def _stored_forms(self, mapping: dict[str, Any]) -> dict[str, Any]:
-        items, exact = {}, not self._holds_sessions()
-        for key, value in mapping.items():
-            try:
-                items[key] = _kept(value, exact)
-            except _TypeLost as error:
-                if (name := str(error)) not in self._reported:
-                    self._reported.add(name)
-                    log.warning("values with a %s are not cached, as they would come back with another type", name)
-        return items
-
-    @property
-    def _cache(self) -> Cache[Any]:
-        if self._store is not None:
-            return super()._cache
-        store: Structures = object_of(self._app)
-        return store.cache(own_name(self._name, self._app), self._maxsize)
 
 
 def flask_caching(app: Flask, config: dict[str, Any], args: list[Any], options: dict[str, Any]) -> GeraftCache:
     """Create the cache for Flask-Caching, as its CACHE_TYPE. CACHE_THRESHOLD is the maxsize, CACHE_ARGS may have the
-    name.
+    name, and CACHE_OPTIONS other arguments of GeraftCache.
 
     Sites of one cluster with different CACHE_KEY_PREFIX have separate caches.
     """

@@ -140,9 +140,13 @@ def own_name(name: str, app: Flask | None = None) -> str:
     store = object_of(app)
     names: SiteNames | None = app.extensions.get(NAMES)
     if names is None or names.store is not store:
-        keys = [key for key in (app.secret_key, *(app.config.get("SECRET_KEY_FALLBACKS") or ())) if key]
-        names = app.extensions[NAMES] = SiteNames(store, keys, read_settings(app.config).site)
+        names = app.extensions[NAMES] = SiteNames(store, secret_keys_of(app), read_settings(app.config).site)
     return names.own(name)
+
+
+def secret_keys_of(app: Flask) -> list[str | bytes]:
+    """Return the SECRET_KEY of the site, then the keys that it replaced."""
+    return [key for key in (app.secret_key, *(app.config.get("SECRET_KEY_FALLBACKS") or ())) if key]
 
 
 NAMES = "geraft names"
@@ -157,5 +161,5 @@ def object_of(app: Flask) -> Any:
     return here.get()
 
 
-current_geraft: Any = LocalProxy(lambda: object_of(current_app))
-"""The object of the current site. For type checkers use Geraft.object, which has its class."""
+current_geraft = cast(Structures, LocalProxy(lambda: object_of(current_app)))
+"""The object of the current site. Type checkers take it for Structures; Geraft.object has a class of your own."""

@@ -53,8 +53,7 @@ class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
     @property
     def _counts(self) -> Cache[int]:
         if self._store is None:
-            store: Structures = current_geraft
-            return store.cache(own_name(self._name))
+            return current_geraft.cache(own_name(self._name))
         return self._store.cache(self._name)
 
     def incr(self, key: str, expiry: float, amount: int = 1) -> int:

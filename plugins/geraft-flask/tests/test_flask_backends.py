@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+import pickle
 import re
 from collections import OrderedDict, UserString, defaultdict, deque, namedtuple
 from collections.abc import Iterator
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import Enum, IntEnum, StrEnum
 from typing import Any, NamedTuple
@@ -16,7 +18,7 @@ pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
 pytest.importorskip("cachelib")
 pytest.importorskip("limits")
 
-from flask import Flask, flash, jsonify, render_template_string, session
+from flask import Flask, Response, flash, jsonify, render_template_string, session
 from geraft_flask.answers import answer_errors
 from geraft_flask.cache import GeraftCache
 from geraft_flask.rate_limits import STORAGE_URI, GeraftStorage
@@ -24,9 +26,10 @@ from limits import parse
 from limits.storage import storage_from_string
 from limits.strategies import FixedWindowRateLimiter, SlidingWindowCounterRateLimiter
 from markupsafe import Markup
+from werkzeug.exceptions import NotFound
 
 from geraft import PerProcess
-from geraft.errors import NoLeader
+from geraft.errors import ConfigError, NoLeader
 from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
 
@@ -301,9 +304,10 @@ class Place(NamedTuple):
         (Place(1), False),
     ],
 )
-def test_memoized_result_keeps_its_types_or_is_not_cached(
+def test_memoized_result_without_a_secret_key_keeps_its_types_or_is_not_cached(
     site: Flask, value: Any, is_cached: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
+    site.secret_key = None
     site.config["CACHE_TYPE"] = "geraft_flask.cache.flask_caching"
     cache, calls = pytest.importorskip("flask_caching").Cache(site), []
 
@@ -319,7 +323,124 @@ def test_memoized_result_keeps_its_types_or_is_not_cached(
         assert (cache.set("key", value), cache.has("key")) == (is_cached, is_cached)
 
 
-def test_member_that_the_enum_no_longer_has_is_a_miss(site: Flask, monkeypatch: pytest.MonkeyPatch) -> None:
+def cache_of(site: Flask, **options: Any) -> Any:
+    site.config.update(CACHE_TYPE="geraft_flask.cache.flask_caching", CACHE_OPTIONS=options)
+    return pytest.importorskip("flask_caching").Cache(site)
+
+
+@dataclass
+class Account:
+    size: Size
+
+
+class Trap:
+    def __reduce__(self) -> Any:
+        return pytest.fail, ("a value without a valid signature was unpickled",)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        Account(Size.LARGE),
+        re.IGNORECASE | re.DOTALL,
+        {"cart": defaultdict(list)},
+        Moment(2026, 1, 2, tzinfo=UTC),
+        Place(1),
+        Markup("<i>"),
+        ("flask response", 1, 2, 3),
+        Response("made", 201),
+        NotFound("gone"),
+        True,
+        None,
+        2**70,
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_picklable_value_keeps_its_types(site: Flask, store: Structures, value: Any) -> None:
+    with site.app_context():
+        for cache in (cache_of(site), GeraftCache("other"), GeraftCache("own", store, secret_key=b"a key")):
+            assert cache.set("set", value) and cache.add("add", value) and cache.has("set")
+            for found in (cache.get("set"), *cache.get_many("add")):
+                assert (type(found), repr(found)) == (type(value), repr(value))
+
+
+def test_value_that_cannot_be_pickled_is_converted_or_refused(site: Flask) -> None:
+    cache = cache_of(site, signed_only=True)
+    assert cache.set("streamed", Response(part for part in "ab")) and cache.get("streamed").data == b"ab"
+    assert not cache.set("local enum", IntEnum("Unnamed", "ONE").ONE)
+    with pytest.raises(TypeError, match="pickle"):
+        cache.set("generator", (part for part in "ab"))
+
+
+def test_forged_or_moved_pickle_counts_as_missing(site: Flask, store: Structures) -> None:
+    cache, stranger = cache_of(site), store.cache("cache")
+    cache.set("ann", "may do everything")
+    stored = stranger.get("ann")
+    stranger.set("bob", stored)
+    store.cache("other").set("ann", stored)
+    assert (cache.get("ann"), cache.get("bob"), cache.has("bob")) == ("may do everything", None, False)
+    with site.app_context():
+        assert GeraftCache("other").get("ann") is None
+    assert GeraftCache("cache", store).get("ann") is None, "a cache without a key unpickles nothing"
+    for forged in (stored[2][:32] + pickle.dumps(Trap()), pickle.dumps(Trap()), "text", None):
+        stranger.set("ann", (*stored[:2], forged, stored[3]))
+        assert cache.get("ann") is None
+
+
+def test_values_signed_with_a_replaced_key_are_read_while_it_is_listed(site: Flask) -> None:
+    cache = cache_of(site)
+    cache.set("key", "value")
+    site.config.update(SECRET_KEY="a new key", SECRET_KEY_FALLBACKS=["for tests"])
+    assert cache.get("key") == "value"
+    site.config["SECRET_KEY_FALLBACKS"] = None
+    assert cache.get("key") is None
+
+
+def test_unsigned_values_of_earlier_releases_are_read_unless_signed_only(site: Flask, store: Structures) -> None:
+    html = ("flask markup", [("flask markup", "<i>")], "", "")
+    store.cache("cache").set_many({"bytes": bytes(40), "html": html, "number": 7})
+    assert cache_of(site).get_many("bytes", "html", "number") == [bytes(40), [Markup("<i>")], 7]
+    assert cache_of(site, signed_only=True).get_many("bytes", "html", "number") == [None, None, 7]
+    with pytest.raises(ConfigError, match="needs a key"):
+        GeraftCache("cache", store, signed_only=True).get("html")
+
+
+def test_session_keeps_its_types_and_a_copy_for_earlier_releases(store: Structures) -> None:
+    site = site_with_sessions(store, "a", GERAFT_SITE="shop")
+    site.add_url_rule("/size", "size", lambda: repr(session.setdefault("size", Size.LARGE)))
+    visitor = site.test_client()
+    visitor.get("/login")
+    assert [visitor.get("/size").text for _ in range(2)] == [repr(Size.LARGE)] * 2
+    cookie = visitor.get_cookie("session")
+    stored = store.cache("sessions").get(f"session:{cookie.value}")
+    assert stored[:2] == ("flask markup", {"_permanent": True, "user": "ann", "size": 3})
+    assert user_of(site_with_sessions(store, "b", GERAFT_SITE="shop"), cookie) == "ann"
+
+
+def test_signed_only_session_cannot_be_moved(
+    cluster: MemoryCluster[Structures], site: Flask, store: Structures
+) -> None:
+    site.config.update(SESSION_TYPE="cachelib", SESSION_CACHELIB=GeraftCache("sessions", signed_only=True))
+    pytest.importorskip("flask_session").Session(site)
+    site.add_url_rule("/login", "login", lambda: session.update(user="ann") or "in")
+    site.add_url_rule("/me", "me", lambda: session.get("user", "nobody"))
+    ann, bob, stranger = login(site), login(site), store.cache("sessions")
+    written = cluster.index
+    assert user_of(site, ann) == "ann" and cluster.index == written
+    for forged in (
+        stranger.get(f"session:{ann.value}"),
+        {"user": "ann"},
+        ("flask markup", {"user": "ann"}, b"", "signed"),
+    ):
+        stranger.set(f"session:{bob.value}", forged)
+        assert user_of(site, bob) == "nobody"
+
+
+@pytest.mark.parametrize("secret_key", ["for tests", None])
+def test_member_that_the_enum_no_longer_has_is_a_miss(
+    site: Flask, monkeypatch: pytest.MonkeyPatch, secret_key: str | None
+) -> None:
+    site.secret_key = secret_key
     site.config["CACHE_TYPE"] = "geraft_flask.cache.flask_caching"
     cache = pytest.importorskip("flask_caching").Cache(site)
     cache.set("key", [Size.LARGE])

@@ -33,7 +33,7 @@ TESTS = {
 }
 LEFT_OUT = {
     "cachelib": ["threshold_zero", "prune_old_entries"],
-    # Tests of other backends, of the class of a cache, and of pickled items: ours are not pickled.
+    # Tests of other backends, of the class of a cache, and of serializers, which ours does not use.
     "flask_caching": ["redis", "memcache", "test_init", "dict_config", "serializer", "purge", "deprecated"],
     "limits": ["MovingWindow"],  # a strategy that our storage does not support
 }
