@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from _queue import Empty
+from _queue import Empty, SimpleQueue
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from operator import length_hint
@@ -35,6 +35,7 @@ from geraft.runtime.recent_entries import RecentEntries
 from geraft.runtime.snapshot_fetch import FetchCancelled, SnapshotFetch
 from geraft.runtime.state_hash_checker import StateHashChecker
 from geraft.storage.base import RaftStorage, StoredState
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.pool import ThreadPool
 from geraft.threads.queues import CooperativeQueue
 from geraft.threads.signal_handlers import raised_by_signal_handler
@@ -146,6 +147,9 @@ class SnapshotMaker:
 LOAD_BYTES = 4 * 1024 * 1024
 """Bytes read from the store at a time, while the app catches up."""
 
+REST_SECONDS = 0.025
+"""Pause after the last queued entry, while nothing waits for the app. Entries that are committed meanwhile do not wake
+the thread, and are applied together: waking it for one entry costs several times as much as the entry itself."""
 
 APP_ERRORS = (Exception, gevent.Timeout, gevent.GreenletExit)
 """Errors after which the same entry is retried. gevent.Timeout and GreenletExit are no subclasses of Exception."""
@@ -245,6 +249,9 @@ class Applier(WorkerThread):
         self._copy_requested = False  # to be made after the next commit to the app's own disk
         self.recent = RecentEntries()
         self._interrupt = CooperativeQueue()
+        self._may_rest = False
+        self._is_resting = False
+        self._rest_ended: SimpleQueue[None] | CooperativeQueue = SimpleQueue()
         self.apply_error = ""
         self.state_error = ""
         self._fetch_error = ""  # of the last failed fetch
@@ -302,10 +309,32 @@ class Applier(WorkerThread):
         """Session table after the last applied entry. Other threads may use only its members marked "any thread"."""
         return self._sessions
 
+    def start(
+        self, threads: ThreadBackend = NATIVE_THREADS, queue: SimpleQueue[Any] | CooperativeQueue | None = None
+    ) -> None:
+        self._rest_ended = threads.queue()
+        super().start(threads, queue)
+
+    def allow_rest(self, is_allowed: bool) -> None:
+        """Set whether entries may wait for up to REST_SECONDS. If not, a rest ends at once. Any thread."""
+        self._may_rest = is_allowed
+        if not is_allowed and self._is_resting:
+            self._is_resting = False
+            self._rest_ended.put(None)
+
+    def before_wait(self) -> None:
+        if self._may_rest and not self.recent.wanted:
+            self._is_resting = True
+            if self._may_rest and not self._giving_up:  # checked again: from here on allow_rest ends the rest
+                with contextlib.suppress(Empty):
+                    self._rest_ended.get(timeout=REST_SECONDS)
+            self._is_resting = False
+
     def give_up_retries(self) -> None:
         """Stop retrying, as the node ends. The failed entry and all later ones stay in the log. Any thread."""
         self._giving_up = True
         self._interrupt.put(None)
+        self.allow_rest(False)
 
     def end_soon(self, last: Callable[[], object] | None = None) -> None:
         self.give_up_retries()

@@ -290,7 +290,9 @@ class NodeComponents:
         log_writer.connect(transport)
 
         self.compactor = PeriodicFold(settings.compaction_interval_seconds, snapshot_manager.fold, self.clock())
-        self.loop = NodeLoop(driver, events, callers, calls, admin_requests, snapshots, self.monitor, ticks)
+        self.loop = NodeLoop(
+            driver, events, callers, calls, admin_requests, snapshots, self.monitor, ticks, self.applier
+        )
 
     def enable_quiescence(
         self,

@@ -18,6 +18,7 @@ from geraft.calls.requests import (
     RemoteCall,
     TransferRequest,
 )
+from geraft.core.effects import Role
 from geraft.core.events import (
     Applied,
     LogCompacted,
@@ -30,6 +31,7 @@ from geraft.core.messages import RequestVote
 from geraft.errors import GeraftError
 from geraft.replicated.encoding import Verdict
 from geraft.runtime.admin_requests import AdminRequestHandler
+from geraft.runtime.applier import Applier
 from geraft.runtime.call_handler import CallHandler
 from geraft.runtime.callers import LeaderRequest, WaitingCallers
 from geraft.runtime.follower_reads import ReadIndexReply
@@ -51,6 +53,8 @@ SOON_SECONDS = 0.05
 """A read whose confirmation is missing can wait for the next tick if that is due within this time."""
 SWEEP_SECONDS = 1.0
 """Interval at which calls are removed whose callers have stopped waiting."""
+RESTING_ENTRIES_MAX = 32
+"""Committed entries that may wait while a follower's applier rests. The next read waits until they are applied."""
 
 
 class NodeLoop:
@@ -69,6 +73,7 @@ class NodeLoop:
         snapshots: SnapshotHandler,
         monitor: ConditionMonitor,
         ticks: TickSchedule,
+        applier: Applier,
     ) -> None:
         self.driver = driver
         self.callers = callers
@@ -81,6 +86,7 @@ class NodeLoop:
         self._snapshots = snapshots
         self._monitor = monitor
         self._ticks = ticks
+        self._applier = applier
         self._ticked = False  # whether the current turn had a tick
         self._quiesce_offers: dict[str, QuiesceOffer] = {}  # of the current turn, the last one of each sender
         self._swept_at = driver.clock()
@@ -147,8 +153,13 @@ class NodeLoop:
                 ticks.end_idle_pause()  # the tick asks more followers if the first ones do not answer
             if self.quiescence is not None:
                 self._update_quiescence(self.quiescence)
-            events.applied_is_urgent = (
+            is_urgent = events.applied_is_urgent = (
                 callers.reads.waiting or raft.handed_to_app < raft.commit_index or calls.holds_client_writes
+            )
+            self._applier.allow_rest(
+                raft.role is Role.FOLLOWER
+                and not is_urgent
+                and raft.commit_index - raft.last_applied <= RESTING_ENTRIES_MAX
             )
 
     # Events

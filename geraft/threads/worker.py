@@ -145,7 +145,9 @@ class WorkerThread:
             try:
                 if self._done(queue.get()):
                     break
-                if not queue.empty():
+                if queue.empty():
+                    self.before_wait()
+                else:
                     yield_timer.yield_if_due()
             except gevent.GreenletExit:
                 raise
@@ -223,6 +225,9 @@ class WorkerThread:
 
     def drop(self, item: Any) -> None:
         """Discard an item after a crash or without time left: only answer its waiters."""
+
+    def before_wait(self) -> None:
+        """Called on the worker's own thread when it has emptied the queue; never on a thread of a pool. May block."""
 
     def after_end(self) -> None:
         """Called on the thread after the last item."""
