@@ -98,9 +98,9 @@ def follow(
     """
     with client_of(seeds, timeout_seconds, group) as client:
         begins_after = client.read_index() if after is None else after
-        where = {"new_after": begins_after} if name else {"after": begins_after}
+        after = None if name else begins_after
         try:
-            with client.feed(name, timeout_seconds=idle_seconds, **where) as found:
+            with client.feed(name, after=after, new_after=begins_after, timeout_seconds=idle_seconds) as found:
                 for item in found:
                     click.echo(json.dumps(_record(item)))
         except KeyboardInterrupt:

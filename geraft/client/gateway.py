@@ -134,12 +134,14 @@ class Connection:
         """Send the calls. forwarded: a server that does not lead answers NotLeader, and does not forward them. Never
         blocks.
         """
-        with self._lock:
-            if self._closed:
-                raise NodeStopped("the client was closed")
-            stream = self._streams.get(forwarded)
-            if stream is None or stream.broken:
-                stream = self._streams[forwarded] = self._open(forwarded)
+        stream = self._streams.get(forwarded)
+        if stream is None or stream.broken or self._closed:
+            with self._lock:
+                if self._closed:
+                    raise NodeStopped("the client was closed")
+                stream = self._streams.get(forwarded)
+                if stream is None or stream.broken:
+                    stream = self._streams[forwarded] = self._open(forwarded)
         stream.submit(calls)
 
     def _open(self, forwarded: bool) -> CallStream:
@@ -353,6 +355,11 @@ class Gateway:
         return self._closed
 
     @property
+    def takes_first_cluster(self) -> bool:
+        """Whether the gateway stays with the first cluster that it reaches, and not with that of a store."""
+        return isinstance(self._binding, FirstCluster)
+
+    @property
     def leader(self) -> str:
         """The address of the presumed leader; "" if there is none."""
         return self._leader
@@ -378,7 +385,7 @@ class Gateway:
         return self._generation != fork_generation()
 
     def check(self) -> None:
-        if self.forked:
+        if self._generation != fork_generation():
             raise NodeForked("this client was made before a fork and does not work in the child: make one in the child")
         if self._closed:
             raise NodeStopped("the client was closed")

@@ -1,18 +1,14 @@
-"""MembershipCalls: changes of the membership, and leadership transfers."""
+"""AdminSender: sends changes of the membership and leadership transfers, and repeats them where that is safe."""
 
 from __future__ import annotations
 
-from abc import abstractmethod
+from collections.abc import Callable
 from itertools import count
 from typing import TYPE_CHECKING
 
-from geraft.calls.membership import MembershipMethods
 from geraft.calls.requests import AdminRequest, MembershipRequest, TransferRequest
 from geraft.client.retry import exponential_pause
-from geraft.core.membership import (
-    MembershipChange,
-    RemoveServer,
-)
+from geraft.core.membership import RemoveServer
 from geraft.errors import (
     GeraftError,
     MembershipPending,
@@ -24,10 +20,8 @@ from geraft.errors import (
     UnknownGroup,
     Unreachable,
 )
-from geraft.names import check_id
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic
-from geraft.threads.waiters import check_timeout
 from geraft.transport.admin_requests import encode_admin_request
 from geraft.transport.grpc_mode import sleep
 
@@ -44,37 +38,20 @@ ANSWER_SECONDS = 0.1
 """How much longer than the request's time limit the client waits for the server's answer, which has the reason."""
 
 
-class MembershipCalls(MembershipMethods):
-    """The part of Client that changes the cluster. Any server accepts a request, and forwards it to the leader once.
+class AdminSender:
+    """Sends an admin request to any server, which forwards it to the leader once.
 
     A request without an answer is repeated, as a change that is already done is confirmed. The exception is a
-    leadership transfer without a target.
+    leadership transfer without a target. metadata: names the client on whose behalf the request is made, if any.
     """
 
-    _for: Metadata
-    """Metadata that names the client on whose behalf the calls are made, if any."""
+    def __init__(self, gateway: Gateway, metadata: Metadata, cluster_info: Callable[[], ClusterInfo]) -> None:
+        self._gateway = gateway
+        self._metadata = metadata
+        self._cluster_info = cluster_info
 
-    @property
-    @abstractmethod
-    def _gateway(self) -> Gateway:
-        """The gateway of this process."""
-
-    def transfer_leadership(self, target: str = "", *, timeout_seconds: float = 5.0) -> None:
-        """Let the leader hand over to the voter `target`; by default to the one with the most complete log.
-
-        Blocks until a new term has begun. Raises TransferFailed, NoLeader, Unreachable, and OutcomeUnknown if the
-        transfer may have happened or may still happen: check who leads.
-        """
-        check_timeout(timeout_seconds)
-        self._fulfil(
-            TransferRequest(check_id(target) if target else "", monotonic() + timeout_seconds, forwarded=False)
-        )
-
-    def _change(self, change: MembershipChange, timeout_seconds: float) -> None:
-        check_timeout(timeout_seconds)
-        self._fulfil(MembershipRequest(change, monotonic() + timeout_seconds))
-
-    def _fulfil(self, admin_request: AdminRequest) -> None:
+    def send(self, admin_request: AdminRequest) -> None:
+        """Block until the request is fulfilled."""
         uncertain = False
         for attempt in count():
             address = ""
@@ -89,7 +66,7 @@ class MembershipCalls(MembershipMethods):
                     kind,
                     admin_request.deadline + ANSWER_SECONDS,
                     changes_something=True,
-                    metadata=self._for,
+                    metadata=self._metadata,
                 )
             except MembershipRefused:
                 if uncertain and self._is_removed(admin_request):
@@ -139,11 +116,7 @@ class MembershipCalls(MembershipMethods):
     def _is_removed(self, admin_request: AdminRequest) -> bool:
         if not isinstance(admin_request, MembershipRequest) or not isinstance(admin_request.change, RemoveServer):
             return False
-        return all(member.id != admin_request.change.id for member in self.cluster_info().members)
-
-    @abstractmethod
-    def cluster_info(self, timeout_seconds: float | None = None) -> ClusterInfo:
-        """Return the leader and the members, as known by the first server that answers."""
+        return all(member.id != admin_request.change.id for member in self._cluster_info().members)
 
 
 def _final(error: GeraftError, uncertain: bool) -> GeraftError:

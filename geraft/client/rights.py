@@ -12,27 +12,24 @@ from geraft.rights import AccessRule, checked_rule, decode_rule, encode_rule
 from geraft.threads.native import monotonic
 
 if TYPE_CHECKING:
-    from geraft.client.gateway import Gateway, Metadata
+    from geraft.client.remote_route import RemoteRoute
 
 
 class RightsCalls(ABC):
     """The part of Client for access rules."""
 
-    _for: Metadata
-    """As in MembershipCalls."""
-
-    @property
     @abstractmethod
-    def _gateway(self) -> Gateway: ...
+    def _remote(self) -> RemoteRoute: ...
 
     @abstractmethod
     def _deadline(self, timeout_seconds: float | None) -> float: ...
 
     def access(self, timeout_seconds: float | None = None) -> tuple[AccessRule, ...]:
         """Return the access rules by client name. Requires the role admin, as set_access and drop_access do."""
-        deadline = self._deadline(timeout_seconds)
-        address = self._gateway.any_server(deadline).address
-        answer = self._gateway.ask(address, "GetAccess", pb.GetAccessReq(), pb.GetAccessRep, deadline)
+        deadline, route = self._deadline(timeout_seconds), self._remote()
+        answer = route.ask_any(
+            deadline, lambda at, until: route.gateway.ask(at, "GetAccess", pb.GetAccessReq(), pb.GetAccessRep, until)
+        )
         return tuple(map(decode_rule, answer.rules))
 
     def set_access(
@@ -61,7 +58,8 @@ class RightsCalls(ABC):
     def _set_access(self, rule: pb.AccessRule, timeout_seconds: float | None) -> None:
         deadline = self._deadline(timeout_seconds)
         request = pb.SetAccessReq(rule=rule, timeout_ms=timeout_in_ms(deadline - monotonic()))
-        address = self._gateway.any_server(deadline).address
-        self._gateway.ask(
-            address, "SetAccess", request, pb.SetAccessRep, deadline, changes_something=True, metadata=self._for
+        route = self._remote()
+        address = route.gateway.any_server(deadline).address
+        route.gateway.ask(
+            address, "SetAccess", request, pb.SetAccessRep, deadline, changes_something=True, metadata=route.metadata
         )

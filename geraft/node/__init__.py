@@ -1,8 +1,10 @@
 """The node as users hold it, and how the processes of a machine share it.
 
-raft_node        RaftNode: one server of a cluster; NodeSession: writes that are applied once
+raft_node        RaftNode: one server of a cluster
 raft_host        RaftHost: the nodes of many groups in one process
-node_methods     feeds and membership changes, which RaftNode and OpenedNode have in common
+node_methods     what RaftNode and OpenedNode have in common beyond the calls of client/cluster_methods.py
+local_route      the route of calls to a node in this process
+attached_routes  the routes to a node in the parent process, and in the process that owns the directory
 opened_node      OpenedNode, returned by geraft.open: one process runs the node, the others are attached to it
 directory_client clients that call only the cluster of a node's store
 own_id           the id of a node, from its directory or from the addresses of the machine

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-from geraft.calls.requests import Call
 from geraft.client.binding import Binding
 from geraft.client.client import Client
-from geraft.client.gateway import Gateway
+from geraft.client.remote_route import RemoteRoute
 from geraft.errors import NoFitProcess, Unreachable
 from geraft.node.candidates import why_none_runs
 from geraft.node.store_binding import StoreBinding
@@ -45,7 +45,7 @@ def directory_client(
 
     options: dict[str, Any] = {"exactly_once": exactly_once, "message_bytes_max": message_bytes_max, "tls": tls}
     binding = StoreBinding(storage, id if addresses else "")  # without known addresses, the node may get another one
-    return _DirectoryClient(storage, binding, beside, seeds, timeout_seconds, secret="", **options)
+    return _StoreClient(binding, beside, partial(_raise_cause, storage), seeds, timeout_seconds, secret="", **options)
 
 
 def node_client(id: str, storage: RaftStorage, identity: Identity | None, address: str, **options: Any) -> Client:
@@ -53,7 +53,7 @@ def node_client(id: str, storage: RaftStorage, identity: Identity | None, addres
     node. options: those of Client."""
     if identity is None and not isinstance(storage, DiskStorage):
         return Client(address, **options)  # nothing tells which store the node will have
-    return _StoreClient(StoreBinding(storage, id, identity), None, address, **options)
+    return _StoreClient(StoreBinding(storage, id, identity), None, None, address, **options)
 
 
 def seeds_of(storage: DiskStorage, addresses: tuple[str, ...]) -> tuple[str, ...]:
@@ -62,44 +62,33 @@ def seeds_of(storage: DiskStorage, addresses: tuple[str, ...]) -> tuple[str, ...
     return (address, *addresses) if address else addresses
 
 
-class _StoreClient(Client):
-    """Client with a given binding. beside: see Dialer."""
+def _raise_cause(storage: DiskStorage, error: Unreachable) -> None:
+    """Raise NoFitProcess if no process of the directory can take the node over."""
+    if type(error) is Unreachable and (reason := why_none_runs(storage)):
+        raise NoFitProcess(f"{reason} ({error})") from error
 
-    def __init__(self, binding: Binding, beside: Callable[[str], str] | None, *args: Any, **options: Any) -> None:
+
+class _StoreClient(Client):
+    """Client with a given binding. beside: see Dialer. explain: see RemoteRoute."""
+
+    def __init__(
+        self,
+        binding: Binding,
+        beside: Callable[[str], str] | None,
+        explain: Callable[[Unreachable], None] | None,
+        *args: Any,
+        **options: Any,
+    ) -> None:
         self._given_binding = binding
         self._socket_path_of = beside
+        self._explain = explain
         super().__init__(*args, **options)
 
     def _make_binding(self) -> Binding:
         return self._given_binding
 
-    def _make_gateway(self) -> Gateway:
-        gateway = super()._make_gateway()
-        gateway.dialer.beside = self._socket_path_of
-        return gateway
-
-
-class _DirectoryClient(_StoreClient):
-    """Client whose errors give the cause if no process of the directory can take the node over."""
-
-    def __init__(self, storage: DiskStorage, *args: Any, **options: Any) -> None:
-        self._storage = storage
-        super().__init__(*args, **options)
-
-    def _attempt(self, *args: Any, **options: Any) -> Any:
-        try:
-            return Client._attempt(self, *args, **options)
-        except Unreachable as error:
-            self._raise_cause(error)
-            raise
-
-    def _attempt_all(self, calls: list[Call]) -> list[Any]:
-        try:
-            return Client._attempt_all(self, calls)
-        except Unreachable as error:
-            self._raise_cause(error)
-            raise
-
-    def _raise_cause(self, error: Unreachable) -> None:
-        if type(error) is Unreachable and (reason := why_none_runs(self._storage)):
-            raise NoFitProcess(f"{reason} ({error})") from error
+    def _make_route(self) -> RemoteRoute:
+        route = super()._make_route()
+        route.gateway.dialer.beside = self._socket_path_of
+        route.explain = self._explain
+        return route

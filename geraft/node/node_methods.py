@@ -1,19 +1,25 @@
-"""NodeMethods: feeds and other methods that RaftNode and OpenedNode have in common."""
+"""NodeMethods: what RaftNode and OpenedNode have in common beyond the calls of ClusterMethods."""
 
 from __future__ import annotations
 
 from abc import abstractmethod
 from types import TracebackType
 
-from geraft.calls.membership import MembershipMethods
-from geraft.feeds.feed import Feed, drop_request
-from geraft.feeds.items import FeedPage, FeedRequest, FeedSource
-from geraft.threads.per_process import ProcessBound
-from geraft.threads.waiters import check_timeout
+from geraft.client.client import Client
+from geraft.client.cluster_methods import ClusterMethods
+from geraft.client.remote_route import RemoteRoute
+from geraft.threads.per_process import ProcessLocal
 
 
-class NodeMethods(MembershipMethods, ProcessBound):
+class NodeMethods(ClusterMethods):
     """Methods that do the same on a RaftNode and on an OpenedNode."""
+
+    is_node = True
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._other_servers: ProcessLocal[Client] = ProcessLocal()
+        """For calls that go to another server than the node, made at the first of them."""
 
     @abstractmethod
     def stop(self, timeout_seconds: float | None = None) -> None:
@@ -24,56 +30,27 @@ class NodeMethods(MembershipMethods, ProcessBound):
     ) -> None:
         self.stop()
 
-    # Feeds
+    def take_snapshot(self, timeout_seconds: float = 60.0, *, address: str = "") -> int:
+        """Make a snapshot of the app's state on this node, or on the server at the address, and return its index.
 
-    def feed(
-        self,
-        name: str = "",
-        *,
-        after: int | None = None,
-        new_after: int = 0,
-        shared: bool = False,
-        timeout_seconds: float | None = None,
-        acts: bool = False,
-    ) -> Feed:
-        """Iterate over all committed and applied commands in order, without end: for item in node.feed("search").
+        The app copies its state (copy_snapshot), or builds the snapshot from the log (fold_snapshot). If its state
+        differs from that of the majority, the node gets a snapshot from the leader instead.
 
-        name: under which the cluster stores the position of the consumer, so that the next one continues there. Without
-        a name the feed begins with the next command and stores nothing, as for a cache in memory.
-        shared: one position for the whole cluster, for a consumer that may run anywhere. By default each node has its
-        own, for example for a search index beside it.
-        new_after: a new feed begins after this entry, by default at the first.
-        after: begin after this entry and ignore the stored position, for a consumer that stores its position itself.
-        timeout_seconds: end after this time without an item; None: never.
-        acts: include actions of admins, each as an AdminAct.
-
-        On an OpenedNode the feed continues when another process takes the node over.
-
-        The log is kept for lagging consumers up to Config.feed_log_bytes_max. A consumer that lags by more gets a
-        Compacted. See Feed and docs/feeds.md.
+        Blocks until the snapshot is stored durably. If nothing was applied since the newest snapshot, returns the index
+        of that one; 0 if nothing was ever applied. Raises SnapshotFailed if the app could not make one, and
+        OutcomeUnknown after the timeout.
         """
-        return Feed(
-            FeedSource(self.ask_feed, self._has_ended),
-            name,
-            after=after,
-            new_after=new_after,
-            shared=shared,
-            timeout_seconds=timeout_seconds,
-            acts=acts,
-        )
-
-    def drop_feed(self, name: str, *, shared: bool = False, timeout_seconds: float = 5.0) -> None:
-        """Delete the stored position of an unused feed, for which the log is kept. No error if there is none.
-
-        A remaining consumer gets FeedTaken. Raises NothingHappened errors, and OutcomeUnknown.
-        """
-        check_timeout(timeout_seconds)
-        self.ask_feed(drop_request(name, of_node=not shared, timeout_seconds=timeout_seconds))
+        return self._take_snapshot(address, timeout_seconds)
 
     @abstractmethod
-    def ask_feed(self, ask: FeedRequest) -> FeedPage:
-        """Answer one request of a Feed. For internal use."""
+    def make_client(self, *, exactly_once: bool = False) -> Client:
+        """Return a client of the cluster, with the rights of this node. Close it after use."""
 
-    @abstractmethod
-    def _has_ended(self) -> bool:
-        """Whether the node was stopped or has failed, which ends its feeds."""
+    def _remote(self) -> RemoteRoute:
+        self._slot().call(lambda route: route.check())
+        return self._other_servers.get(self.make_client)._remote()
+
+    def _close_other_servers(self) -> None:
+        client = self._other_servers.made()
+        if client is not None:
+            client.close()

@@ -11,57 +11,46 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self, cast
 
-from geraft.calls.fresh_reads import FreshReads
-from geraft.calls.requests import LOCAL_CONSISTENCIES, Consistency, checked_consistency
 from geraft.client.client import Client
-from geraft.client.retry import retry_until
+from geraft.client.cluster_methods import Session
+from geraft.client.route import RouteSlot
 from geraft.common.logs import Logger
-from geraft.core.membership import MembershipChange
 from geraft.errors import (
     AddressInUse,
     ConfigError,
     GeraftError,
     NodeForked,
     NodeStopped,
-    NoLeader,
-    NothingHappened,
     StorageForeign,
     StorageLocked,
 )
-from geraft.feeds.items import FeedPage, FeedRequest
-from geraft.node.candidates import Candidacy, why_none_runs
+from geraft.node.attached_routes import HOME_READ_SECONDS, DirectoryRoute
+from geraft.node.candidates import Candidacy
 from geraft.node.directory_client import directory_client, seeds_of
 from geraft.node.node_methods import NodeMethods
-from geraft.node.raft_node import NodeSession, RaftNode
+from geraft.node.raft_node import RaftNode
 from geraft.node.signal_listener import SignalListener
 from geraft.node.takeover import Outcome, cancel_takeover, wait_to_take_over
 from geraft.pb import geraft_pb2 as pb
 from geraft.plugins import load_plugins_once
-from geraft.runtime.measurements import Measurements
-from geraft.runtime.status import ClusterInfo, NodeStatus
 from geraft.security.tls import Tls
 from geraft.storage.disk import DiskStorage
 from geraft.storage.store_lock import FileLock, claim_with_lock, drop_claim, holder_of
 from geraft.threads.backends import ThreadBackend, user_code_backend
 from geraft.threads.native import fork_generation, monotonic, native_lock, start_native_thread
-from geraft.threads.per_process import ProcessLocal
 from geraft.threads.waiters import check_timeout
 from geraft.transport.grpc_mode import sleep
 
 log = Logger(__name__)
 
-T = TypeVar("T")
+OpenedSession = Session
+"""The name under which releases export the class."""
 
 ROLES = ("", "own", "attach")
 POLL_SECONDS = 0.02
 """Interval at which an attaching process checks whether the node, which is starting, can be reached."""
-STATUS_TIMEOUT_SECONDS = 5.0
-"""Timeout of status requests, which wait while another process takes the node over."""
-LOCAL_READ_SECONDS = 1.0
-"""How long a stale read waits for the process of the node before it asks another member."""
 WATCH_SECONDS = 0.25
 """Interval at which the process that runs the node checks whether another one has asked for it."""
 GRACE_SECONDS = 0.1
@@ -110,6 +99,7 @@ class OpenedNode(NodeMethods):
         if role not in ROLES:
             raise ConfigError(f'role must be "own", "attach", or "" for either, not {role!r}')
         check_timeout(timeout_seconds)
+        super().__init__()
         self.id = id
         self._storage = make_storage()
         """Used for its paths only, and never opened."""
@@ -124,14 +114,10 @@ class OpenedNode(NodeMethods):
         self._abilities = abilities
         self.timeout_seconds = timeout_seconds
         self._generation = fork_generation()
-        self._local_access: ProcessLocal[_NodeAccess] = ProcessLocal()
-        self._leader_client: ProcessLocal[Client] = ProcessLocal()
-        """Calls the leader while the node runs in this process as a follower."""
         self._stopped = False
-        self._fresh_reads = FreshReads()
 
     def __repr__(self) -> str:
-        access = self._local_access.made()
+        access = self._made_access()
         if access is None or self._stopped:
             state = "stopped" if self._stopped else "not opened in this process yet"
         elif access.attached_at is None:
@@ -160,10 +146,8 @@ class OpenedNode(NodeMethods):
         Blocks as RaftNode.stop. Repeating is no error. Later calls raise NodeStopped.
         """
         self._stopped = True
-        leader_client = self._leader_client.made()
-        if leader_client is not None:
-            leader_client.close()
-        access = self._local_access.made()
+        self._close_other_servers()
+        access = self._made_access()
         if access is not None:
             access.stop(timeout_seconds)
 
@@ -173,8 +157,8 @@ class OpenedNode(NodeMethods):
     @property
     def raft_node(self) -> RaftNode | None:
         """The RaftNode if it runs in this process, else None. For its settings, and as the sender of signals."""
-        access = self._local_access.made()
-        return access.cluster if access is not None and isinstance(access.cluster, RaftNode) else None
+        access = self._made_access()
+        return access.running_node if access is not None else None
 
     @property
     def running(self) -> bool:
@@ -191,195 +175,19 @@ class OpenedNode(NodeMethods):
     @property
     def attached_at(self) -> float | None:
         """Unix time since which this process is attached to another one; None if the node runs here."""
-        access = self._local_access.made()
+        access = self._made_access()
         return access.attached_at if access is not None else None
-
-    # Writes and reads. A call that gets NodeStopped because this process has given the node up starts again.
-
-    def apply(self, command: bytes, timeout_seconds: float = 5.0) -> bytes:
-        """Write. Blocks until the command is applied, and returns the app's reply, as RaftNode.apply."""
-        cluster = self._cluster()
-        try:
-            return cluster.apply(command, timeout_seconds)
-        except NodeStopped:
-            if self._cluster() is cluster:
-                raise
-        return self.apply(command, timeout_seconds)
-
-    def apply_many(self, commands: Iterable[bytes], timeout_seconds: float = 5.0) -> list[bytes | GeraftError]:
-        """Write many commands at once. Returns the reply or the exception of each, as RaftNode.apply_many."""
-        return self._cluster().apply_many(commands, timeout_seconds)
-
-    def commit(self, command: bytes, timeout_seconds: float = 5.0) -> int:
-        """Write. Blocks until the command is committed, and returns its index, as RaftNode.commit."""
-        cluster = self._cluster()
-        try:
-            return cluster.commit(command, timeout_seconds)
-        except NodeStopped:
-            if self._cluster() is cluster:
-                raise
-        return self.commit(command, timeout_seconds)
-
-    def session(self) -> OpenedSession:
-        """Return a session, whose writes are applied exactly once, also if another process takes the node over."""
-        return OpenedSession(self)
-
-    def read(
-        self,
-        request: bytes,
-        consistency: Consistency | str | None = None,
-        timeout_seconds: float = 5.0,
-        *,
-        min_index: int = 0,
-        max_age_seconds: float | None = None,
-    ) -> bytes:
-        """Read: run the app's process_read and return its answer. Arguments and errors are those of RaftNode.read.
-
-        This node answers stale reads, or any other member while no process runs it.
-        """
-        if max_age_seconds is not None:
-            min_index, timeout_seconds = self._fresh_reads.begin(
-                max_age_seconds, consistency, min_index, timeout_seconds, self.read_index
-            )
-            consistency = Consistency.STALE
-        cluster = self._cluster()
-        if isinstance(cluster, RaftNode):
-            try:
-                return cluster.read(request, consistency, timeout_seconds, min_index=min_index)
-            except NodeStopped:
-                if self._cluster() is cluster:
-                    raise
-            return self.read(request, consistency, timeout_seconds, min_index=min_index)
-        address = self.address
-        level = checked_consistency(consistency, min_index)
-        if address and level in LOCAL_CONSISTENCIES:
-            deadline = monotonic() + timeout_seconds
-            try:
-                return cluster.read(
-                    request, level, min(timeout_seconds, LOCAL_READ_SECONDS), address=address, min_index=min_index
-                )
-            except NothingHappened:
-                timeout_seconds = max(deadline - monotonic(), POLL_SECONDS)
-        return cluster.read(request, level, timeout_seconds, min_index=min_index)
-
-    def read_everywhere(self, request: bytes, timeout_seconds: float = 1.0) -> dict[str, bytes | GeraftError]:
-        """Send a stale read to each member, as Client.read_everywhere."""
-        return self._cluster().read_everywhere(request, timeout_seconds)
-
-    def wait_until_applied(self, index: int, timeout_seconds: float = 5.0) -> int:
-        """Block until the node has applied the entry at index, as returned by commit. Returns the last applied index.
-
-        Raises NothingHappened errors, such as ReadTimeout.
-        """
-
-        def ask(client: Client) -> int:
-            return client.wait_until_applied(index, timeout_seconds, address=self._reached_at())
-
-        return self._call(lambda node: node.wait_until_applied(index, timeout_seconds), ask, timeout_seconds)
-
-    def read_index(self, timeout_seconds: float = 5.0) -> int:
-        """Return an index that covers every write answered before this call, as RaftNode.read_index."""
-        cluster = self._cluster()
-        try:
-            return cluster.read_index(timeout_seconds)
-        except NodeStopped:
-            if self._cluster() is cluster:
-                raise
-        return self.read_index(timeout_seconds)
-
-    def ask_feed(self, ask: FeedRequest) -> FeedPage:
-        """Answer one request of a Feed. For internal use."""
-        cluster = self._cluster()
-        if isinstance(cluster, RaftNode):
-            try:
-                return cluster.ask_feed(ask)
-            except NodeStopped:
-                if self._cluster() is cluster:
-                    raise
-            return self.ask_feed(ask)
-        return cluster.ask_feed(ask, address=self._reached_at())
 
     def _has_ended(self) -> bool:
         return self._stopped
 
-    # The node and its cluster
-
-    def status(self) -> NodeStatus:
-        """Return the status as seen by the node. Its process_id is that of the process that runs the node.
-
-        During a takeover it waits for some seconds.
-        """
-        return self._call(RaftNode.status, lambda client: client.status(self._reached_at()))
-
-    def measurements(self) -> Measurements:
-        """Return latencies, queue lengths and counters of the node, as RaftNode.measurements."""
-        return self._call(RaftNode.measurements, lambda client: client.measurements(self._reached_at()))
-
-    def cluster_info(self) -> ClusterInfo:
-        """Return the leader and the members."""
-        return self._call(RaftNode.cluster_info, Client.cluster_info)
-
-    def wait_for_leader(self, timeout_seconds: float = 10.0) -> str:
-        """Block until there is a leader, and return its id. Raises NothingHappened errors, such as NoLeader, after the
-        timeout."""
-
-        def leader(client: Client) -> str:
-            leader_id = client.cluster_info().leader_id
-            if not leader_id:
-                raise NoLeader("no leader is known")
-            return leader_id
-
-        return self._call(lambda node: node.wait_for_leader(timeout_seconds), leader, timeout_seconds)
-
-    def take_snapshot(self, timeout_seconds: float = 60.0) -> int:
-        """Make a snapshot on the node and return its index, as RaftNode.take_snapshot."""
-        cluster = self._cluster()
-        if isinstance(cluster, RaftNode):
-            return cluster.take_snapshot(timeout_seconds)
-        return cluster.take_snapshot(self._reached_at(), timeout_seconds)
-
-    def transfer_leadership(self, target: str = "", timeout_seconds: float = 5.0) -> None:
-        """Transfer leadership to a voter, as RaftNode.transfer_leadership."""
-        self._cluster().transfer_leadership(target, timeout_seconds=timeout_seconds)
-
-    def _change(self, change: MembershipChange, timeout_seconds: float) -> None:
-        self._cluster()._change(change, timeout_seconds)
-
-    def _call(
-        self,
-        node: Callable[[RaftNode], T],
-        client: Callable[[Client], T],
-        timeout_seconds: float = STATUS_TIMEOUT_SECONDS,
-    ) -> T:
-        """Call `node` with the RaftNode if it runs here, else `client` with a Client, which is repeated until the
-        timeout while no process answers."""
-        cluster = self._cluster()
-        if isinstance(cluster, RaftNode):
-            try:
-                return node(cluster)
-            except NodeStopped:
-                if self._cluster() is cluster:
-                    raise
-            return self._call(node, client, timeout_seconds)
-        return retry_until(
-            monotonic() + timeout_seconds,
-            lambda: client(cluster),
-            lambda error: isinstance(error, NothingHappened) and not self._stopped,
-        )
-
-    def _reached_at(self) -> str:
-        address = self.address
-        if not address:
-            reason = why_none_runs(self._storage)
-            raise NodeStopped(f"no process runs node {self.id} at present{reason and f': {reason}'}")
-        return address
-
     def leader_elsewhere(self) -> Client | None:
-        """Return a client that calls the leader; None if the leader runs in this process."""
-        cluster = self._cluster()
-        if isinstance(cluster, Client):
-            return cluster
-        return None if cluster.lease_seconds() else self._leader_client.get(self.make_client)
+        """Return a client that calls the leader; None if the leader runs in this process. For internal use."""
+        access = self._made_access() or self._access()
+        node = access.running_node
+        if node is None:
+            return access.client
+        return None if node.lease_seconds() else self._other_servers.get(self.make_client)
 
     # Owning and attaching
 
@@ -388,22 +196,26 @@ class OpenedNode(NodeMethods):
 
         Blocks until then. Returns whether some process of the directory lacks it. For internal use.
         """
-        access = self._local_access.made() or self._access()
-        if isinstance(access.cluster, RaftNode):
+        access = self._made_access() or self._access()
+        if access.running_node is not None:
             return False
         access.candidacy.ask_for(lambda one: ability in one.abilities, timeout_seconds)
         return any(ability not in one.abilities for one in access.candidacy.all())
 
-    def _cluster(self) -> RaftNode | Client:
-        return (self._local_access.made() or self._access()).cluster
+    def _made_access(self) -> _NodeAccess | None:
+        return cast("_NodeAccess | None", self._slots.made())
 
     def _access(self) -> _NodeAccess:
+        self._check_not_stopped()
+        return cast(_NodeAccess, self._slot())
+
+    def _check_not_stopped(self) -> None:
         if self._stopped:
             raise NodeStopped(f"node {self.id} was stopped in this process: call geraft.open again")
-        return self._local_access.get(self._open)
 
     def _open(self) -> _NodeAccess:
         """Run the node if no other process does, else attach to that process."""
+        self._check_not_stopped()
         deadline = monotonic() + self.timeout_seconds
         storage = self._storage
         node = None
@@ -464,7 +276,7 @@ class OpenedNode(NodeMethods):
         if not address:
             return  # the node is starting
         try:
-            found = client.status(address, LOCAL_READ_SECONDS)
+            found = client.status(address, HOME_READ_SECONDS)
         except GeraftError:
             return  # the node is stopping, or overloaded
         path = self._storage.path
@@ -507,10 +319,9 @@ class OpenedNode(NodeMethods):
         return self._storage.lock_path
 
 
-class _NodeAccess:
-    """Access of one process to the node: the RaftNode itself, or a client of the process that runs it."""
+class _NodeAccess(RouteSlot):
+    """Access of one process to the node. `own` and `attach` set its route: to the RaftNode itself, or to its owner."""
 
-    cluster: RaftNode | Client
     threads: ThreadBackend
     """Kind of threads on which the node is started at a takeover."""
     _listener: SignalListener
@@ -521,7 +332,9 @@ class _NodeAccess:
         self._opened = opened
         self._unstarted_node = node
         self._node: RaftNode | None = None
-        self._client: Client | None = None
+        self.running_node: RaftNode | None = None
+        """The node, while the route leads to it."""
+        self.client: Client | None = None
         self._stopped = False
         self._is_candidate = False
         self._watching = native_lock()
@@ -541,12 +354,13 @@ class _NodeAccess:
             if self._stopped:
                 raise NodeStopped(f"node {self._opened.id} was stopped while it started")
             try:
-                self.cluster = self._node.start(timeout_seconds)
+                self._node.start(timeout_seconds)
             except AddressInUse:
                 self._node = self._opened._make_moved_node(self._opened._make_storage())
                 if self._node is None or self._stopped:
                     raise
-                self.cluster = self._node.start(timeout_seconds)
+                self._node.start(timeout_seconds)
+            self.route, self.running_node = self._node._slot().route, self._node
         except BaseException as error:
             if self._is_candidate and not isinstance(error, AppUsed):
                 self.candidacy.update(is_running=False, ran_at=0.0, failure=f"{type(error).__name__}: {error}")
@@ -586,7 +400,7 @@ class _NodeAccess:
 
     def _give_up(self, node: RaftNode) -> None:
         """Attach, and stop the node."""
-        client = self._client or self._opened.make_client()
+        client = self.client or self._opened.make_client()
         self.attach(client, self.threads)
         sleep(GRACE_SECONDS)
         raft = node._runtime.parts.raft
@@ -608,11 +422,12 @@ class _NodeAccess:
 
     def attach(self, client: Client, threads: ThreadBackend | None) -> Self:
         """Use the node through the client, and wait to take it over. threads: for signals and for the takeover."""
-        self.cluster = self._client = client
+        route = DirectoryRoute(client, self._opened._storage, self._opened.id)
+        self.client, self.route, self.running_node = client, route, None
         self.attached_at = time.time()
         if threads is not None:
             self.threads = threads
-            self._listener = SignalListener(self._opened, self._ask_signals, self._is_attached, threads)
+            self._listener = SignalListener(self._opened, partial(_ask_signals, route), self._is_attached, threads)
             if self._unstarted_node is not None:
                 self._become_candidate()
                 if self.candidacy.own.owns_store:
@@ -621,11 +436,7 @@ class _NodeAccess:
         return self
 
     def _is_attached(self) -> bool:
-        return not self._stopped and self.cluster is self._client
-
-    def _ask_signals(self, after: int, wait_seconds: float) -> pb.ReadSignalsRep:
-        assert self._client is not None
-        return self._client.ask_signals(after, wait_seconds, self._opened._reached_at())
+        return not self._stopped and self.running_node is None
 
     def take_over(self, lock: FileLock) -> Outcome:
         opened = self._opened
@@ -653,58 +464,9 @@ class _NodeAccess:
         if self._node is not None:
             self._node.stop(timeout_seconds)
         self.candidacy.withdraw()
-        if self._client is not None:  # also after a takeover, as earlier calls may still wait there
-            self._client.close()
+        if self.client is not None:  # also after a takeover, as earlier calls may still wait there
+            self.client.close()
 
 
-class OpenedSession:
-    """Writes of this process that are applied exactly once, whichever process runs the node.
-
-        with node.session() as session:
-            session.apply(b"deposit 10")
-
-    Uses a NodeSession if the node runs in this process, else a Client. A forked child gets a session of its own.
-    """
-
-    def __init__(self, opened: OpenedNode) -> None:
-        self._opened = opened
-        self._own: ProcessLocal[NodeSession | Client] = ProcessLocal()
-        self._after_hand_over: ProcessLocal[Client] = ProcessLocal()
-        self._is_closed = False
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        self.close()
-
-    def close(self) -> None:
-        """Delete the session from the replicated state. Blocks for at most a second. Later writes are rejected."""
-        for session in (self._own.made(), self._after_hand_over.made()):
-            if session is not None:
-                self._is_closed = True
-                session.close()
-
-    def apply(self, command: bytes, timeout_seconds: float = 5.0) -> bytes:
-        """Write. Blocks until the command is applied, and returns the app's reply, as NodeSession.apply."""
-        return self._session().apply(command, timeout_seconds)
-
-    def apply_many(self, commands: Iterable[bytes], timeout_seconds: float = 5.0) -> list[bytes | GeraftError]:
-        """Write many commands at once, each exactly once. Returns the reply or the exception of each, in order."""
-        return self._session().apply_many(commands, timeout_seconds)
-
-    def commit(self, command: bytes, timeout_seconds: float = 5.0) -> int:
-        """Write. Blocks until the command is applied, and returns its index."""
-        return self._session().commit(command, timeout_seconds)
-
-    def _session(self) -> NodeSession | Client:
-        session = self._own.get(self._make)
-        if type(session) is NodeSession and session._node is not self._opened._cluster() and not self._is_closed:
-            return self._after_hand_over.get(partial(self._opened.make_client, exactly_once=True))
-        return session
-
-    def _make(self) -> NodeSession | Client:
-        node = self._opened.start().raft_node
-        return node.session() if node is not None else self._opened.make_client(exactly_once=True)
+def _ask_signals(route: DirectoryRoute, after: int, wait_seconds: float) -> pb.ReadSignalsRep:
+    return route.client.ask_signals(after, wait_seconds, route.find_home())

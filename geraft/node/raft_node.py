@@ -1,4 +1,4 @@
-"""RaftNode: one server of a cluster, running in this process; and NodeSession, for writes that are applied once."""
+"""RaftNode: one server of a cluster, running in this process."""
 
 from __future__ import annotations
 
@@ -6,49 +6,19 @@ import atexit
 import os
 import weakref
 from collections.abc import Iterable, Mapping
-from contextlib import ExitStack
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Self
 
-from geraft import tracing
 from geraft.app import RaftApp
-from geraft.calls.fresh_reads import FreshReads
-from geraft.calls.requests import (
-    ANSWER_GRACE_SECONDS,
-    LOCAL_CONSISTENCIES,
-    AdminRequest,
-    Call,
-    CallKind,
-    Consistency,
-    InlineRead,
-    MembershipRequest,
-    SessionWrite,
-    TransferRequest,
-    check_index,
-    check_message_size,
-    checked_consistency,
-)
 from geraft.client.client import Client
-from geraft.client.session import WriteSession
-from geraft.client.write_batches import check_command, collect_answers, split_into_batches
+from geraft.client.cluster_methods import Session
+from geraft.client.route import Route, RouteSlot
 from geraft.common.logs import Logger
 from geraft.config import Config
-from geraft.core.membership import (
-    MembershipChange,
-)
 from geraft.errors import (
     ConfigError,
-    GeraftError,
-    NodeForked,
-    NodeStopped,
-    NoLeader,
-    NothingHappened,
     OutcomeUnknown,
-    ReadTimeout,
-    Rejected,
     StorageLocked,
 )
-from geraft.feeds.items import FeedPage, FeedRequest
 from geraft.names import (
     WILDCARD_HOSTS,
     check_id,
@@ -60,31 +30,31 @@ from geraft.names import (
     checked_members,
     split_address,
 )
+from geraft.node.attached_routes import ParentRoute
 from geraft.node.directory_client import node_client
+from geraft.node.local_route import LocalRoute
 from geraft.node.node_methods import NodeMethods
 from geraft.node.plugin_pages import Pages
 from geraft.plugins import load_plugins_once
-from geraft.runtime.callers import LeaderRequest
 from geraft.runtime.lifecycle import Phase
-from geraft.runtime.measurements import Measurements
 from geraft.runtime.node_runtime import NodeRuntime
 from geraft.runtime.settings import NodeSpec
 from geraft.runtime.shared_runtime import SharedRuntime
-from geraft.runtime.status import ClusterInfo, NodeStatus
 from geraft.security.secret import credentials_from
 from geraft.security.tls import Tls
 from geraft.storage.base import RaftStorage
-from geraft.threads.native import monotonic
-from geraft.threads.per_process import ProcessLocal
 from geraft.threads.uwsgi import run_at_exit
 from geraft.threads.waiters import check_timeout
-from geraft.transport.audit_log import describe_admin_request, describe_tuning
+from geraft.transport.audit_log import describe_tuning
 from geraft.transport.server import HostedHandler
 
 if TYPE_CHECKING:
     import grpc
 
 log = Logger(__name__)
+
+NodeSession = Session
+"""The name under which releases export the class."""
 
 
 class RaftNode(NodeMethods):
@@ -172,12 +142,11 @@ class RaftNode(NodeMethods):
         tls = credentials_from(tls, secret, id)
         if tls is not None:
             tls.check_member(id)
+        super().__init__()
         self._tls = tls
         self.id = id
         self.group = group
         """Its group in a RaftHost; "" for a node with its own server."""
-        self._client: ProcessLocal[Client] = ProcessLocal()  # used in forked children only
-        self._fresh_reads = FreshReads()
         self.pages = Pages(self)
         """WSGI application with the pages of plugins, served on the port of the node."""
         spec = NodeSpec(
@@ -203,6 +172,7 @@ class RaftNode(NodeMethods):
             hosted_handler=HostedHandler(server) if server is not None else None,
             shared=shared,
         )
+        self._local_route = LocalRoute(self._runtime, self.make_client)
 
     def __repr__(self) -> str:
         of = f" of {self.group}" if self.group else ""
@@ -238,6 +208,7 @@ class RaftNode(NodeMethods):
                 error.holder,
             )
             self._runtime.life.attached_to = error.address
+            self._replace_route()
             return self
         _running.add(self)
         return self
@@ -251,7 +222,9 @@ class RaftNode(NodeMethods):
             check_timeout(timeout_seconds)
         _running.discard(self)
         self.pages.close()
+        self._close_other_servers()
         self._runtime.stop(self.config.stop_timeout_seconds if timeout_seconds is None else timeout_seconds)
+        self._replace_route()
 
     def __enter__(self) -> Self:
         if self._runtime.life.phase is not Phase.RUNNING and not self._runtime.life.attached_to:
@@ -292,7 +265,7 @@ class RaftNode(NodeMethods):
             timeout_seconds,
             lambda: OutcomeUnknown(f"the settings did not change within {timeout_seconds} s, but may still change"),
         )
-        self._record(describe_tuning(changes, self.id))
+        self._local_route.record(describe_tuning(changes, self.id))
         return config
 
     def lease_seconds(self) -> float:
@@ -307,9 +280,7 @@ class RaftNode(NodeMethods):
         few heartbeats later. A returned time stays valid: after leadership is transferred or lost the method returns
         0.0 at once, but no other server leads before that time has passed.
         """
-        try:
-            self._runtime.life.check()
-        except (NodeStopped, NodeForked):
+        if not self._runtime.life.runs_here:
             return 0.0
         leader = self._runtime.parts.raft.leadership
         # Read first: the leader guarantees only times that are read while the lease is exclusive.
@@ -317,320 +288,35 @@ class RaftNode(NodeMethods):
         seconds = self._runtime.report.lease_seconds()
         return seconds if is_exclusive else 0.0
 
-    def measurements(self) -> Measurements:
-        """Return latencies of commits, applies, log writes and reads, the lengths of queues, and event counters.
+    def leader_elsewhere(self) -> Client | None:
+        """Return None: callers that wait are woken by the state in this process. For internal use."""
+        return None
 
-        Latencies are measured from the first call on, and cost nothing before. Raises NodeStopped.
-        """
-        self._runtime.life.check()
-        return self._runtime.report.measurements()
+    # The route
 
-    # Writes and reads
+    def _open(self) -> RouteSlot:
+        return RouteSlot(self._choose_route())
 
-    def apply(self, command: bytes, timeout_seconds: float = 5.0, *, wait_for_leader: bool = True) -> bytes:
-        """Write: append the command to the log of the cluster. Blocks until it is applied, and returns the app's reply.
+    def _choose_route(self) -> Route:
+        life = self._runtime.life
+        if life.attached_to or (life.phase is Phase.RUNNING and not life.runs_here):
+            return ParentRoute(self.make_client(), life)
+        return self._local_route
 
-        A follower forwards the call once, to the leader that it knows.
-        wait_for_leader: if there is no leader, or its app is stuck at an entry, wait within the timeout. False: raise
-        NoLeader or ProposalDropped at once, with the reason.
-
-        Raises NothingHappened errors (NoLeader, NotLeader, ProposalDropped, NodeStopped: retry freely),
-        CommandTooLarge, Refused with the message of the app, AnswerLost if the write was applied but its answer is not
-        available, and OutcomeUnknown if the write may have happened or may still happen.
-        """
-        try:
-            reply: bytes = self._write(CallKind.APPLY, command, timeout_seconds, wait_for_leader)
-        except NodeForked:
-            return self._client_of_parent().apply(command, timeout_seconds)
-        return reply
-
-    def apply_many(self, commands: Iterable[bytes], timeout_seconds: float = 5.0) -> list[bytes | GeraftError]:
-        """Write many commands at once. A thousand take little longer than one.
-
-        Returns for each command the app's reply, or the exception that apply would have raised. The commands are not a
-        transaction. They are applied in this order, unless the leader changes meanwhile or a command exceeds 64 KiB.
-        Blocks until all have an answer, at most for the timeout. Raises NodeStopped if the node does not run, and
-        CommandTooLarge and ConfigError before anything is written.
-        """
-        check_timeout(timeout_seconds)
-        portions = split_into_batches(commands, self.config.largest_command_bytes)
-        self._check_not_in_app()
-        deadline = monotonic() + timeout_seconds
-        try:
-            self._runtime.life.check()
-        except NodeForked:
-            return self._client_of_parent().apply_many(
-                [one for portion in portions for one in portion], timeout_seconds
-            )
-        answers: list[Any] = []
-        for portion in portions:
-            answers += self._attempt_all([Call(CallKind.APPLY, command, deadline=deadline) for command in portion])
-        return answers
-
-    def _attempt_all(self, calls: list[Call]) -> list[Any]:
-        """Submit all calls, and return the answer or the error of each."""
-        seconds = max(calls[0].deadline - monotonic(), 0.0)
-        with ExitStack() as spans:
-            for number, call in enumerate(calls):
-                if tracing.tracer is not None:
-                    spans.enter_context(tracing.follow(call))
-                try:
-                    self._runtime.put(call)
-                except NodeStopped as stopped:
-                    answered = collect_answers(calls[:number], lambda: self._write_timed_out(seconds))
-                    return answered + [stopped] * (len(calls) - number)
-            return collect_answers(calls, lambda: self._write_timed_out(seconds))
-
-    def commit(self, command: bytes, timeout_seconds: float = 5.0, *, wait_for_leader: bool = True) -> int:
-        """Write like apply, but block only until the command is committed: a quorum has it, so it will be applied.
-
-        Returns the index of its entry. Raises the errors of apply.
-        """
-        try:
-            index: int = self._write(CallKind.COMMIT, command, timeout_seconds, wait_for_leader)
-        except NodeForked:
-            return self._client_of_parent().commit(command, timeout_seconds)
-        return index
-
-    def session(self) -> NodeSession:
-        """Return a session, whose writes are applied exactly once. Sends no messages yet. See NodeSession."""
-        return NodeSession(self)
-
-    def _write(self, kind: CallKind, command: bytes, timeout_seconds: float, wait_for_leader: bool) -> Any:
-        self._check_command(command, timeout_seconds)
-        call = Call(kind, command, deadline=monotonic() + timeout_seconds, wait_for_leader=wait_for_leader)
-        if tracing.tracer is not None:
-            return self._trace(call, timeout_seconds)
-        self._runtime.put(call)
-        return call.result(timeout_seconds, lambda: self._write_timed_out(timeout_seconds))
-
-    def _trace(self, call: Call, timeout_seconds: float) -> Any:
-        """Submit a write and trace it."""
-        with tracing.follow(call):
-            self._runtime.put(call)
-            return call.result(timeout_seconds, lambda: self._write_timed_out(timeout_seconds))
-
-    def _check_command(self, command: bytes, timeout_seconds: float) -> None:
-        check_command(command)
-        check_message_size(command, self.config.largest_command_bytes)
-        check_timeout(timeout_seconds)
-        self._check_not_in_app()
-
-    def _check_not_in_app(self) -> None:
-        """Raise Rejected if the app itself makes this call while it applies a command: it would wait for itself."""
-        if self._runtime.parts.applier.inside:
-            raise Rejected(
-                "the app called its own node while it applies a command or handles a snapshot: the call would wait for"
-                " itself, or read a state that is only partly changed. Make the call before sending the command, or in"
-                " a receiver of geraft.signals.committed"
-            )
-
-    def _send_of_session(self, kind: CallKind, command: bytes, session: SessionWrite, deadline: float) -> Any:
-        call = Call(kind, command, deadline=deadline, session=session)
-        return self._trace(call, max(deadline - monotonic(), 0.0))
-
-    def _write_timed_out(self, timeout_seconds: float) -> BaseException:
-        return OutcomeUnknown(
-            f"no answer within {timeout_seconds} s; the write may still happen ({self._status_explanation()})"
-        )
-
-    def read(
-        self,
-        request: bytes,
-        consistency: Consistency | str | None = None,
-        timeout_seconds: float = 5.0,
-        *,
-        min_index: int = 0,
-        max_age_seconds: float | None = None,
-        wait_for_leader: bool = True,
-    ) -> bytes:
-        """Read: run the app's process_read and return its answer.
-
-        consistency: "linearizable" (default) sees every write that was answered before the call; a quorum confirms the
-        leader (Raft dissertation 6.4). "lease" guarantees the same without a round trip, as long as clocks drift by
-        less than Config.clock_drift_max. "stale" reads what this node has applied. For the first two a follower asks
-        the leader.
-        min_index: makes it a stale read that waits until this node has applied that entry. With the index that commit
-        returned, on any node, the read sees that write.
-        max_age_seconds: makes it a stale read that sees every write answered at least so long ago. Costs one request to
-        the leader per max_age_seconds.
-
-        Raises ReadTimeout, ReadFailed with the exception of process_read, and the NothingHappened errors of apply.
-        """
-        if not isinstance(request, bytes):
-            raise ConfigError(f"a request must be bytes, not {type(request).__name__}")
-        check_message_size(request, self.config.largest_command_bytes)
-        if max_age_seconds is not None:
-            min_index, timeout_seconds = self._fresh_reads.begin(
-                max_age_seconds, consistency, min_index, timeout_seconds, self.read_index
-            )
-            consistency = Consistency.STALE
-        consistency = checked_consistency(consistency, min_index)
-        check_timeout(timeout_seconds)
-        self._check_not_in_app()
-        local_reads = self._runtime.local_reads
-        if consistency is not Consistency.LINEARIZABLE and local_reads.can_answer(consistency, min_index):
-            return local_reads.read(request)
-        call = (InlineRead if local_reads.can_answer(Consistency.STALE) else Call)(
-            CallKind.READ,
-            request,
-            deadline=monotonic() + timeout_seconds,
-            wait_for_leader=wait_for_leader,
-            consistency=consistency,
-            min_index=min_index,
-        )
-        try:
-            (local_reads.submit if type(call) is InlineRead else self._runtime.put)(call)
-        except NodeForked:
-            asked = self.reached_at if consistency in LOCAL_CONSISTENCIES else ""
-            return self._client_of_parent().read(
-                request, consistency, timeout_seconds, address=asked, min_index=min_index
-            )
-        answer: bytes | None = call.result(timeout_seconds, lambda: self._read_timed_out(timeout_seconds, min_index))
-        return local_reads.read(request) if answer is None else answer
-
-    def read_everywhere(self, request: bytes, timeout_seconds: float = 1.0) -> dict[str, bytes | GeraftError]:
-        """Send a stale read to each member, as Client.read_everywhere."""
-        self._check_not_in_app()
-        with self.make_client() as client:
-            return client.read_everywhere(request, timeout_seconds)
-
-    def wait_until_applied(self, index: int, timeout_seconds: float = 5.0) -> int:
-        """Block until this node has applied the entry at index, as returned by commit. Returns the last applied index.
-
-        Raises ReadTimeout.
-        """
-        check_index(index, "index")
-        return self._ask_index(Consistency.REACHED, index, timeout_seconds)
-
-    def read_index(self, timeout_seconds: float = 5.0) -> int:
-        """Return an index that covers every write answered before this call (ReadIndex, Raft dissertation 6.4).
-
-        With it as min_index, a read on any node sees all those writes. Has the cost and the errors of a linearizable
-        read.
-        """
-        return self._ask_index(Consistency.LINEARIZABLE, 0, timeout_seconds)
-
-    def _ask_index(self, consistency: Consistency, index: int, timeout_seconds: float) -> int:
-        """Return the last applied index, as soon as it suffices for a read of this consistency."""
-        check_timeout(timeout_seconds)
-        self._check_not_in_app()
-        deadline = monotonic() + timeout_seconds
-        call = Call(CallKind.INDEX, b"", deadline=deadline, consistency=consistency, min_index=index)
-        try:
-            self._runtime.put(call)
-        except NodeForked:
-            client = self._client_of_parent()
-            if consistency is Consistency.LINEARIZABLE:
-                return client.read_index(timeout_seconds)
-            return client.wait_until_applied(index, timeout_seconds, address=self.reached_at)
-        applied: int = call.result(timeout_seconds, lambda: self._read_timed_out(timeout_seconds, index))
-        return applied
-
-    def _read_timed_out(self, timeout_seconds: float, min_index: int) -> BaseException:
-        if min_index:
-            return ReadTimeout(
-                f"{self.id} has not applied entry {min_index} within {timeout_seconds} s ({self._status_explanation()})"
-            )
-        return ReadTimeout(f"the read was not answered within {timeout_seconds} s ({self._status_explanation()})")
-
-    # Feeds
-
-    def ask_feed(self, ask: FeedRequest) -> FeedPage:
-        """Answer one request of a Feed. For internal use."""
-        self._check_not_in_app()
-        try:
-            return self._runtime.feeds.answer(ask)
-        except NodeForked:
-            return self._client_of_parent().ask_feed(ask, address=self.reached_at)
+    def _replace_route(self) -> None:
+        """Choose again, after this process has begun or ceased to use the node of its parent."""
+        slot = self._slots.made()
+        if slot is not None:
+            slot.route = self._choose_route()
 
     def _has_ended(self) -> bool:
         life = self._runtime.life
         return life.phase in (Phase.STOPPING, Phase.STOPPED, Phase.FAILED) and not life.attached_to
 
-    # Snapshots
-
-    def take_snapshot(self, timeout_seconds: float = 60.0) -> int:
-        """Make a snapshot of the app's state on this node, and return its index.
-
-        The app copies its state (copy_snapshot), or builds the snapshot from the log (fold_snapshot). If its state
-        differs from that of the majority, the node gets a snapshot from the leader instead.
-
-        Blocks until the snapshot is stored durably. If nothing was applied since the newest snapshot, returns the index
-        of that one; 0 if nothing was ever applied. Raises SnapshotFailed if the app could not make one, and
-        OutcomeUnknown after the timeout.
-        """
-        check_timeout(timeout_seconds)
-        self._check_not_in_app()
-        index: int = self._runtime.take_snapshot().result(
-            timeout_seconds,
-            lambda: OutcomeUnknown(f"the snapshot took longer than {timeout_seconds} s, and may still be made"),
-        )
-        return index
-
-    # The cluster
-
-    def wait_for_leader(self, timeout_seconds: float = 10.0) -> str:
-        """Block until this node knows a leader, and return its id. Raises NoLeader with the reason after the
-        timeout."""
-        check_timeout(timeout_seconds)
-        wanted = LeaderRequest(monotonic() + timeout_seconds)
-        self._runtime.put(wanted)
-        leader_id: str = wanted.result(timeout_seconds, lambda: NoLeader(self._runtime.report.why_no_leader()))
-        return leader_id
-
-    def transfer_leadership(self, target: str = "", timeout_seconds: float = 5.0) -> None:
-        """Transfer leadership to a voter, by default the one with the longest log (Raft dissertation 3.10).
-
-        A follower forwards the call once, to the leader that it knows. Blocks until a new term begins, or the attempt
-        is aborted after an election timeout. New writes wait meanwhile. If the leader has returned a time from
-        lease_seconds(), it first keeps leading until that time has passed.
-
-        Raises TransferFailed if the leader keeps its role, NoLeader if there is none, and OutcomeUnknown if the target
-        may still take over.
-        """
-        check_timeout(timeout_seconds)
-        transfer = TransferRequest(check_id(target) if target else "", monotonic() + timeout_seconds, forwarded=False)
-        self._send_to_leader(transfer, timeout_seconds)
-
-    def _change(self, change: MembershipChange, timeout_seconds: float) -> None:
-        check_timeout(timeout_seconds)
-        self._send_to_leader(MembershipRequest(change, monotonic() + timeout_seconds), timeout_seconds)
-
-    def _send_to_leader(self, admin_request: AdminRequest, timeout_seconds: float) -> None:
-        self._runtime.put(admin_request)
-        admin_request.result(timeout_seconds + 3 * ANSWER_GRACE_SECONDS, admin_request.timed_out)
-        self._record(describe_admin_request(admin_request))
-
-    def _record(self, did: str) -> None:
-        """Write an admin action of this program to the audit log, which exists with TLS only."""
-        if self._tls is not None:
-            self._runtime.services.record_admin_act(f"member {self.id}", did)
-
-    def status(self) -> NodeStatus:
-        """Return the status as seen by this node. Sends no messages."""
-        try:
-            self._runtime.life.check()
-        except NodeForked:
-            return self._client_of_parent().status(self.reached_at)
-        return self._runtime.status()
-
-    def cluster_info(self) -> ClusterInfo:
-        """Return the leader and the members as known to this node."""
-        try:
-            self._runtime.life.check()
-        except NodeForked:
-            return self._client_of_parent().cluster_info()
-        return self._runtime.info()
-
     @property
     def reached_at(self) -> str:
         """Address at which other processes of this machine reach the node."""
         return self._runtime.life.reached_at
-
-    def _client_of_parent(self) -> Client:
-        """Return a client of the node in the parent process. For forked children."""
-        return self._client.get(self.make_client)
 
     def make_client(self, *, exactly_once: bool = False) -> Client:
         """Return a client of the cluster, with the rights of this node and its address as the first seed. Close it
@@ -648,106 +334,6 @@ class RaftNode(NodeMethods):
             secret="",
             tls=self._tls,
         )
-
-    def _status_explanation(self) -> str:
-        try:
-            return self.status().explanation
-        except Exception as error:
-            return str(error)
-
-
-class NodeSession:
-    """Writes of this process that are applied exactly once, however often they are sent (Raft dissertation 6.3).
-
-        with node.session() as session:
-            session.apply(b"deposit 10")
-
-    apply and commit of the node raise OutcomeUnknown if the leader changes before the answer arrives. A session repeats
-    the write with the same number until its outcome is known or the timeout is over. Any number of threads and
-    greenlets can share one session, for the life of the process. Each session counts towards Config.sessions_max.
-    """
-
-    def __init__(self, node: RaftNode) -> None:
-        self._node = node
-        self._client: ProcessLocal[Client] = ProcessLocal()  # used in forked children only
-        self._session = WriteSession(node._send_of_session, _may_retry)
-
-    def __repr__(self) -> str:
-        return f"<NodeSession {self._session.id or 'not open'} of {self._node.id}>"
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        self.close()
-
-    def close(self) -> None:
-        """Delete the session from the replicated state. Blocks for at most a second. Later writes are rejected."""
-        try:
-            self._node._runtime.life.check()
-        except NodeForked:
-            client = self._client.made()
-            if client is not None:
-                client.close()
-        except NothingHappened:
-            pass  # the node stopped: the session expires by itself
-        else:
-            self._session.close()
-
-    def apply(self, command: bytes, timeout_seconds: float = 5.0) -> bytes:
-        """Write. Blocks until the command is applied, and returns the app's reply.
-
-        Raises NothingHappened errors if the command will not be applied, OutcomeUnknown after the timeout,
-        SessionExpired if the session expired after an attempt that may have been applied, and AnswerForgotten if the
-        command was applied but its answer was too large to be stored.
-        """
-        try:
-            reply: bytes = self._write(CallKind.APPLY, command, timeout_seconds)
-        except NodeForked:
-            return self._client_of_parent().apply(command, timeout_seconds)
-        return reply
-
-    def apply_many(self, commands: Iterable[bytes], timeout_seconds: float = 5.0) -> list[bytes | GeraftError]:
-        """Write many commands at once, each exactly once. Returns the reply or the exception of each, in order."""
-        check_timeout(timeout_seconds)
-        node = self._node
-        portions = split_into_batches(commands, node.config.largest_command_bytes)
-        node._check_not_in_app()
-        try:
-            node._runtime.life.check()
-        except NodeForked:
-            return self._client_of_parent().apply_many(
-                [one for portion in portions for one in portion], timeout_seconds
-            )
-        deadline = monotonic() + timeout_seconds
-        answers: list[Any] = []
-        for portion in portions:
-            answers += self._session.write_all(CallKind.APPLY, portion, deadline, node._attempt_all)
-        return answers
-
-    def commit(self, command: bytes, timeout_seconds: float = 5.0) -> int:
-        """Write. Blocks until the command is applied, and returns its index. Raises the errors of apply."""
-        try:
-            index: int = self._write(CallKind.COMMIT, command, timeout_seconds)
-        except NodeForked:
-            return self._client_of_parent().commit(command, timeout_seconds)
-        return index
-
-    def _client_of_parent(self) -> Client:
-        """Return a client with a session of its own, as the parent process keeps using this one. For forked
-        children."""
-        return self._client.get(lambda: self._node.make_client(exactly_once=True))
-
-    def _write(self, kind: CallKind, command: bytes, timeout_seconds: float) -> Any:
-        self._node._check_command(command, timeout_seconds)
-        self._node._runtime.life.check()
-        return self._session.write(kind, command, monotonic() + timeout_seconds)
-
-
-def _may_retry(error: BaseException) -> bool:
-    return isinstance(error, NothingHappened) and not isinstance(error, NodeStopped | NodeForked)
 
 
 _running: weakref.WeakSet[RaftNode] = weakref.WeakSet()

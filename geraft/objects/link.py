@@ -54,6 +54,11 @@ class Cluster(Protocol):
     def read(self, request: bytes, /) -> bytes: ...
 
 
+def is_node(cluster: Any) -> bool:
+    """Whether the cluster is reached through a node. A substitute for one, as in a test, offers sessions."""
+    return bool(getattr(cluster, "is_node", hasattr(cluster, "session")))
+
+
 class _SharedLink:
     """What all objects from the same open() or over() share: the cluster, and a session. owned: stop the node with the
     object.
@@ -74,7 +79,7 @@ class _SharedLink:
 
     def session(self) -> Any:
         """Return the session for exactly-once writes: one of the node, opened at first use, or the client itself."""
-        if not hasattr(self.cluster, "session"):
+        if not is_node(self.cluster):
             if self.cluster.exactly_once:
                 return self.cluster
             raise ConfigError("exactly_once is for the client to know: make it with Client(..., exactly_once=True)")
@@ -184,7 +189,7 @@ class ClusterLink:
         cluster.wait_until_applied(cluster.read_index(**limit), **limit)
 
     def node(self) -> RaftNode | OpenedNode:
-        if not hasattr(self._way.cluster, "session"):
+        if not is_node(self._way.cluster):
             raise ConfigError(
                 f"this {self._kind.__name__} is reached through a client, which has no node: ask the client"
             )
@@ -192,10 +197,8 @@ class ClusterLink:
 
     def leader_elsewhere(self) -> Any:
         """Return a client for the leader; None if the leader runs in this process, or can't be asked directly."""
-        cluster = self._way.cluster
-        if hasattr(cluster, "leader_elsewhere"):
-            return cluster.leader_elsewhere()
-        return None if hasattr(cluster, "session") else cluster
+        find = getattr(self._way.cluster, "leader_elsewhere", None)
+        return None if find is None else find()
 
     @property
     def reads_stale(self) -> bool:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from geraft.app import AppHandle
 from geraft.errors import ArgumentRefused, ConfigError, Refused
-from geraft.objects.link import Cluster, ClusterLink
+from geraft.objects.link import Cluster, ClusterLink, is_node
 from geraft.sql.result import Result
 from geraft.sql.scripts import DEFER_KEYS, line_of, split_script
 from geraft.sql.snapshots import connect
@@ -85,7 +85,7 @@ class Database(AppHandle):
         path: database file of that RaftNode, for connect(). The other arguments are those of with_options. The cluster
         object stays open when the database is closed. Sends nothing yet. Raises ConfigError.
         """
-        if path and not hasattr(cluster, "session"):
+        if path and not is_node(cluster):
             raise ConfigError("path is for a RaftNode: a client is no node, and may read from any of them")
         return cls(ClusterLink.to(cluster, cls, timeout_seconds, consistency, exactly_once), os.fspath(path))
 

@@ -364,9 +364,10 @@ def test_client_works_in_a_forked_child(cluster: Cluster) -> None:
     with Client(cluster.seeds) as client, Client(cluster.seeds, exactly_once=True) as numbering:
         client.apply(b"1")
         numbering.apply(b"1")
-        assert numbering._session is not None
-        session = numbering._session.id
-        locks = (numbering._session._lock, numbering._gateway._lock, client._gateway._lock)
+        first = numbering._remote().session
+        assert first is not None
+        session = first.id
+        locks = (first._lock, numbering._gateway._lock, client._gateway._lock)
         for lock in locks:
             lock.acquire()  # held by another thread when the process forks
         child = os.fork()
@@ -377,7 +378,9 @@ def test_client_works_in_a_forked_child(cluster: Cluster) -> None:
             answers = []
             try:
                 answers = [each.apply(b"2") for each in (client, numbering)]
-                answers.append(b"%d" % (numbering._session.id == session))  # sessions differ
+                second = numbering._remote().session
+                assert second is not None
+                answers.append(b"%d" % (second.id == session))  # sessions differ
                 client.close()
                 numbering.close()
                 client.apply(b"3")

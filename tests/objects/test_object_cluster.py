@@ -65,14 +65,14 @@ def test_stand_in_explains_copying_and_closing(tmp_path: Path) -> None:
 
 def test_concurrent_first_calls_ask_the_members_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[bytes] = []
-    ask = geraft.RaftNode.read_everywhere
+    ask = geraft.OpenedNode.read_everywhere
 
-    def note(node: geraft.RaftNode, request: bytes, timeout_seconds: float = 1.0) -> object:
+    def note(node: geraft.OpenedNode, request: bytes, timeout_seconds: float = 1.0) -> object:
         asked.append(request)
         time.sleep(0.1)
         return ask(node, request, timeout_seconds)
 
-    monkeypatch.setattr(geraft.RaftNode, "read_everywhere", note)
+    monkeypatch.setattr(geraft.OpenedNode, "read_everywhere", note)
     members = {"n1": free_addresses(1)[0]}
     with geraft.open(tmp_path, Bank, id="n1", members=members) as bank, ThreadPoolExecutor(16) as pool:
         assert sorted(pool.map(lambda _: bank.deposit("ann", 1), range(16))) == list(range(1, 17))

@@ -71,10 +71,14 @@ def test_invalid_argument_is_rejected_with_a_clear_error(arguments: dict[str, An
 
 @pytest.mark.parametrize("seconds", [None, "1", -1, math.nan, math.inf, 1e12])
 def test_invalid_timeout_is_rejected_before_anything_happens(node: RaftNode, seconds: Any) -> None:
-    for method in (
+    with_default_none = (
         lambda: node.apply(b"x", seconds),
         lambda: node.commit(b"x", seconds),
         lambda: node.read(b"x", timeout_seconds=seconds),
+    )
+    for method in (
+        *(with_default_none if seconds is not None else ()),
+        lambda: node.take_snapshot(seconds),
         lambda: node.wait_for_leader(seconds),
         lambda: node.transfer_leadership(timeout_seconds=seconds),
         lambda: lone_node().start(seconds),
@@ -226,7 +230,7 @@ def test_session_of_a_node_writes_repeats_and_survives_a_restart(tmp_path: Path)
             first = session.apply(b"a", 30)
             assert int(first) == session.commit(b"b", 30) - 1
             name = session._session.name
-            assert f"NodeSession {session._session.id} of n1" in repr(session)
+            assert f"Session {session._session.id} of n1" in repr(session)
             refused = Call(CallKind.APPLY, b"a", deadline=monotonic() + 30, session=SessionWrite(name, 1, 1))
             node._runtime.put(refused)  # the second write has acknowledged its answer
             with pytest.raises(Rejected, match="after its answer was acknowledged"):

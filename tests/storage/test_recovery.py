@@ -198,7 +198,7 @@ def test_node_without_terms_left_reports_it_and_works_after_a_recovery(tmp_path:
 def told(node: RaftNode, session: int, number: int, command: bytes) -> bytes:
     """Return the outcome of one write by a client that still uses its session of the old cluster."""
     name = SessionWrite(session, number, number)
-    reply: bytes = node._send_of_session(CallKind.APPLY, command, name, monotonic() + 10)
+    reply: bytes = node._slot().attempt(CallKind.APPLY, command, name, monotonic() + 10)
     return reply
 
 

@@ -1,0 +1,441 @@
+"""ClusterMethods: the calls that RaftNode, OpenedNode and Client have in common; Session: writes applied once."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterable
+from types import TracebackType
+from typing import Any, ClassVar, Self
+
+from geraft.calls.fresh_reads import FreshReads
+from geraft.calls.membership import MembershipMethods
+from geraft.calls.requests import (
+    LOCAL_CONSISTENCIES,
+    CallKind,
+    Consistency,
+    MembershipRequest,
+    TransferRequest,
+    check_index,
+    check_message_size,
+    checked_consistency,
+)
+from geraft.client.remote_route import RemoteRoute
+from geraft.client.route import Route, RouteSlot
+from geraft.client.session import WriteSession
+from geraft.client.write_batches import check_command, split_into_batches
+from geraft.core.membership import MembershipChange
+from geraft.errors import ConfigError, GeraftError, NodeStopped
+from geraft.feeds.feed import Feed, drop_request
+from geraft.feeds.items import FeedPage, FeedRequest, FeedSource
+from geraft.names import check_id, checked_address
+from geraft.runtime.measurements import Measurements
+from geraft.runtime.status import ClusterInfo, NodeStatus
+from geraft.threads.native import monotonic
+from geraft.threads.per_process import ProcessBound, ProcessLocal
+from geraft.threads.waiters import check_timeout
+
+CALL_SECONDS = 5.0
+"""Default time limit of a call."""
+
+
+class ClusterMethods(MembershipMethods, ProcessBound):
+    """Checks the arguments of each call, and passes it to the route that this process uses.
+
+    Every method may be called from any thread and any greenlet, patched or not, and blocks only its caller.
+
+    timeout_seconds: a default of None stands for 5 s, or for the time limit that a Client was made with.
+    address: "host:port" of the server to ask. By default a node asks itself, and a Client the leader, or else any.
+    """
+
+    is_node: ClassVar[bool]
+    """Whether the object stands for one node of the cluster, as RaftNode and OpenedNode do."""
+
+    def __init__(self, timeout_seconds: float = CALL_SECONDS) -> None:
+        self._timeout_seconds = timeout_seconds
+        self._slots: ProcessLocal[RouteSlot] = ProcessLocal()
+        self._fresh_reads = FreshReads()
+
+    @abstractmethod
+    def _open(self) -> RouteSlot:
+        """Choose the route of this process. Runs at its first call, and again in each forked child."""
+
+    @abstractmethod
+    def _remote(self) -> RemoteRoute:
+        """Return the route for calls that name their server."""
+
+    @abstractmethod
+    def _has_ended(self) -> bool:
+        """Whether the object was stopped or closed, or has failed, which ends its feeds."""
+
+    def _slot(self) -> RouteSlot:
+        return self._slots.made() or self._slots.get(self._open)
+
+    def _seconds(self, timeout_seconds: float | None) -> float:
+        """Return the time limit of a call. Raises ConfigError for an invalid one."""
+        if timeout_seconds is None:
+            return self._timeout_seconds
+        check_timeout(timeout_seconds)
+        return timeout_seconds
+
+    # Writes
+
+    def apply(self, command: bytes, timeout_seconds: float | None = None, *, wait_for_leader: bool = True) -> bytes:
+        """Write: append the command to the log of the cluster. Blocks until it is applied, and returns the app's reply.
+
+        A follower forwards the call once, to the leader that it knows. A caller in another process repeats a write
+        that certainly did not happen.
+        wait_for_leader: if there is no leader, or its app is stuck at an entry, wait within the timeout. False: raise
+        NoLeader, Unreachable or ProposalDropped at once, with the reason.
+
+        Raises NothingHappened errors (NoLeader, NotLeader, Unreachable, ProposalDropped, NodeStopped: retry freely),
+        CommandTooLarge, Refused with the message of the app, AnswerLost if the write was applied but its answer is not
+        available, and OutcomeUnknown if the write may have happened or may still happen. A Client with exactly_once
+        raises the errors of Session.apply.
+        """
+        if type(command) is not bytes:
+            check_command(command)
+        seconds = self._seconds(timeout_seconds)
+        reply: bytes = self._slot().call(lambda route: route.write(CallKind.APPLY, command, seconds, wait_for_leader))
+        return reply
+
+    def commit(self, command: bytes, timeout_seconds: float | None = None, *, wait_for_leader: bool = True) -> int:
+        """Write like apply, but block only until the command is committed: a quorum has it, so it will be applied.
+
+        Returns the index of its entry. Raises the errors of apply. A Client with exactly_once blocks until the command
+        is applied.
+        """
+        if type(command) is not bytes:
+            check_command(command)
+        seconds = self._seconds(timeout_seconds)
+        index: int = self._slot().call(lambda route: route.write(CallKind.COMMIT, command, seconds, wait_for_leader))
+        return index
+
+    def apply_many(self, commands: Iterable[bytes], timeout_seconds: float | None = None) -> list[bytes | GeraftError]:
+        """Write many commands at once. A thousand take little longer than one.
+
+        Returns for each command the app's reply, or the exception that apply would have raised. The commands are not a
+        transaction. They are applied in this order, unless the leader changes meanwhile, some have to be repeated, or
+        one exceeds 64 KiB. Blocks until all have an answer, at most for the timeout. Raises NodeStopped if the node
+        does not run, and CommandTooLarge and ConfigError before anything is written.
+        """
+        seconds, slot = self._seconds(timeout_seconds), self._slot()
+        batches = split_into_batches(commands, slot.route.command_bytes_max)
+        return slot.call(lambda route: route.write_many(batches, seconds))
+
+    def session(self) -> Session:
+        """Return a session, whose writes are applied exactly once. Sends no messages yet."""
+        return Session(self)
+
+    # Reads
+
+    def read(
+        self,
+        request: bytes,
+        consistency: Consistency | str | None = None,
+        timeout_seconds: float | None = None,
+        *,
+        address: str = "",
+        read_from: str = "",
+        min_index: int = 0,
+        max_age_seconds: float | None = None,
+        wait_for_leader: bool = True,
+    ) -> bytes:
+        """Read: run the app's process_read and return its answer.
+
+        consistency: "linearizable" (default) sees every write that was answered before the call; a quorum confirms the
+        leader (Raft dissertation 6.4). "lease" guarantees the same without a round trip, as long as clocks drift by
+        less than Config.clock_drift_max. "stale" reads what the asked node has applied. For the first two a follower
+        asks the leader.
+        min_index: makes it a stale read that waits until the asked node has applied that entry. With the index that
+        commit returned, on any node, the read sees that write.
+        max_age_seconds: makes it a stale read that sees every write answered at least so long ago. Costs one request to
+        the leader per max_age_seconds.
+        address: the server for a stale read. read_from: "leader", or "any" for all members in turn, as in Client.
+        wait_for_leader: as in apply.
+
+        Raises ReadTimeout, ReadFailed with the exception of process_read, and the NothingHappened errors of apply.
+        """
+        if not isinstance(request, bytes):
+            raise ConfigError(f"a request must be bytes, not {type(request).__name__}")
+        seconds = self._timeout_seconds if timeout_seconds is None else self._seconds(timeout_seconds)
+        if max_age_seconds is not None:
+            min_index, seconds = self._fresh_reads.begin(
+                max_age_seconds, consistency, min_index, seconds, self.read_index
+            )
+            consistency = Consistency.STALE
+        level = checked_consistency(consistency, min_index)
+        if not address and not read_from:
+            slot = self._slots.made() or self._slot()
+            return slot.call(lambda route: route.read(request, level, min_index, seconds, wait_for_leader))
+        if read_from:
+            check_read_from(read_from)
+        if address:
+            if level not in LOCAL_CONSISTENCIES:
+                raise ConfigError('address is for consistency="stale": other reads are the leader\'s to answer')
+            address = checked_address(address)
+        spreads = read_from == "any"
+        answer: bytes = self._remote().ask(
+            CallKind.READ, request, level, min_index, seconds, wait_for_leader, address, spreads
+        )
+        return answer
+
+    def read_everywhere(self, request: bytes, timeout_seconds: float = 1.0) -> dict[str, bytes | GeraftError]:
+        """Send a stale read to each member, learners included; return the answers or errors by id.
+
+        Blocks for at most timeout_seconds for each member. Raises NothingHappened errors if the members are unknown.
+        """
+        if not isinstance(request, bytes):
+            raise ConfigError(f"a request must be bytes, not {type(request).__name__}")
+        seconds = self._seconds(timeout_seconds)
+        return self._slot().call(lambda route: route.read_everywhere(request, seconds))
+
+    def read_index(self, timeout_seconds: float | None = None) -> int:
+        """Return an index that covers every write answered before this call (ReadIndex, Raft dissertation 6.4).
+
+        With it as min_index, a read on any node sees all those writes. Has the cost and the errors of a linearizable
+        read.
+        """
+        seconds = self._seconds(timeout_seconds)
+        return self._slot().call(lambda route: route.ask_index(Consistency.LINEARIZABLE, 0, seconds))
+
+    def wait_until_applied(self, index: int, timeout_seconds: float | None = None, *, address: str = "") -> int:
+        """Block until the asked node has applied the entry at index, as returned by commit; return its last applied
+        index.
+
+        Raises NothingHappened errors, such as ReadTimeout.
+        """
+        check_index(index, "index")
+        seconds = self._seconds(timeout_seconds)
+        if address:
+            at = checked_address(address)
+            applied: int = self._remote().ask(CallKind.INDEX, b"", Consistency.REACHED, index, seconds, address=at)
+            return applied
+        return self._slot().call(lambda route: route.ask_index(Consistency.REACHED, index, seconds))
+
+    # Feeds
+
+    def feed(
+        self,
+        name: str = "",
+        *,
+        after: int | None = None,
+        new_after: int = 0,
+        shared: bool = False,
+        timeout_seconds: float | None = None,
+        acts: bool = False,
+    ) -> Feed:
+        """Iterate over all committed and applied commands in order, without end: for item in node.feed("search").
+
+        name: under which the cluster stores the position of the consumer, so that the next one continues there. Without
+        a name the feed begins with the next command and stores nothing, as for a cache in memory.
+        shared: one position for the whole cluster, for a consumer that may run anywhere. By default each node has its
+        own, for example for a search index beside it. The feeds of a Client are always shared.
+        new_after: a new feed begins after this entry, by default at the first.
+        after: begin after this entry and ignore the stored position, for a consumer that stores its position itself.
+        timeout_seconds: end after this time without an item; None: never.
+        acts: include actions of admins, each as an AdminAct.
+
+        The feed continues when another process takes the node over, and when a Client has to ask another server. A
+        Client needs the role write. It asks the leader, or with read_from="any" another member while that answers.
+
+        The log is kept for lagging consumers up to Config.feed_log_bytes_max. A consumer that lags by more gets a
+        Compacted. See Feed and docs/feeds.md.
+        """
+        return Feed(
+            self._feed_source(),
+            name,
+            after=after,
+            new_after=new_after,
+            shared=shared or not self.is_node,
+            timeout_seconds=timeout_seconds,
+            acts=acts,
+        )
+
+    def _feed_source(self) -> FeedSource:
+        return FeedSource(self.ask_feed, self._has_ended)
+
+    def drop_feed(
+        self, name: str, *, shared: bool = False, store_id: str = "", timeout_seconds: float | None = None
+    ) -> None:
+        """Delete the stored position of an unused feed, for which the log is kept. No error if there is none.
+
+        shared: as in feed. store_id: that of the node whose feed it is, as shown by status; for the feed of another
+        node. A remaining consumer gets FeedTaken. Raises NothingHappened errors, and OutcomeUnknown.
+        """
+        if shared and store_id:
+            raise ConfigError("a shared feed belongs to no node: pass shared or store_id, not both")
+        of_node = self.is_node and not shared and not store_id
+        seconds = self._seconds(timeout_seconds)
+        self.ask_feed(drop_request(name, store_id=store_id, of_node=of_node, timeout_seconds=seconds))
+
+    def ask_feed(self, ask: FeedRequest, *, address: str = "") -> FeedPage:
+        """Answer one request of a Feed. For internal use."""
+        if address:
+            return self._remote().ask_feed_at(address, ask)
+        return self._slot().call(lambda route: route.ask_feed(ask))
+
+    # The node and its cluster
+
+    def status(self, address: str = "", timeout_seconds: float | None = None) -> NodeStatus:
+        """Return the status of the asked node, and its view of the peers.
+
+        A node in this process sends no messages for its own. The server at an address that is given to a Client may
+        belong to another cluster; the status shows which.
+        """
+        seconds = self._seconds(timeout_seconds)
+        if address:
+            return self._remote().status_at(checked_address(address), monotonic() + seconds, is_named=True)
+        return self._slot().call(lambda route: route.status(seconds))
+
+    def measurements(self, address: str = "", timeout_seconds: float | None = None) -> Measurements:
+        """Return the asked node's latencies of commits, applies, log writes and reads, lengths of queues, and counters.
+
+        Latencies are measured from the first call on, and cost nothing before. Raises NodeStopped and Unreachable.
+        """
+        seconds = self._seconds(timeout_seconds)
+        if address:
+            return self._remote().measurements_at(checked_address(address), monotonic() + seconds)
+        return self._slot().call(lambda route: route.measurements(seconds))
+
+    def cluster_info(self, timeout_seconds: float | None = None) -> ClusterInfo:
+        """Return the leader and the members, as known to the node in this process.
+
+        A caller in another process asks the leader, or else the server with the latest term.
+        """
+        seconds = self._seconds(timeout_seconds)
+        return self._slot().call(lambda route: route.cluster_info(seconds))
+
+    def wait_for_leader(self, timeout_seconds: float = 10.0) -> str:
+        """Block until a leader is known, and return its id.
+
+        After the timeout, raises NoLeader with the reason, or another NothingHappened error.
+        """
+        check_timeout(timeout_seconds)
+        return self._slot().call(lambda route: route.wait_for_leader(timeout_seconds))
+
+    def _take_snapshot(self, address: str, timeout_seconds: float) -> int:
+        check_timeout(timeout_seconds)
+        if address:
+            return self._remote().take_snapshot_at(checked_address(address), timeout_seconds)
+        return self._slot().call(lambda route: route.take_snapshot(timeout_seconds))
+
+    def transfer_leadership(self, target: str = "", timeout_seconds: float = 5.0) -> None:
+        """Transfer leadership to a voter, by default the one with the longest log (Raft dissertation 3.10).
+
+        A follower forwards the call once, to the leader that it knows. Blocks until a new term begins, or the attempt
+        is aborted after an election timeout. New writes wait meanwhile. If the leader has returned a time from
+        lease_seconds(), it first keeps leading until that time has passed.
+
+        Raises TransferFailed if the leader keeps its role, NoLeader or Unreachable if there is none, and OutcomeUnknown
+        if the target may have taken over or may still do so.
+        """
+        check_timeout(timeout_seconds)
+        deadline = monotonic() + timeout_seconds
+        target = check_id(target) if target else ""
+        self._slot().call(lambda route: route.administer(TransferRequest(target, deadline, forwarded=False)))
+
+    def _change(self, change: MembershipChange, timeout_seconds: float) -> None:
+        check_timeout(timeout_seconds)
+        deadline = monotonic() + timeout_seconds
+        self._slot().call(lambda route: route.administer(MembershipRequest(change, deadline)))
+
+
+def check_read_from(wanted: str) -> None:
+    """Raise ConfigError unless this is a value of read_from."""
+    if wanted not in ("leader", "any"):
+        raise ConfigError(f'read_from must be "leader" or "any", not {wanted!r}')
+
+
+class Session:
+    """Writes of this process that are applied exactly once, however often they are sent (Raft dissertation 6.3).
+
+        with node.session() as session:
+            session.apply(b"deposit 10")
+
+    apply and commit of the node raise OutcomeUnknown if the leader changes before the answer arrives. A session repeats
+    the write with the same number until its outcome is known or the timeout is over, also if another process takes the
+    node over meanwhile. Any number of threads and greenlets can share one session, for the life of the process. A
+    forked child opens one of its own. Each session counts towards Config.sessions_max.
+    """
+
+    def __init__(self, node: ClusterMethods) -> None:
+        self._node = node
+        self._own: ProcessLocal[_SlotSession] = ProcessLocal()
+        self._is_closed = False
+
+    def __repr__(self) -> str:
+        own = self._own.made()
+        return f"<Session {(own and own.id) or 'not open'} of {getattr(self._node, 'id', self._node)}>"
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Delete the session from the replicated state. Blocks for at most a second. Later writes are rejected."""
+        self._is_closed = True
+        own = self._own.made()
+        if own is not None:
+            own.close()
+
+    def apply(self, command: bytes, timeout_seconds: float | None = None) -> bytes:
+        """Write. Blocks until the command is applied, and returns the app's reply.
+
+        Raises NothingHappened errors if the command will not be applied, OutcomeUnknown after the timeout,
+        SessionExpired if the session expired after an attempt that may have been applied, and AnswerForgotten if the
+        command was applied but its answer was too large to be stored.
+        """
+        reply: bytes = self._write(CallKind.APPLY, command, timeout_seconds)
+        return reply
+
+    def commit(self, command: bytes, timeout_seconds: float | None = None) -> int:
+        """Write. Blocks until the command is applied, and returns its index. Raises the errors of apply."""
+        index: int = self._write(CallKind.COMMIT, command, timeout_seconds)
+        return index
+
+    def apply_many(self, commands: Iterable[bytes], timeout_seconds: float | None = None) -> list[bytes | GeraftError]:
+        """Write many commands at once, each exactly once. Returns the reply or the exception of each, in order."""
+        seconds = self._node._seconds(timeout_seconds)
+        session = self._session
+        slot = session.slot
+        batches = split_into_batches(commands, slot.call(_checked_bytes_max))
+        deadline = monotonic() + seconds
+        return [
+            answer
+            for batch in batches
+            for answer in session.write_all(CallKind.APPLY, batch, deadline, slot.attempt_all)
+        ]
+
+    def _write(self, kind: CallKind, command: bytes, timeout_seconds: float | None) -> Any:
+        if type(command) is not bytes:
+            check_command(command)
+        seconds = self._node._seconds(timeout_seconds)
+        session = self._session
+        check_message_size(command, session.slot.call(_checked_bytes_max))
+        return session.write(kind, command, monotonic() + seconds)
+
+    @property
+    def _session(self) -> _SlotSession:
+        return self._own.made() or self._own.get(self._open)
+
+    def _open(self) -> _SlotSession:
+        if self._is_closed:
+            raise NodeStopped("the session was closed")
+        return _SlotSession(self._node._slot())
+
+
+class _SlotSession(WriteSession):
+    """A session that is tied to the slot of one process. In a forked child its attempts raise NodeForked."""
+
+    def __init__(self, slot: RouteSlot) -> None:
+        super().__init__(slot.attempt, slot.may_retry)
+        self.slot = slot
+
+
+def _checked_bytes_max(route: Route) -> int:
+    route.check()
+    return route.command_bytes_max

@@ -1,0 +1,494 @@
+"""RemoteRoute: carries calls to servers in other processes, and repeats those that are safe to repeat."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import Any, TypeVar
+
+from geraft import tracing
+from geraft.calls.requests import (
+    LOCAL_CONSISTENCIES,
+    READ_KINDS,
+    AdminRequest,
+    Call,
+    CallKind,
+    Consistency,
+    RemoteCall,
+    RemoteCaller,
+    SessionWrite,
+    timeout_in_ms,
+)
+from geraft.client.binding import OtherIncarnation
+from geraft.client.gateway import POLL_PATIENCE_SECONDS, Connection, Gateway, Metadata
+from geraft.client.membership import AdminSender
+from geraft.client.retry import AttemptTime, retry_until
+from geraft.client.route import Route
+from geraft.client.session import WriteSession
+from geraft.client.write_batches import collect_answers
+from geraft.core.membership import Member
+from geraft.errors import (
+    GeraftError,
+    NodeForked,
+    NodeFull,
+    NodeStopped,
+    NoLeader,
+    NothingHappened,
+    NotLeader,
+    OutcomeUnknown,
+    ProposalDropped,
+    ReadTimeout,
+    SessionExpired,
+    StateDiverged,
+    UnknownGroup,
+    Unreachable,
+    WrongCluster,
+)
+from geraft.feeds.items import FeedPage, FeedRequest
+from geraft.pb import geraft_pb2 as pb
+from geraft.runtime.measurements import Measurements, decode_measurements
+from geraft.runtime.status import ClusterInfo, NodeStatus, decode_status
+from geraft.threads.native import monotonic
+from geraft.transport.feed_rpcs import ask_by
+from geraft.transport.grpc_mode import interpreter_is_ending
+from geraft.transport.limits import SLOWEST_BYTES
+
+T = TypeVar("T")
+
+FEED_GRACE_SECONDS = 2.0
+"""How much longer than its wait time a node may take to answer a feed request."""
+ROUTE_SECONDS = 0.1
+"""How long a caller that waits for topics looks for the leader, before it polls instead."""
+QUESTION_SECONDS = 0.5
+"""Shortest time limit of a repeated question, so that the last one ends with the reason and not with a timeout."""
+
+
+class RemoteRoute(Route):
+    """Sends each call to the server that the gateway chooses, and reports the result to the gateway.
+
+    timeout_seconds: for requests that have no time limit of their own. spreads_reads: reads go to all members in turn.
+    exactly_once: all writes belong to a session. caller, metadata: name the client on whose behalf the calls are made.
+    explain: called with each Unreachable of a read or write; may raise an error with a better reason.
+    """
+
+    def __init__(
+        self,
+        gateway: Gateway,
+        timeout_seconds: float,
+        message_bytes_max: int,
+        *,
+        spreads_reads: bool = False,
+        exactly_once: bool = False,
+        caller: RemoteCaller | None = None,
+        metadata: Metadata = (),
+        explain: Callable[[Unreachable], None] | None = None,
+    ) -> None:
+        self.gateway = gateway
+        self.timeout_seconds = timeout_seconds
+        self.spreads_reads = spreads_reads
+        self.session = WriteSession(self.attempt, self.may_retry) if exactly_once else None
+        self.metadata = metadata
+        self.explain = explain
+        self._message_bytes_max = message_bytes_max
+        self._caller = caller
+
+    @property
+    def command_bytes_max(self) -> int:
+        return self._message_bytes_max
+
+    def check(self) -> None:
+        self.gateway.check()
+
+    def close(self) -> None:
+        """Close the session, which blocks for at most a second, and then the connections."""
+        if self.session is not None:
+            self.session.close()
+        self.gateway.close()
+
+    # Writes
+
+    def write(self, kind: CallKind, command: bytes, timeout_seconds: float, wait_for_leader: bool) -> Any:
+        deadline = monotonic() + timeout_seconds
+        if self.session is None:
+            may_retry = self.may_retry if wait_for_leader else self._may_retry_at_once
+            return retry_until(deadline, partial(self.attempt, kind, command, None, deadline), may_retry)
+        if not wait_for_leader:
+            self.gateway.route(deadline)  # once a write of a session was sent, it has to be repeated
+        return self.session.write(kind, command, deadline)
+
+    def write_many(self, batches: list[list[bytes]], timeout_seconds: float) -> list[Any]:
+        deadline = monotonic() + timeout_seconds
+        answers: list[Any] = []
+        for batch in batches:
+            if self.session is None:
+                answers += self._write_all(batch, deadline)
+            else:
+                answers += self.session.write_all(CallKind.APPLY, batch, deadline, self.attempt_all)
+        return answers
+
+    def _write_all(self, commands: list[bytes], deadline: float) -> list[Any]:
+        """Write the commands; those that certainly did not happen are retried."""
+        answers: list[Any] = [None] * len(commands)
+        left = [*range(len(commands))]
+
+        def attempt() -> None:
+            nonlocal left
+            calls = [Call(CallKind.APPLY, commands[at], deadline=deadline, caller=self._caller) for at in left]
+            for at, answer in zip(left, self.attempt_all(calls), strict=True):
+                answers[at] = answer
+            left = [at for at in left if self.may_retry(answers[at])]
+            if left:
+                raise answers[left[0]]
+
+        try:
+            retry_until(deadline, attempt, self.may_retry)
+        except GeraftError as error:
+            for at in left:  # no server may have been available for the last attempt
+                answers[at] = error
+        return answers
+
+    def attempt_all(self, calls: list[Call]) -> list[Any]:
+        gateway = self.gateway
+        gateway.use()
+        try:
+            connection, direct = gateway.route(calls[0].deadline)
+        except Unreachable as error:
+            if self.explain is not None:
+                self.explain(error)
+            raise
+        asked = connection.address
+        with ExitStack() as spans:
+            for call in calls:
+                call.wait_for_leader = False  # as in attempt
+                if tracing.tracer is not None:
+                    spans.enter_context(tracing.follow(call))
+            connection.submit(calls, forwarded=direct)
+            answers = collect_answers(calls, partial(_timed_out, CallKind.APPLY, asked))
+        self._learn(asked, next((one for one in answers if isinstance(one, GeraftError)), None))
+        return answers
+
+    # One attempt of a write or read
+
+    def attempt(
+        self,
+        kind: CallKind,
+        command: bytes,
+        session: SessionWrite | None,
+        deadline: float,
+        consistency: Consistency = Consistency.LINEARIZABLE,
+        min_index: int = 0,
+        address: str = "",
+        spreads: bool = False,
+        until: float = 0.0,
+    ) -> Any:
+        """address, spreads: as in `ask`. until: limit for a read whose large answer is arriving."""
+        gateway = self.gateway
+        gateway.use()
+        asked, direct = "", True
+        try:
+            if address:
+                connection = gateway.connection(address)
+            elif spreads:
+                connection, direct = gateway.spread(deadline), False
+            elif consistency in LOCAL_CONSISTENCIES:
+                connection = gateway.any_server(deadline)
+            else:
+                connection, direct = gateway.route(deadline)
+            # Without a leader, the server answers at once, so that the client can try another one.
+            call = Call(
+                kind,
+                command,
+                deadline=deadline,
+                wait_for_leader=False,
+                consistency=consistency,
+                session=session,
+                min_index=min_index,
+                caller=self._caller,
+            )
+            asked = connection.address
+            if tracing.tracer is None:
+                value = _exchange(connection, direct, call, until)
+            else:
+                with tracing.follow(call):
+                    value = _exchange(connection, direct, call, until)
+        except GeraftError as error:
+            if asked:
+                self._learn(asked, error)
+            if self.explain is not None and isinstance(error, Unreachable):
+                self.explain(error)
+            raise
+        gateway.reached(asked)
+        return value
+
+    def _learn(self, asked: str, error: GeraftError | None) -> None:
+        """Report to the gateway what an answer says about its server. Raises NodeStopped if the client was closed."""
+        gateway = self.gateway
+        match error:
+            case NotLeader():
+                gateway.not_leader(asked, error.leader_address)
+            case None | SessionExpired():
+                gateway.reached(asked)
+            case NoLeader() | NodeStopped() | OutcomeUnknown() | ReadTimeout() | StateDiverged():
+                gateway.not_leader(asked, "")  # the next call probes the servers first
+            case NodeFull():
+                gateway.full(asked)
+            case OtherIncarnation():
+                gateway.unreachable(asked)
+                gateway.probe(monotonic())  # decides whether to follow; a call with an address would start no probe
+            case Unreachable() | UnknownGroup():
+                gateway.unreachable(asked)
+                gateway.check()  # raises NodeStopped if the client was closed meanwhile
+
+    def may_retry(self, error: BaseException) -> bool:
+        if not isinstance(error, NothingHappened) or isinstance(error, NodeForked):
+            return False
+        is_final = isinstance(error, WrongCluster) and error.is_final
+        return not (is_final or self.gateway.closed or interpreter_is_ending())
+
+    def _may_retry_at_once(self, error: BaseException) -> bool:
+        """As may_retry, for a caller that does not wait for a leader."""
+        return not isinstance(error, NoLeader | Unreachable | ProposalDropped) and self.may_retry(error)
+
+    # Reads
+
+    def read(
+        self,
+        request: bytes,
+        consistency: Consistency,
+        min_index: int,
+        timeout_seconds: float,
+        wait_for_leader: bool = True,
+    ) -> bytes:
+        answer: bytes = self.ask(
+            CallKind.READ, request, consistency, min_index, timeout_seconds, wait_for_leader, "", self.spreads_reads
+        )
+        return answer
+
+    def ask_index(self, consistency: Consistency, min_index: int, timeout_seconds: float) -> int:
+        index: int = self.ask(CallKind.INDEX, b"", consistency, min_index, timeout_seconds)
+        return index
+
+    def ask(
+        self,
+        kind: CallKind,
+        request: bytes,
+        consistency: Consistency,
+        min_index: int,
+        timeout_seconds: float,
+        wait_for_leader: bool = True,
+        address: str = "",
+        spreads: bool = False,
+    ) -> Any:
+        """Repeat a call that changes nothing until it is answered.
+
+        address: the server to ask. Without one, spreads: ask the members in turn, and not the leader.
+        """
+        deadline = monotonic() + timeout_seconds
+        time = AttemptTime(deadline)
+        return retry_until(
+            deadline,
+            lambda: self.attempt(kind, request, None, time.next(), consistency, min_index, address, spreads, deadline),
+            self.may_retry if wait_for_leader else self._may_retry_at_once,
+        )
+
+    def read_everywhere(self, request: bytes, timeout_seconds: float) -> dict[str, bytes | GeraftError]:
+        info = self.cluster_info(self.timeout_seconds)
+        answers: dict[str, bytes | GeraftError] = {}
+        for member in (*info.members, *info.learners):
+            try:
+                answers[member.id] = self.ask(
+                    CallKind.READ, request, Consistency.STALE, 0, timeout_seconds, address=member.address
+                )
+            except GeraftError as error:
+                answers[member.id] = error
+        return answers
+
+    def wait_for_topics(
+        self, topics: bytes, after: int, seconds: float, answered: Callable[[int, BaseException | None], None]
+    ) -> None:
+        """Send a WAIT call once. Raises NothingHappened errors if it can't be sent.
+
+        answered: gets the index or the error, on any thread; must not block.
+        """
+        self.gateway.use()
+        connection, direct = self.gateway.route(monotonic() + ROUTE_SECONDS)
+
+        def sink(calls: list[RemoteCall]) -> None:
+            index, error = calls[0].value, calls[0].error
+            if isinstance(error, GeraftError):
+                with suppress(NodeStopped, NodeForked):  # the client was closed
+                    self._learn(connection.address, error)
+            answered(index, error)
+
+        call = RemoteCall(
+            CallKind.WAIT,
+            topics,
+            deadline=monotonic() + seconds,
+            number=0,
+            sink=sink,
+            wait_for_leader=False,
+            caller=self._caller,
+            min_index=after,
+        )
+        call.is_call = False
+        connection.submit([call], forwarded=direct)
+
+    # Feeds
+
+    def ask_feed(self, ask: FeedRequest) -> FeedPage:
+        return self.ask_feed_at("", ask)
+
+    def ask_feed_at(self, address: str, ask: FeedRequest) -> FeedPage:
+        """address: "" for the leader, or else any server."""
+        if self._caller is not None:
+            ask = ask._replace(client=self._caller.client)
+        gateway = self.gateway
+        gateway.use()
+        deadline = monotonic() + (ask.wait_seconds or self.timeout_seconds) + FEED_GRACE_SECONDS
+        address = address or gateway.any_server(deadline).address
+        deadline += ask.bytes_max / SLOWEST_BYTES  # the page's time on a slow link; pings notice a silent server
+
+        def ask_node(method: str, request: Any, answer_type: Any) -> Any:
+            return gateway.ask(address, method, request, answer_type, deadline, changes_something=ask.mark is not None)
+
+        try:
+            return ask_by(ask_node, ask)
+        except (Unreachable, UnknownGroup, OutcomeUnknown):
+            gateway.unreachable(address)
+            raise
+
+    # The node and its cluster
+
+    def ask_any(self, deadline: float, ask: Callable[[str, float], T]) -> T:
+        """Return ask(address, deadline) of the leader, or of another server if the leader is unreachable or silent.
+
+        For requests that change nothing. A silent leader gets only a part of the time.
+        """
+        gateway = self.gateway
+        first = gateway.any_server(deadline).address
+        patience = _patience(deadline)
+        try:
+            return ask(first, patience)
+        except (Unreachable, UnknownGroup):
+            gateway.unreachable(first)
+            was_silent = monotonic() >= patience
+        probe = gateway.probe(deadline)
+        if not probe.answers and not was_silent:
+            raise probe.no_answer_error()
+        return ask(gateway.leader or next(iter(list(probe.answers)), first), deadline)
+
+    def status(self, timeout_seconds: float) -> NodeStatus:
+        return self.ask_any(monotonic() + timeout_seconds, self.status_at)
+
+    def status_at(self, address: str, deadline: float, *, is_named: bool = False) -> NodeStatus:
+        """is_named: the caller has named the server, which may belong to another cluster unless a store decides."""
+        of_any_cluster = is_named and self.gateway.takes_first_cluster
+        try:
+            record = self.gateway.ask(
+                address, "Status", pb.StatusReq(), pb.StatusRep, deadline, of_any_cluster=of_any_cluster
+            )
+        except (Unreachable, UnknownGroup):
+            self.gateway.unreachable(address)
+            raise
+        return decode_status(record)
+
+    def measurements(self, timeout_seconds: float) -> Measurements:
+        return self.ask_any(monotonic() + timeout_seconds, self.measurements_at)
+
+    def measurements_at(self, address: str, deadline: float) -> Measurements:
+        return decode_measurements(self.gateway.ask(address, "Measure", pb.MeasureReq(), pb.MeasureRep, deadline))
+
+    def cluster_info(self, timeout_seconds: float) -> ClusterInfo:
+        gateway, deadline = self.gateway, monotonic() + timeout_seconds
+        leader, was_silent = gateway.leader, False
+        if leader:
+            patience = _patience(deadline)
+            try:
+                return _cluster_info(gateway.who_leads(leader, patience))
+            except NothingHappened:
+                gateway.unreachable(leader)
+                was_silent = monotonic() >= patience
+        probe = gateway.probe(deadline)
+        answers = sorted(probe.answers.values(), key=lambda answer: (answer.term, bool(answer.leader_id)))
+        if answers:
+            return _cluster_info(answers[-1])
+        if was_silent and monotonic() < deadline:  # it may only be slow
+            return _cluster_info(gateway.who_leads(leader, deadline))
+        raise probe.no_answer_error()
+
+    def wait_for_leader(self, timeout_seconds: float) -> str:
+        def ask(seconds: float) -> str:
+            leader_id = RemoteRoute.cluster_info(self, seconds).leader_id
+            if not leader_id:
+                raise NoLeader("no leader is known")
+            return leader_id
+
+        return self._repeat(timeout_seconds, ask)
+
+    def _repeat(self, timeout_seconds: float, ask: Callable[[float], T]) -> T:
+        """Call ask(seconds left) until it succeeds, while its errors allow a retry."""
+        deadline = monotonic() + timeout_seconds
+        return retry_until(deadline, lambda: ask(max(deadline - monotonic(), QUESTION_SECONDS)), self.may_retry)
+
+    def take_snapshot(self, timeout_seconds: float) -> int:
+        return self.take_snapshot_at(self.gateway.any_server(monotonic() + timeout_seconds).address, timeout_seconds)
+
+    def take_snapshot_at(self, address: str, timeout_seconds: float) -> int:
+        answer = self.gateway.ask(
+            address,
+            "TakeSnapshot",
+            pb.TakeSnapshotReq(timeout_ms=timeout_in_ms(timeout_seconds)),
+            pb.TakeSnapshotRep,
+            monotonic() + timeout_seconds,
+            changes_something=True,
+            metadata=self.metadata,
+        )
+        index: int = answer.index
+        return index
+
+    def administer(self, admin_request: AdminRequest) -> None:
+        AdminSender(self.gateway, self.metadata, partial(self.cluster_info, self.timeout_seconds)).send(admin_request)
+
+
+def _exchange(connection: Connection, direct: bool, call: Call, until: float) -> Any:
+    """Send the call, and wait for its answer."""
+    timed_out = partial(_timed_out, call.kind, connection.address)
+    connection.submit([call], forwarded=direct)
+    try:
+        return call.result(call.deadline - monotonic(), timed_out)
+    except ReadTimeout:
+        if call.done or not connection.wait_for_large_answer(call, until):
+            raise
+        return call.result(0.0, timed_out)
+
+
+def _timed_out(kind: CallKind, asked: str) -> GeraftError:
+    if kind in READ_KINDS:
+        return ReadTimeout(f"{asked} did not answer the read in time")
+    return OutcomeUnknown(f"{asked} did not answer in time: the write may have happened, or may still happen")
+
+
+def _patience(deadline: float) -> float:
+    """Return until when to wait for one server, so that time is left to ask the others."""
+    now: float = monotonic()
+    return now + min((deadline - now) / 2, POLL_PATIENCE_SECONDS)
+
+
+def _members(records: Iterable[pb.Member]) -> tuple[Member, ...]:
+    return tuple(sorted(Member(record.id, record.address, record.store_id) for record in records))
+
+
+def _cluster_info(record: pb.ClusterInfoRep) -> ClusterInfo:
+    configuration = record.configuration
+    learners = _members(configuration.learners)
+    everyone = {*_members(configuration.outgoing), *learners, *_members(configuration.voters)}
+    return ClusterInfo(
+        cluster_id=record.cluster_id,
+        term=record.term,
+        leader_id=record.leader_id,
+        leader_address=record.leader_address,
+        members=tuple(sorted(everyone)),
+        learners=learners,
+        identity=record.identity,
+    )

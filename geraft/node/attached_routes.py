@@ -1,0 +1,163 @@
+"""Routes of a process whose node runs in another process of the machine: in its parent, or in the directory's owner."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from geraft.calls.requests import LOCAL_CONSISTENCIES, AdminRequest, CallKind, Consistency
+from geraft.client.client import Client
+from geraft.client.remote_route import RemoteRoute
+from geraft.client.retry import RETRY_SECONDS, AttemptTime, retry_until
+from geraft.errors import NodeStopped, NothingHappened
+from geraft.node.candidates import why_none_runs
+from geraft.storage.store_lock import holder_of
+from geraft.threads.native import monotonic
+
+if TYPE_CHECKING:
+    from geraft.feeds.items import FeedPage, FeedRequest
+    from geraft.runtime.lifecycle import Lifecycle
+    from geraft.runtime.measurements import Measurements
+    from geraft.runtime.status import ClusterInfo, NodeStatus
+    from geraft.storage.disk import DiskStorage
+
+HOME_READ_SECONDS = 1.0
+"""How long a stale read waits for the process of the node before it asks another member."""
+
+
+class AttachedRoute(RemoteRoute):
+    """A remote route with a home node, which answers stale reads, feeds and requests for its status.
+
+    client: its connections are used, and closed when it is closed or garbage-collected.
+    """
+
+    def __init__(self, client: Client) -> None:
+        other = client._remote()
+        super().__init__(other.gateway, other.timeout_seconds, other.command_bytes_max, explain=other.explain)
+        self.client = client
+        self._home = ""
+        """The address at which the home node has answered last."""
+
+    @abstractmethod
+    def find_home(self) -> str:
+        """Return the address of the home node. Raises NodeStopped if it has none at present."""
+
+    def read(
+        self,
+        request: bytes,
+        consistency: Consistency,
+        min_index: int,
+        timeout_seconds: float,
+        wait_for_leader: bool = True,
+    ) -> bytes:
+        if consistency in LOCAL_CONSISTENCIES:
+            answer: bytes = self._ask_home(CallKind.READ, request, consistency, min_index, timeout_seconds)
+        else:
+            answer = self.ask(CallKind.READ, request, consistency, min_index, timeout_seconds, wait_for_leader)
+        return answer
+
+    def ask_index(self, consistency: Consistency, min_index: int, timeout_seconds: float) -> int:
+        ask = self._ask_home if consistency in LOCAL_CONSISTENCIES else self.ask
+        index: int = ask(CallKind.INDEX, b"", consistency, min_index, timeout_seconds)
+        return index
+
+    def _ask_home(
+        self, kind: CallKind, request: bytes, consistency: Consistency, min_index: int, timeout_seconds: float
+    ) -> Any:
+        """As `ask`, with the home node. Its address is looked up again only after a failure."""
+        deadline = monotonic() + timeout_seconds
+        time = AttemptTime(deadline)
+
+        def attempt() -> Any:
+            home = self._home or self.find_home()
+            try:
+                answer = self.attempt(kind, request, None, time.next(), consistency, min_index, home, False, deadline)
+            except NothingHappened:
+                self._home = ""
+                raise
+            self._home = home
+            return answer
+
+        return retry_until(deadline, attempt, self.may_retry)
+
+    def ask_feed(self, ask: FeedRequest) -> FeedPage:
+        return self.ask_feed_at(self.find_home(), ask)
+
+    def status(self, timeout_seconds: float) -> NodeStatus:
+        return self.status_at(self.find_home(), monotonic() + timeout_seconds)
+
+
+class ParentRoute(AttachedRoute):
+    """The route of a RaftNode that runs in the parent process. Calls that control the node raise NodeForked."""
+
+    def __init__(self, client: Client, life: Lifecycle) -> None:
+        super().__init__(client)
+        self._life = life
+
+    def find_home(self) -> str:
+        return self._life.reached_at
+
+    def measurements(self, timeout_seconds: float) -> Measurements:
+        self._refuse()
+
+    def wait_for_leader(self, timeout_seconds: float) -> str:
+        self._refuse()
+
+    def take_snapshot(self, timeout_seconds: float) -> int:
+        self._refuse()
+
+    def administer(self, admin_request: AdminRequest) -> None:
+        self._refuse()
+
+    def _refuse(self) -> NoReturn:
+        self._life.check()
+        raise AssertionError("the node runs in this process")
+
+
+class DirectoryRoute(AttachedRoute):
+    """The route of a process that is attached to the node of a directory. Calls wait while a process takes it over."""
+
+    def __init__(self, client: Client, storage: DiskStorage, id: str) -> None:
+        super().__init__(client)
+        self._storage = storage
+        self._id = id
+
+    def find_home(self) -> str:
+        address = holder_of(self._storage.lock_path)[1]
+        if not address:
+            reason = why_none_runs(self._storage)
+            raise NodeStopped(f"no process runs node {self._id} at present{reason and f': {reason}'}")
+        return address
+
+    def read(
+        self,
+        request: bytes,
+        consistency: Consistency,
+        min_index: int,
+        timeout_seconds: float,
+        wait_for_leader: bool = True,
+    ) -> bytes:
+        """Any other member answers a stale read while the home node does not."""
+        answer: bytes
+        if consistency in LOCAL_CONSISTENCIES and (self._home or holder_of(self._storage.lock_path)[1]):
+            deadline = monotonic() + timeout_seconds
+            try:
+                seconds = min(timeout_seconds, HOME_READ_SECONDS)
+                answer = self._ask_home(CallKind.READ, request, consistency, min_index, seconds)
+                return answer
+            except NothingHappened:
+                timeout_seconds = max(deadline - monotonic(), RETRY_SECONDS)
+        answer = self.ask(CallKind.READ, request, consistency, min_index, timeout_seconds, wait_for_leader)
+        return answer
+
+    def status(self, timeout_seconds: float) -> NodeStatus:
+        return self._repeat(timeout_seconds, super().status)
+
+    def measurements(self, timeout_seconds: float) -> Measurements:
+        return self._repeat(timeout_seconds, lambda left: self.measurements_at(self.find_home(), monotonic() + left))
+
+    def cluster_info(self, timeout_seconds: float) -> ClusterInfo:
+        return self._repeat(timeout_seconds, super().cluster_info)
+
+    def take_snapshot(self, timeout_seconds: float) -> int:
+        return self.take_snapshot_at(self.find_home(), timeout_seconds)
