@@ -20,6 +20,7 @@ keepalive            signs of life between such processes, in place of heartbeat
 Calls of clients
 call_client          client side of writes and reads: batches, answers, broken connections; over gRPC
 call_client_frames   the same in frames, the usual form; and requests for the leader
+crowd                threads that were answered together send their next calls together
 call_server          server side of writes and reads over gRPC
 call_server_frames   the same in frames
 feed_rpcs            feeds and signals

@@ -2,7 +2,8 @@
 is call_server_frames.py.
 
 The calling thread writes its request to the socket, together with queued requests of other threads. A greenlet of a hub
-reads the answers. So a single call wakes no thread to be sent, and one thread to be answered.
+reads the answers. So a single call wakes no thread to be sent, and one thread to be answered. Many threads that
+call again and again wait for each other (crowd.py).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from geraft.threads.hub import HubThread
 from geraft.threads.native import existing_hub, monotonic, native_lock
 from geraft.transport import failures, liveness, wire
 from geraft.transport.call_client import ANSWER_SECONDS, CallStream, ReturnUnexecuted
+from geraft.transport.crowd import Crowd
 from geraft.transport.dialer import Dialer
 from geraft.transport.frames import PIECE_BYTES_MAX, PREFACE, FrameConnection, FrameOutbox, Frames, frame
 from geraft.transport.liveness import KeepaliveTimeout
@@ -218,6 +220,9 @@ class FramedCallStream(CallStream):
         self._is_unfinished = False
         """True while a message is being sent. If the lock is free at the same time, the sending thread was interrupted
         and the message may be lost."""
+        self._crowd = Crowd(hub, lambda: self._number + len(self._calls.calls), self._send)
+        self._has_thread_callers = False
+        """Whether the newest call came from a native thread that waits for this call alone."""
         self._arrived_at = -RECEIVING_SECONDS
         self._tells_cluster = False
         self._questions: deque[list[OnClusterInfo]] = deque()  # an empty list was answered already
@@ -232,6 +237,9 @@ class FramedCallStream(CallStream):
             if not self._request_bytes_max:
                 return  # the stream is not up yet; _converse sends the queue then
             hub: Any = existing_hub() if self._gathers else None
+            self._has_thread_callers = is_of_thread = self._gathers and hub is None and len(calls) == 1
+            if is_of_thread and self._crowd.holds(len(self._calls.calls)):
+                return
             if hub is None or hub is gevent.getcurrent():
                 self._send()
             else:  # one send for all calls of this turn of the hub: sending the first one alone would delay the others
@@ -373,7 +381,7 @@ class FramedCallStream(CallStream):
         try:
             for kind, encoded in frames:
                 if kind == pb.ITEM_KIND_CALL_REP:
-                    self._answered(wire.parse(pb.CallRep.FromString, encoded))
+                    self._take_answers(wire.parse(pb.CallRep.FromString, encoded))
                     encoded = b""  # frees a large answer while the connection waits for the next one
                 elif kind == pb.ITEM_KIND_CLUSTER_INFO_REP:
                     answer = wire.parse(pb.ClusterInfoRep.FromString, encoded)
@@ -385,9 +393,15 @@ class FramedCallStream(CallStream):
                     raise BadMessage(f"a frame of kind {kind} is no answer")
             raise AssertionError("frames() ends only with an exception")
         finally:
+            self._crowd.end()
             watch.end()
             checks.stop()
             checks.close()
+
+    def _take_answers(self, record: pb.CallRep) -> None:
+        if self._has_thread_callers:
+            self._crowd.expect(len(record.answers))
+        self._answered(record)
 
     def _ask_first(self, frames: Frames) -> pb.ClusterInfoRep:
         """Ask for the leader while no call is sent yet. Raises as _converse."""

@@ -1,0 +1,69 @@
+"""Crowd: threads that were answered together send their next calls together."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from geraft.threads.hub import HubThread
+from geraft.threads.native import monotonic
+
+CALLS_MIN = 4
+"""Number of answers in one message from which on their threads count as a crowd."""
+CALLS_MAX = 32
+"""So many calls are sent without waiting for the rest of a crowd, so that the server works while the rest runs."""
+SECONDS_PER_CALL = 0.0002
+SECONDS_MAX = 0.01
+"""Time for one thread to take its answer and call again, and the limit for a whole crowd."""
+PAUSE_SECONDS = 0.1
+"""After a crowd whose threads did not call again, no call waits for this long."""
+
+
+class Crowd:
+    """Holds back the calls of native threads on one stream, while threads that were just answered are about to call.
+
+    Those threads get the GIL one by one. If each sent its call alone, the server would make many small batches, each
+    with its own sync and replication. So calls stay in the queue until as many were made as were answered, or a timer
+    ends. For the hub only, except for `holds`.
+
+    count_calls: returns the number of the stream's calls so far, sent or queued. send: sends the queue.
+    """
+
+    def __init__(self, hub: HubThread, count_calls: Callable[[], int], send: Callable[[], None]) -> None:
+        self._hub = hub
+        self._count_calls = count_calls
+        self._send = send
+        self._timer: Any = None
+        self._began_count = 0
+        self._complete_count = 0  # value of count_calls with the last call of the crowd; 0 without a crowd
+        self._paused_until = 0.0
+
+    def holds(self, queued_count: int) -> bool:
+        """Whether a call that is in the queue already may stay there, as it will be sent soon. Any thread."""
+        return self._complete_count > 0 and queued_count < CALLS_MAX and self._count_calls() < self._complete_count
+
+    def expect(self, answered_count: int) -> None:
+        """Expect the calls of so many threads, which are about to be woken."""
+        if answered_count < CALLS_MIN or monotonic() < self._paused_until:
+            return
+        count = self._count_calls()
+        if count >= self._complete_count:  # else they join the crowd that is gathering, without extending its time
+            self.end()
+            self._began_count = count
+            self._timer = self._hub.hub.loop.timer(min(answered_count * SECONDS_PER_CALL, SECONDS_MAX))
+            self._timer.start(self._time_is_up)
+        self._complete_count = max(self._complete_count, count) + answered_count
+
+    def _time_is_up(self) -> None:
+        self.end()  # first: a call that is queued from here on is sent by its thread
+        if self._count_calls() - self._began_count < CALLS_MIN:
+            self._paused_until = monotonic() + PAUSE_SECONDS
+        self._send()
+
+    def end(self) -> None:
+        """Hold no further calls."""
+        self._complete_count = 0
+        timer, self._timer = self._timer, None
+        if timer is not None:
+            timer.stop()
+            timer.close()
