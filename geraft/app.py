@@ -56,7 +56,8 @@ class RaftApp(ABC):
     log is compacted up to the snapshots, so a restart would lose the state."""
 
     reads_in_callers: bool = True
-    """Whether process_read may run in the thread or greenlet that calls RaftNode.read, if no other node is needed.
+    """Whether process_read may run in the thread or greenlet that calls RaftNode.read, if no other node is needed,
+    and in the thread that serves the direct connection of an attached process.
 
     This is many times faster, but the timeout of the read can't interrupt it. Set False if process_read is slow or may
     hang."""

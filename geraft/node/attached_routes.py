@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import TYPE_CHECKING, Any, NoReturn
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from geraft.calls.requests import LOCAL_CONSISTENCIES, AdminRequest, CallKind, Consistency
 from geraft.client.client import Client
@@ -13,6 +14,7 @@ from geraft.errors import NodeStopped, NothingHappened
 from geraft.node.candidates import why_none_runs
 from geraft.storage.store_lock import holder_of
 from geraft.threads.native import monotonic
+from geraft.transport.direct_reads import DirectReads
 
 if TYPE_CHECKING:
     from geraft.feeds.items import FeedPage, FeedRequest
@@ -121,6 +123,7 @@ class DirectoryRoute(AttachedRoute):
         super().__init__(client)
         self._storage = storage
         self._id = id
+        self.direct_reads = DirectReads(storage.socket_path, self.command_bytes_max)
 
     def find_home(self) -> str:
         address = holder_of(self._storage.lock_path)[1]
@@ -137,18 +140,16 @@ class DirectoryRoute(AttachedRoute):
         timeout_seconds: float,
         wait_for_leader: bool = True,
     ) -> bytes:
-        """Any other member answers a stale read while the home node does not."""
-        answer: bytes
+        """Try the direct connection first. Any other member answers a stale read while the home node does not."""
+        deadline = monotonic() + timeout_seconds
+        if (answer := self.direct_reads.read(request, consistency, min_index, timeout_seconds)) is not None:
+            return answer
         if consistency in LOCAL_CONSISTENCIES and (self._home or holder_of(self._storage.lock_path)[1]):
-            deadline = monotonic() + timeout_seconds
-            try:
-                seconds = min(timeout_seconds, HOME_READ_SECONDS)
-                answer = self._ask_home(CallKind.READ, request, consistency, min_index, seconds)
-                return answer
-            except NothingHappened:
-                timeout_seconds = max(deadline - monotonic(), RETRY_SECONDS)
-        answer = self.ask(CallKind.READ, request, consistency, min_index, timeout_seconds, wait_for_leader)
-        return answer
+            with suppress(NothingHappened):
+                seconds = min(_seconds_until(deadline), HOME_READ_SECONDS)
+                return cast(bytes, self._ask_home(CallKind.READ, request, consistency, min_index, seconds))
+        seconds = _seconds_until(deadline)
+        return cast(bytes, self.ask(CallKind.READ, request, consistency, min_index, seconds, wait_for_leader))
 
     def status(self, timeout_seconds: float) -> NodeStatus:
         return self._repeat(timeout_seconds, super().status)
@@ -161,3 +162,8 @@ class DirectoryRoute(AttachedRoute):
 
     def take_snapshot(self, timeout_seconds: float) -> int:
         return self.take_snapshot_at(self.find_home(), timeout_seconds)
+
+
+def _seconds_until(deadline: float) -> float:
+    """Return the time that is left, or that for one more attempt."""
+    return max(deadline - monotonic(), RETRY_SECONDS)

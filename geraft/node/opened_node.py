@@ -335,6 +335,7 @@ class _NodeAccess(RouteSlot):
         self.running_node: RaftNode | None = None
         """The node, while the route leads to it."""
         self.client: Client | None = None
+        self._attached_route: DirectoryRoute | None = None
         self._stopped = False
         self._is_candidate = False
         self._watching = native_lock()
@@ -422,7 +423,7 @@ class _NodeAccess(RouteSlot):
 
     def attach(self, client: Client, threads: ThreadBackend | None) -> Self:
         """Use the node through the client, and wait to take it over. threads: for signals and for the takeover."""
-        route = DirectoryRoute(client, self._opened._storage, self._opened.id)
+        route = self._attached_route = DirectoryRoute(client, self._opened._storage, self._opened.id)
         self.client, self.route, self.running_node = client, route, None
         self.attached_at = time.time()
         if threads is not None:
@@ -463,6 +464,8 @@ class _NodeAccess(RouteSlot):
             self._watching.release()
         if self._node is not None:
             self._node.stop(timeout_seconds)
+        if self._attached_route is not None:
+            self._attached_route.direct_reads.close()
         self.candidacy.withdraw()
         if self.client is not None:  # also after a takeover, as earlier calls may still wait there
             self.client.close()

@@ -110,6 +110,16 @@ class _ItemKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ItemKind.Val
     ITEM_KIND_CLUSTER_INFO_REP: _ItemKind.ValueType  # 19
     ITEM_KIND_TIMEOUT_NOW_REQ: _ItemKind.ValueType  # 20
     """Only in frames, to a member whose HelloRep permits it: a serialized TimeoutNowReq. Has no reply."""
+    ITEM_KIND_DIRECT_HELLO_REQ: _ItemKind.ValueType  # 21
+    """Only on the socket in a node's directory: opens a connection for one read at a time. A serialized CallerHelloReq,
+    answered with HELLO_REP.
+    """
+    ITEM_KIND_DIRECT_READ_REQ: _ItemKind.ValueType  # 22
+    """A Consistency in one byte, min_index in eight bytes (little-endian), and the request for the app. Answered with the
+    app's answer, with its error as a FAILURE that does not end the connection, or with DECLINED and no bytes.
+    """
+    ITEM_KIND_DIRECT_READ_REP: _ItemKind.ValueType  # 23
+    ITEM_KIND_DIRECT_READ_DECLINED: _ItemKind.ValueType  # 24
     ITEM_KIND_READ_INDEX_REQ: _ItemKind.ValueType  # 40
     """Only in frames, to a member whose HelloRep permits it: a serialized ReadIndexReq, and its ReadIndexRep."""
     ITEM_KIND_READ_INDEX_REP: _ItemKind.ValueType  # 41
@@ -150,6 +160,16 @@ serialized ClusterInfoRep.
 ITEM_KIND_CLUSTER_INFO_REP: ItemKind.ValueType  # 19
 ITEM_KIND_TIMEOUT_NOW_REQ: ItemKind.ValueType  # 20
 """Only in frames, to a member whose HelloRep permits it: a serialized TimeoutNowReq. Has no reply."""
+ITEM_KIND_DIRECT_HELLO_REQ: ItemKind.ValueType  # 21
+"""Only on the socket in a node's directory: opens a connection for one read at a time. A serialized CallerHelloReq,
+answered with HELLO_REP.
+"""
+ITEM_KIND_DIRECT_READ_REQ: ItemKind.ValueType  # 22
+"""A Consistency in one byte, min_index in eight bytes (little-endian), and the request for the app. Answered with the
+app's answer, with its error as a FAILURE that does not end the connection, or with DECLINED and no bytes.
+"""
+ITEM_KIND_DIRECT_READ_REP: ItemKind.ValueType  # 23
+ITEM_KIND_DIRECT_READ_DECLINED: ItemKind.ValueType  # 24
 ITEM_KIND_READ_INDEX_REQ: ItemKind.ValueType  # 40
 """Only in frames, to a member whose HelloRep permits it: a serialized ReadIndexReq, and its ReadIndexRep."""
 ITEM_KIND_READ_INDEX_REP: ItemKind.ValueType  # 41

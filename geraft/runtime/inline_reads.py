@@ -6,7 +6,7 @@ from functools import partial
 
 import gevent
 
-from geraft.calls.requests import Call, Consistency
+from geraft.calls.requests import Call, CallKind, Consistency, InlineRead
 from geraft.core.messages import ReadIndexAnswer
 from geraft.core.reads import answer_follower
 from geraft.errors import GeraftError, ReadFailed, ReadTimeout
@@ -14,9 +14,12 @@ from geraft.runtime.leader_questions import LeaderQuestions
 from geraft.runtime.lifecycle import Lifecycle
 from geraft.runtime.node_components import NodeComponents
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
-from geraft.threads.native import on_own_thread
+from geraft.threads.native import monotonic, on_own_thread
 from geraft.threads.signal_handlers import passed_signal_handler
 from geraft.threads.waiters import finish
+
+SOON_SECONDS = 0.1
+"""How long a direct read waits for the leader or for the app. Then its caller asks the cluster over its stream."""
 
 
 class InlineReader:
@@ -56,6 +59,36 @@ class InlineReader:
     def confirms_in_one_round_trip(self) -> bool:
         """Whether this node leads, or is a follower that can confirm its leader itself. Any thread; never blocks."""
         return self._life.runs_here and (self._parts.raft.leadership is not None or self._questions() is not None)
+
+    def read_soon(self, request: bytes, consistency: Consistency, min_index: int) -> bytes | None:
+        """Read in the calling thread, after at most one round trip to other members and SOON_SECONDS of waiting.
+
+        Returns None if that is not possible. Raises the errors of `submit` and `read`.
+        """
+        if consistency is not Consistency.LINEARIZABLE and self.can_answer(consistency, min_index):
+            return self.read(request)
+        if not self.can_answer(Consistency.STALE):
+            return None
+        if consistency is Consistency.LEASE and self._parts.raft.leadership is None:
+            return None
+        if consistency is Consistency.LINEARIZABLE and not self.confirms_in_one_round_trip:
+            return None  # asking the leader itself is faster
+        call = InlineRead(
+            CallKind.READ,
+            request,
+            deadline=monotonic() + SOON_SECONDS,
+            wait_for_leader=False,
+            consistency=consistency,
+            min_index=min_index,
+        )
+        call.is_call = False  # the caller tries again, so a failure is not counted
+        self.submit(call)
+        if not call.wait(SOON_SECONDS):
+            return None
+        if call.error is not None:
+            raise call.error.with_traceback(None)
+        answer: bytes | None = call.value
+        return self.read(request) if answer is None else answer
 
     def _questions(self) -> LeaderQuestions | None:
         parts = self._parts

@@ -247,7 +247,16 @@ class NodeRuntime:
         if not listen:
             raise ConfigError("listen must be host:port")
         self.services = NodeServices(
-            spec, parts, life, report, self.tuner, self._threads, self.take_snapshot, self.feeds.answer, self._pages
+            spec,
+            parts,
+            life,
+            report,
+            self.tuner,
+            self._threads,
+            self.take_snapshot,
+            self.feeds.answer,
+            self._pages,
+            self.local_reads,
         )
         multiplexer = shared.multiplexer if shared is not None else None
         transport = self.transport = Transport(

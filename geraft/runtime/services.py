@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from geraft import signals
-from geraft.calls.requests import AdminRequest, Call, CallKind, RemoteCall, SessionWrite
+from geraft.calls.requests import AdminRequest, Call, CallKind, Consistency, RemoteCall, SessionWrite
 from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.core.entries import EntryId
@@ -29,7 +29,7 @@ from geraft.names import printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import encode_configuration
 from geraft.rights import AccessRules
-from geraft.runtime.inline_reads import answer_read_question
+from geraft.runtime.inline_reads import InlineReader, answer_read_question
 from geraft.runtime.lifecycle import Lifecycle
 from geraft.runtime.measurements import encode_measurements
 from geraft.runtime.node_components import NodeComponents
@@ -66,7 +66,9 @@ class NodeServices(Services):
         take_snapshot: Callable[[], Waiter],
         answer_feed: Callable[[FeedRequest], FeedPage],
         pages: WsgiApplication,
+        local_reads: InlineReader,
     ) -> None:
+        self._local_reads = local_reads
         self._pages = pages
         self._spec = spec
         self._parts = parts
@@ -190,6 +192,9 @@ class NodeServices(Services):
 
     def submit_admin_request(self, admin_request: AdminRequest) -> None:
         self.submit(admin_request)
+
+    def read_directly(self, request: bytes, consistency: Consistency, min_index: int) -> bytes | None:
+        return self._local_reads.read_soon(request, consistency, min_index)
 
     def resubmit(self, calls: list[Call]) -> None:
         """Park forwarded calls that had no effect until the next leader is known, if they accept to wait."""

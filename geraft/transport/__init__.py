@@ -23,6 +23,7 @@ call_client_frames   the same in frames, the usual form; and requests for the le
 crowd                threads that were answered together send their next calls together
 call_server          server side of writes and reads over gRPC
 call_server_frames   the same in frames
+direct_reads         both sides of single reads over the socket in a node's directory
 feed_rpcs            feeds and signals
 admin_requests       admin requests as protobuf
 admin                admin requests and questions about a node, on the server

@@ -431,6 +431,11 @@ class FrameConnection(FrameReader):
         self._news = hub.hub.loop.io(self._descriptor, READ)
         self._begun = False
 
+    @property
+    def socket(self) -> socket:
+        """The socket, for a server that continues without the hub."""
+        return self._socket
+
     def limit_send_buffer(self) -> None:
         """Keep the system's send buffer small, so that small messages soon overtake a large one."""
         with suppress(OSError):  # a Unix socket has a small buffer anyway, and not every system has the option

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
-from geraft.calls.requests import AdminRequest, Call
+from geraft.calls.requests import AdminRequest, Call, Consistency
 from geraft.config import Config
 from geraft.core.entries import EntryId
 from geraft.core.membership import PeerRefusal
@@ -57,6 +57,10 @@ class Services(Protocol):
 
     def submit(self, *calls: Waiter) -> None:
         """Process callers' writes, reads and tuning requests. Each is answered with waiters.finish or waiters.fail."""
+
+    def read_directly(self, request: bytes, consistency: Consistency, min_index: int) -> bytes | None:
+        """Run process_read in the calling thread; None if the read needs another thread or member, or a long wait.
+        Raises the errors of a read. May block; for run_blocking."""
 
     def resubmit(self, calls: list[Call]) -> None:
         """Queue forwarded calls again that were certainly not executed, until there is a leader."""

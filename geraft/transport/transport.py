@@ -20,6 +20,7 @@ from geraft.transport import port
 from geraft.transport.authorization import authorizer_for
 from geraft.transport.call_server_frames import FramedCallService
 from geraft.transport.dialer import Dialer
+from geraft.transport.direct_reads import DirectReadService
 from geraft.transport.grpc_mode import mode_for, sleep
 from geraft.transport.health import HealthService, NodeHealth
 from geraft.transport.http_server import HttpServer
@@ -122,7 +123,9 @@ class Transport:
                 hub,
                 {pb.ITEM_KIND_HELLO_REQ: members.serve, **for_callers},
             )
-            self._neighbours = FrameRouter(hub, for_callers)
+            self._neighbours = FrameRouter(
+                hub, {pb.ITEM_KIND_DIRECT_HELLO_REQ: DirectReadService(services).serve, **for_callers}
+            )
             self._server = RaftServer(
                 served,
                 self._mode,
