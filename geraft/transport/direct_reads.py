@@ -126,7 +126,7 @@ class BlockingFrames:
         else:
             watcher = hub.loop.io(self._descriptor, event, ref=self._keeps_hub)
             try:
-                with gevent.Timeout(seconds, False, ref=False):
+                with gevent.Timeout(seconds, False, ref=False):  # type: ignore[arg-type]  # False: ends silently
                     hub.wait(watcher)
                     return
             finally:
