@@ -114,7 +114,7 @@ def test_cache_sessions_and_locks_survive_the_loss_of_each_node(site: Path) -> N
     try:
         assert [machine.answer() for machine in machines.values()] == ["up"] * 3
         key = machines["n1"].ask("log_in('ann')")
-        assert machines["n1"].ask("cache.set('page', '<p>', 3600)") == "None"
+        assert machines["n1"].ask("cache.set('page', '<p>', 3600)") == "True"
         for killed in IDS:
             holder, other = (machines[id] for id in IDS if id != killed)
             assert holder.ask("lock.acquire()") == "True"
