@@ -72,7 +72,7 @@ def test_prove_runs_every_seed_once_and_chaos_for_the_requested_time(tmp_path: P
 @pytest.mark.parametrize(
     ("bad", "failed"),
     [
-        ({"bad_seed": 655}, "failed: geraft simulate --seeds 601:660 --nodes 3"),
+        ({"bad_seed": 435}, "failed: geraft simulate --seeds 401:440 --nodes 3"),
         ({"bad_seed": 77, "bad_kind": "5"}, "failed: geraft simulate --seeds 1:200 --nodes 5"),
         ({"bad_seed": 77, "bad_kind": "--quiescent"}, "failed: geraft simulate --seeds 1:110 --nodes 3 --quiescent"),
         (

@@ -30,7 +30,7 @@ This package uses no gevent, gRPC, disk, clock or global random state: time arri
     leaving             a stopping server applies the commands in its log
     advisory_checks     the same without quarantine, for apps that did not ask for it
     time_entries        no-ops that advance log time while nobody writes
-    reads               ReadIndex and lease reads
+    reads               ReadIndex, lease reads, and a follower that confirms its leader
     exclusive_lease     the time in which no other server can lead
     transfer            leadership transfer
     membership_changes  adding and removing members

@@ -1,6 +1,7 @@
 """The commit rule: an entry of the leader's term is committed once a majority holds it durably.
 
-Source: Raft dissertation 3.5, 3.6.2. Followers learn the commit index from appends and heartbeats (replication.py).
+Source: Raft dissertation 3.5, 3.6.2. Followers learn the commit index from appends, commit notices and heartbeats
+(replication.py), and from the answers to their questions (reads.py).
 """
 
 from __future__ import annotations

@@ -229,6 +229,11 @@ class CommitReported:
 
 
 @frozen_dataclass
+class CommitNoticeDue:
+    """A short time has passed since the leader's last commit."""
+
+
+@frozen_dataclass
 class SnapshotDamaged:
     """The bytes of a recorded snapshot are unreadable, or differ from the record."""
 
@@ -265,6 +270,7 @@ Event = (
     | Propose
     | ReadRequested
     | CommitReported
+    | CommitNoticeDue
     | Persisted
     | Applied
     | DeadlineUpdated

@@ -76,8 +76,9 @@ class AcknowledgedState(NamedTuple):
 
 @frozen_dataclass
 class AppendEntries(RaftMessage):
-    """Entries for the receiver's log, directly after `prev` (Raft dissertation 3.5). Without batches it is a probe.
+    """Entries for the receiver's log, directly after `prev` (Raft dissertation 3.5).
 
+    Without batches it is a probe, or a notice of the commit index.
     attempt: incremented each time the leader gives up the messages in flight to the receiver, and starts over.
     acknowledged: in a probe, as in a Heartbeat.
     """

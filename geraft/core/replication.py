@@ -21,7 +21,7 @@ from geraft.core.quiescence import heartbeat_pause_seconds
 from geraft.core.quorum import agreed_value, is_quorum
 
 if TYPE_CHECKING:
-    from geraft.core.events import EntriesLoaded, Propose
+    from geraft.core.events import CommitNoticeDue, EntriesLoaded, Propose
     from geraft.core.leadership import Leadership
     from geraft.core.state import RaftState
 
@@ -212,6 +212,19 @@ def send_entries(raft: RaftState, leader: Leadership, id: str) -> None:
             )
             return
         _send_batches(raft, leader, id, progress, batches)
+
+
+def send_commit_notices(raft: RaftState, leader: Leadership, _: CommitNoticeDue) -> None:
+    """Send the commit index in an append without entries, unless later entries are under way and have carried it.
+
+    Unlike a heartbeat, it arrives behind the entries, and also serves a follower that has not acknowledged them yet.
+    """
+    last_entry = raft.log.last_entry
+    if raft.commit_index < last_entry.index:
+        return
+    for id, progress in leader.progress.items():
+        if progress.state is ReplicationState.PIPELINE and progress.next_index > last_entry.index:
+            raft.send(id, _append_message(raft, progress, last_entry, ()))
 
 
 def _window_open(raft: RaftState, progress: FollowerProgress) -> bool:

@@ -271,7 +271,7 @@ class CallHandler:
         if any(call.min_index for call in calls):
             for call in calls:
                 if call.consistency is Consistency.REACHED:
-                    self._callers.reads.wait_for(call.min_index, call)
+                    self.follower_reads.wait_for_entry(call)
             self.run_ready_reads()
             calls = [call for call in calls if call.consistency is not Consistency.REACHED]
             if not calls:
@@ -466,7 +466,7 @@ class CallHandler:
         """Answer with the applied index, once it is as high as the call needs."""
         self._index_calls += 1
         if call.consistency in LOCAL_CONSISTENCIES:
-            self._callers.reads.wait_for(call.min_index, call)
+            self.follower_reads.wait_for_entry(call)
             self.run_ready_reads()
         else:
             self._callers.new_reads.append(call)

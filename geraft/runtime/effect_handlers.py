@@ -57,6 +57,8 @@ class CommitHandler:
         if leader is not None and leader.heartbeat_at_seconds < self._ticks.expected_at:
             self._ticks.end_idle_pause()  # the followers are to learn the commit index
         self._callers.writes.committed(effect.last_index)
+        if leader is not None and leader.progress and not leader.uncommitted:
+            self._ticks.delay_commit_notice()
         self._committing.reach(effect.last_index)
         if (timings := self._driver.timings) is not None:
             timings.commit.reach(effect.last_index)

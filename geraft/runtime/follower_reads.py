@@ -63,7 +63,7 @@ class FollowerReads:
         self._questions = LeaderQuestions(transport, "", 0)
 
     def confirming_questions(self) -> LeaderQuestions | None:
-        """Where reads that have arrived by now are confirmed in one round trip; None if they can't be. Any thread."""
+        """The questions that confirm reads which have arrived by now; None if no question can. Any thread."""
         term = confirming_term(self._raft)
         return self._questions_in(term) if term else None
 
@@ -108,6 +108,12 @@ class FollowerReads:
             )
             self._transport.forward(leader_id, [question])
         return others
+
+    def wait_for_entry(self, call: Call) -> None:
+        """Have the call wait until the app reaches its min_index. If that is not known as committed, ask the leader."""
+        self._callers.reads.wait_for(call.min_index, call)
+        if call.min_index > self._raft.commit_index and (questions := self._questions_in(self._raft.term)) is not None:
+            questions.ask(self._pass_commit_index)
 
     def register(self, reads: list[Call]) -> int:
         """Keep the reads until take_reply gets the token that this returns. On the hub."""

@@ -129,7 +129,7 @@ class Lifecycle:
         self.release: Callable[[float], object] = lambda timeout_seconds: None
         self.network: NodeNetwork | None = None
         self.greenlets: list[gevent.Greenlet[[], None]] = []
-        self.stop_ticks: Callable[[], None] = lambda: None  # for a ticker that many nodes share
+        self.stop_ticks: Callable[[], None] = lambda: None  # for timers, and a ticker that many nodes share
         self.stop_watch: Callable[[], None] = lambda: None
         self.offline: GeventEvent | None = None
         """Set once the node has left the network (step 4)."""

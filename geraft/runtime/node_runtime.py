@@ -29,7 +29,7 @@ from geraft.runtime.settings import NodeSpec, SettingsTuner, component_settings
 from geraft.runtime.shared_runtime import SharedRuntime
 from geraft.runtime.signal_dispatcher import SignalDispatcher
 from geraft.runtime.status import ClusterInfo, NodeStatus
-from geraft.runtime.ticker import Ticker
+from geraft.runtime.ticker import CommitNoticeTimer, Ticker
 from geraft.storage.base import RaftStorage, StoredState
 from geraft.storage.newcomer_mark import NewcomerMark
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
@@ -289,7 +289,10 @@ class NodeRuntime:
             pulse=pulse,
         )
         self.tuner.also += [ticker.tune, transport.tune]
-        if shared is not None:
+        if shared is None:
+            notices = CommitNoticeTimer(parts.inbox)
+            parts.ticks.delay_commit_notice, life.stop_ticks = notices.restart, notices.close
+        else:
             life.stop_ticks = partial(shared.ticker.discard, ticker)
             parts.raft.clock.tick_seconds = shared.ticker.interval_seconds
             parts.enable_quiescence(

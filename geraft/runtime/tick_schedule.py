@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Any
 
 import gevent
@@ -38,6 +39,8 @@ class TickSchedule:
         self.expected_at = -math.inf
         """Time of an idle leader's next tick, as last estimated."""
         self._waiter: Any = None  # set while the ticker sleeps
+        self.delay_commit_notice: Callable[[], None] = lambda: None
+        """Causes one CommitNoticeDue shortly after the last call. Groups have none: it would double their messages."""
 
     def due_seconds(self) -> float:
         """Seconds until a tick can have an effect if no event arrives; 0 if it may have one at any time.

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable
+from typing import Any
 
 import gevent
 
 from geraft.config import Config
+from geraft.core.events import CommitNoticeDue
 from geraft.errors import StorageFailed
 from geraft.runtime.log_io import LogWriter
 from geraft.runtime.loop_events import TICK_DUE, WAKE_UP
@@ -21,6 +23,9 @@ LATE_SECONDS = 0.5
 
 TIMER_TOLERANCE_SECONDS = 0.001
 """Added to the time until a tick is due: a timer may end early by so much, and the tick would have no effect."""
+COMMIT_NOTICE_SECONDS = 0.003
+"""If no append follows a commit within this time, the followers get a notice. It is longer than a caller in another
+process needs from one write to its next, so writes in a row cause no notices."""
 SLOWEST_BYTES_PER_SECOND = 1024 * 1024
 """Large writes get additional time, as if the disk wrote at this rate."""
 
@@ -100,6 +105,25 @@ class Ticker:
     def crashed(self, error: BaseException) -> None:
         """Stop the node, as its ticks have failed: without them it has no notion of time."""
         self._stalled(error)
+
+
+class CommitNoticeTimer:
+    """Puts CommitNoticeDue into the inbox COMMIT_NOTICE_SECONDS after the last call of `restart`. Hub only."""
+
+    def __init__(self, inbox: Inbox) -> None:
+        self._inbox = inbox
+        self._timer: Any = gevent.get_hub().loop.timer(COMMIT_NOTICE_SECONDS, COMMIT_NOTICE_SECONDS)
+
+    def restart(self) -> None:
+        self._timer.again(self._ring)
+
+    def _ring(self) -> None:
+        self._timer.stop()
+        self._inbox.put(CommitNoticeDue())
+
+    def close(self) -> None:
+        self._timer.stop()
+        self._timer.close()
 
 
 class SharedTicker:

@@ -1,6 +1,6 @@
 """TopicListener: wakes waiting callers when a command notifies one of their topics on a leader in another process.
 
-Notifications reach only the process whose node applies the change, and a follower applies it up to a heartbeat later
+Notifications reach only the process whose node applies the change, and a follower applies it some milliseconds later
 than the leader. So a caller that has found nothing leaves a request with the leader, which needs no thread on either
 side (runtime/topic_waits.py).
 """

@@ -41,7 +41,7 @@ from core_servers import (
     written,
 )
 
-from geraft.core import election, leaving, replication
+from geraft.core import election, leaving, reads, replication
 from geraft.core.effects import (
     Alarm,
     Apply,
@@ -88,6 +88,8 @@ from geraft.core.events import (
     Applied,
     AppStateDiverged,
     ChangeMembership,
+    CommitNoticeDue,
+    CommitReported,
     DeadlineUpdated,
     Event,
     LogCompacted,
@@ -130,6 +132,7 @@ from geraft.core.messages import (
     OfferSnapshot,
     PeerMessage,
     RaftMessage,
+    ReadIndexAnswer,
     RequestVote,
     RequestVoteReply,
     TimeoutNow,
@@ -205,7 +208,7 @@ def replies_at_once_or_later(effects: list[object]) -> tuple[list[object], list[
 
 def test_rule_01_every_event_has_one_place_in_every_role() -> None:
     kinds = [*PeerMessage.__args__, *(kind for kind in Event.__args__ if kind not in PeerMessage.__args__)]
-    assert len(kinds) == 34
+    assert len(kinds) == 35
     for role in Role:
         for kind in kinds:
             assert ((role, kind) in HANDLERS) != ((role, kind) in IGNORED), (role, kind)
@@ -2561,3 +2564,112 @@ def test_only_voter_campaigns_after_a_restore_that_kept_the_term_of_its_backup()
     raft.campaign_at_seconds = raft.now
     pass_time(raft, 0.1)
     assert raft.role is Role.CANDIDATE
+
+
+# 23: a follower confirms its leader -----------------------------------------------------------------------------------
+
+
+def read_index_for(raft: Raft, sender: str = "2") -> int:
+    return reads.answer_follower(raft, sender, f"s{sender}", raft.term).read_index
+
+
+def leader_of(members: Configuration) -> Raft:
+    """A leader with a committed no-op that has heard from all members of this configuration."""
+    raft = make_leader()
+    raft.append_own(EntryKind.CONFIGURATION, (b"",), members)
+    raft.store_ids |= {id: f"s{id}" for id in members.members}
+    return raft
+
+
+def test_rule_23_question_confirms_only_the_leader_of_its_term() -> None:
+    """A follower in term 4 may have elected another leader. The log of one in term 2 may differ from ours."""
+    raft = make_leader()
+    assert reads.answer_follower(raft, "2", "s2", 3) == ReadIndexAnswer(3, commit_index=2, read_index=2)
+    for term in (2, 4):
+        assert reads.answer_follower(raft, "2", "s2", term) == ReadIndexAnswer(term)
+    assert reads.answer_follower(make_candidate(), "2", "s2", 3) == ReadIndexAnswer(3)
+
+
+@pytest.mark.parametrize(
+    ("members", "confirming"),
+    [
+        (configuration("123"), "23"),
+        (configuration("1234"), ""),
+        (configuration("12345"), ""),
+        (configuration("123", learners="4"), "23"),
+        (configuration("124", outgoing="123"), "2"),
+        (configuration("145", outgoing="123"), ""),
+        (configuration("234"), ""),
+        (configuration("12"), "2"),
+    ],
+    ids=["three", "four", "five", "learner", "joint", "disjoint", "removed leader", "removed follower"],
+)
+def test_rule_23_leader_and_follower_must_be_a_quorum(members: Configuration, confirming: str) -> None:
+    raft = leader_of(members)
+    assert "".join(id for id in "2345" if read_index_for(raft, id)) == confirming
+
+
+def test_rule_23_question_waits_for_an_entry_of_the_leaders_term() -> None:
+    """Before that, the leader may not know all entries that its predecessor has committed."""
+    raft = make_leader([2, 2], matched="")
+    raft.commit_to(2)
+    assert reads.answer_follower(raft, "2", "s2", 3) == ReadIndexAnswer(3, commit_index=2)
+
+
+def test_rule_23_question_of_another_store_confirms_nothing() -> None:
+    assert reads.answer_follower(make_leader(), "2", "another", 3).read_index == 0
+
+
+def test_rule_23_question_of_a_member_with_lost_data_confirms_nothing() -> None:
+    raft = make_leader()
+    raft.members_with_lost_data.add("2")
+    assert (read_index_for(raft, "2"), read_index_for(raft, "3")) == (0, 2)
+
+
+def test_rule_23_leader_in_quarantine_confirms_no_question() -> None:
+    raft = make_leader()
+    raft.diverged = True
+    assert read_index_for(raft) == 0
+
+
+def test_rule_23_follower_confirms_only_after_a_heartbeat_has_checked_its_store() -> None:
+    """An append does not show that the store is an older copy, which may lack a vote in a later term."""
+    raft = make_raft(ballot=Ballot(3))
+    step(raft, from_peer(AppendEntries, term=3, prev=EntryId(1, 1), batches=(), commit_index=0))
+    assert (raft.leader_id, reads.confirming_term(raft)) == ("2", 0)
+    step(raft, from_peer(Heartbeat, term=3, commit_index=0, round=1))
+    assert reads.confirming_term(raft) == 3
+
+
+def test_rule_23_follower_with_lost_data_confirms_no_leader() -> None:
+    raft = make_raft(ballot=Ballot(3, VOTING_DISABLED))
+    step(raft, from_peer(Heartbeat, term=3, commit_index=0, round=1))
+    assert reads.confirming_term(raft) == 0
+
+
+# 24: early news of a commit -------------------------------------------------------------------------------------------
+
+
+def test_rule_24_reported_commit_index_counts_only_for_a_log_that_ends_in_its_term() -> None:
+    """Entries 2 and 3 of a deposed leader are not those that the leader of term 3 has committed."""
+    raft = make_raft([2, 2], Ballot(3))
+    assert step(raft, CommitReported(term=3, index=3)) == []
+    raft = make_raft([2, 3], Ballot(3))
+    step(raft, CommitReported(term=3, index=9))
+    assert raft.commit_index == 3
+
+
+def test_rule_24_commit_notice_names_the_last_entry_also_to_a_follower_that_has_not_acknowledged_it() -> None:
+    raft = make_leader()
+    write(raft, step(raft, Propose(token=1, commands=(b"x",))))
+    acknowledge(raft, 3, "2")
+    effects = step(raft, CommitNoticeDue())
+    for peer in "23":
+        (notice,) = sent(effects, AppendEntries, peer)
+        assert (notice.prev, notice.batches, notice.commit_index) == (EntryId(3, 3), (), 3)
+
+
+def test_rule_24_no_commit_notice_is_sent_after_a_later_append() -> None:
+    raft = make_leader()
+    step(raft, Propose(token=1, commands=(b"x",)))
+    assert step(raft, CommitNoticeDue()) == []

@@ -6,8 +6,10 @@ from types import SimpleNamespace
 from typing import Any
 
 from geraft.calls.requests import Call, CallKind, Consistency
+from geraft.core.messages import ReadIndexAnswer
 from geraft.runtime.callers import WaitingCallers
 from geraft.runtime.follower_reads import FollowerReads, ReadIndexReply
+from geraft.runtime.leader_questions import LeaderQuestions
 from geraft.threads.native import monotonic
 
 COMMITTED, APPLIED = 9, 5
@@ -48,3 +50,19 @@ def test_leader_answers_reads_whose_index_the_follower_does_not_know_as_committe
     call = follower.read()
     follower.reads.take_reply(ReadIndexReply(follower.questions[0].number, COMMITTED + 1, None))
     assert follower.passed_on == [call] and not follower.callers.any_waiting
+
+
+def test_rule_23_reads_that_arrive_during_a_question_share_the_next_one() -> None:
+    in_flight: list[Any] = []
+    transport: Any = SimpleNamespace(ask_read_index=lambda leader_id, term, answered: in_flight.append(answered))
+    questions = LeaderQuestions(transport, "1", 3)
+    early: list[ReadIndexAnswer | None] = []
+    late: list[ReadIndexAnswer | None] = []
+    for answers in (early, late, late):
+        questions.ask(answers.append)
+    first, second = ReadIndexAnswer(3, 7, 7), ReadIndexAnswer(3, 8, 8)
+    (answered,) = in_flight
+    answered(first)
+    assert (early, late, len(in_flight)) == ([first], [], 2)
+    in_flight[1](second)
+    assert (early, late, len(in_flight)) == ([first], [second, second], 2)

@@ -217,4 +217,32 @@ MUTATIONS = (
         "            handlers[type(effect)](effect)\n"
         "        self.lease_view = lease_view",
     ),
+    Mutation(
+        23,
+        "a read joins the question in flight",
+        "runtime/leader_questions.py",
+        "        self._in_flight.release()\n        self._send()\n",
+        "        askers += self._waiting\n        self._waiting.clear()\n        self._in_flight.release()\n",
+    ),
+    Mutation(
+        23,
+        "a follower's read where it is asked does not wait for the app",
+        "runtime/inline_reads.py",
+        "applier.applied_index >= answer.read_index and ",
+        "",
+    ),
+    Mutation(
+        23,
+        "a refused question confirms a read where it is asked",
+        "runtime/inline_reads.py",
+        " or not answer.read_index",
+        "",
+    ),
+    Mutation(
+        23,
+        "a question without an answer confirms a read",
+        "runtime/follower_reads.py",
+        "0 < reply.index <= raft.commit_index",
+        "reply.index <= raft.commit_index",
+    ),
 )

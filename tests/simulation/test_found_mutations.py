@@ -145,6 +145,18 @@ FOUND_AMONG_QUARANTINES = {
 }
 """The same as FOUND, for servers that compare their states, some of which are in quarantine."""
 
+FOUND_AMONG_FOLLOWER_READS = {
+    # 23: a follower confirms its leader
+    "questions do not wait for an entry of our term": 80,
+    "a read joins the question in flight": 80,
+    "a follower's read where it is asked does not wait for the app": 80,
+    "a refused question confirms a read where it is asked": 160,
+    "a question without an answer confirms a read": 40,
+    # 24: early news of a commit
+    "a reported commit index counts for any log": 160,
+}
+"""The same as FOUND, for followers that answer linearizable reads and get commit notices."""
+
 FOUND_BY_MANY_SEEDS = {
     "a lower term is handled like our own": 400,
     "replies do not make a leader step down": 400,
@@ -230,6 +242,7 @@ def all_campaigns(directory: Path, search_seconds: float = 0.0) -> dict[str, tup
         | jobs_of(FOUND_AMONG_QUIESCENT, quiescent=True)
         | jobs_of(FOUND_AMONG_QUIESCENT_AND_CHANGING_MEMBERS, members=True, quiescent=True)
         | jobs_of(FOUND_AMONG_QUARANTINES, state_checks=True)
+        | jobs_of(FOUND_AMONG_FOLLOWER_READS, followers_read=True)
     )
     return campaigns(directory, jobs, search_seconds)
 
@@ -249,6 +262,7 @@ def found(tmp_path_factory: Any) -> dict[str, tuple[int | None, str]]:
         *FOUND_AMONG_QUIESCENT,
         *FOUND_AMONG_QUIESCENT_AND_CHANGING_MEMBERS,
         *FOUND_AMONG_QUARANTINES,
+        *FOUND_AMONG_FOLLOWER_READS,
     ],
     ids=lambda name: name.replace(" ", "-"),
 )

@@ -117,8 +117,8 @@ class Simulation(World):
 
     quiescent: whether the nodes belong to one group among many, and quiesce when idle. resting: older name of
     quiescent.
-    followers_read: whether followers answer linearizable reads themselves, as real nodes do. Off by default, so that
-    older seeds replay unchanged.
+    followers_read: whether followers answer linearizable reads themselves and get commit notices, as real nodes do.
+    Off by default, so that older seeds replay unchanged.
     own_disks: whether the apps keep their state on disks of their own, as a DiskRaftApp does.
     state_checks: whether the servers compare their states, as real nodes do. Off by default, because state checks add
     entries to the logs of older seeds.

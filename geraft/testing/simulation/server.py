@@ -15,7 +15,7 @@ from typing import Any
 from geraft.calls.requests import Call, Consistency, RemoteCall, TransferRequest
 from geraft.core.effects import Persist
 from geraft.core.entries import EntryBatch, EntryId
-from geraft.core.events import SettingsChanged
+from geraft.core.events import CommitNoticeDue, SettingsChanged
 from geraft.core.messages import PeerMessage, ReadIndexAnswer
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
@@ -26,6 +26,7 @@ from geraft.runtime.inline_reads import InlineReader, answer_read_question
 from geraft.runtime.lifecycle import Lifecycle, StartDeadline
 from geraft.runtime.loop_events import TICK_DUE, WAKE_UP
 from geraft.runtime.settings import ComponentSettings
+from geraft.runtime.ticker import COMMIT_NOTICE_SECONDS
 from geraft.storage.base import Identity, StoredState
 from geraft.testing.simulation.app_under_test import AppUnderTest
 from geraft.testing.simulation.disk import SimulatedDisk, SimulatedFiles
@@ -84,6 +85,7 @@ class SimulatedServer(Server):
         self.transfers: list[tuple[float, TransferRequest]] = []  # each with the time of the request
         self.transfer_ended_at = 0.0  # time at which the last transfer ended
         self.term = 0
+        self._notice_delays = 0
         self.app_under_test: AppUnderTest | None = None
         self._agenda = world.agenda
         self._mail = SimulatedMail(self)
@@ -186,6 +188,8 @@ class SimulatedServer(Server):
         self.loop = parts.loop
         self._wait_for_interval()
         keepalives = self._mail.keepalives
+        if keepalives is None and world.followers_read:
+            parts.ticks.delay_commit_notice = self._delay_commit_notice
         if keepalives is not None:
             parts.enable_quiescence(
                 self._mail,
@@ -430,6 +434,15 @@ class SimulatedServer(Server):
             if matters < raft.now + self._idle_seconds:  # otherwise the exact time is not needed yet
                 matters = detector.heard_at_seconds + detector.suspect_after_seconds()
         return min(matters, raft.now + self._idle_seconds)
+
+    def _delay_commit_notice(self) -> None:
+        self._notice_delays += 1
+        self.later(COMMIT_NOTICE_SECONDS, self._end_notice_delay, self._notice_delays)
+
+    def _end_notice_delay(self, number: int) -> None:
+        if number == self._notice_delays:
+            self.world.count("commit notice due")
+            self.put(CommitNoticeDue())
 
     def tick_soon(self) -> None:
         """Schedule the next tick soon, because it has work to do."""

@@ -1,0 +1,142 @@
+"""Reads on followers over real connections: one round trip, early news of commits, and a leader that was deposed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from cluster_stories import tune
+from node_stories import BRISK, Nodes, running
+
+from geraft import RaftNode
+from geraft.core import replication
+from geraft.core.messages import ReadIndexAnswer
+from geraft.kv import decode_value, get, put
+from geraft.pb import geraft_pb2 as pb
+from geraft.pb.geraft_pb2_grpc import RaftStub
+from geraft.runtime import ticker
+from geraft.testing.cluster import LinkedCluster, wait_until
+from geraft.transport.frames import FrameConnection
+
+PATIENT = replace(BRISK, acceptable_pause_seconds=60.0)
+"""Followers keep a leader that sends no heartbeats."""
+
+
+def confirms(node: RaftNode) -> bool:
+    return node._runtime.local_reads.confirms_in_one_round_trip
+
+
+@pytest.fixture
+def nodes() -> Iterator[Nodes]:
+    with running(config=PATIENT) as nodes:
+        yield nodes
+
+
+def roles_without_heartbeats(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> tuple[RaftNode, RaftNode]:
+    """Return the leader and a follower, and stop all rounds of heartbeats."""
+    leader, (follower, _) = nodes.roles()
+    leader.apply(put("key", b"first"), 30)
+    wait_until("the follower can confirm its leader", lambda: confirms(follower))
+    monkeypatch.setattr(replication, "send_round", lambda *_: None)
+    return leader, follower
+
+
+def test_follower_reads_need_no_round_of_heartbeats(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader, follower = roles_without_heartbeats(nodes, monkeypatch)
+    for number in range(20):
+        value = b"%d" % number
+        index = leader.commit(put("key", value), 30)
+        # Otherwise the leader would answer the read, after a round.
+        wait_until("the follower holds the entry", lambda: follower.status().last_log_index >= index)  # noqa: B023
+        assert decode_value(follower.read(get("key"), timeout_seconds=30)) == value
+        assert decode_value(read_at(follower.address, "key", 30)) == value
+    monkeypatch.undo()
+
+
+def test_rule_24_followers_apply_a_write_without_a_heartbeat(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader, follower = roles_without_heartbeats(nodes, monkeypatch)
+    index = leader.commit(put("key", b"second"), 30)
+    wait_until("the follower has applied the write", lambda: follower.status().last_applied >= index)
+    monkeypatch.undo()
+
+
+def test_rule_24_follower_with_a_waiting_read_asks_for_the_commit_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ticker, "COMMIT_NOTICE_SECONDS", 600.0)
+    with running(config=PATIENT) as nodes:
+        leader, follower = roles_without_heartbeats(nodes, monkeypatch)
+        index = leader.commit(put("key", b"second"), 30)
+        wait_until("the follower holds the entry", lambda: follower.status().last_log_index >= index)
+        assert decode_value(follower.read(get("key"), min_index=index, timeout_seconds=30)) == b"second"
+        monkeypatch.undo()
+
+
+def test_follower_reads_beside_a_leader_that_takes_no_questions(monkeypatch: pytest.MonkeyPatch) -> None:
+    accept_hello = FrameConnection.accept_hello
+
+    def as_an_earlier_release(connection: FrameConnection, bytes_max: int, **offers: Any) -> None:
+        accept_hello(connection, bytes_max, **{**offers, "tells_read_index": False})
+
+    monkeypatch.setattr(FrameConnection, "accept_hello", as_an_earlier_release)
+    with running(config=PATIENT) as nodes:
+        leader, (follower, _) = nodes.roles()
+        leader.apply(put("key", b"first"), 30)
+        assert decode_value(follower.read(get("key"), timeout_seconds=30)) == b"first"
+        assert confirms(leader) and not confirms(follower)
+
+
+def test_rule_23_stopped_leader_confirms_nothing(nodes: Nodes) -> None:
+    """Its core still leads, while the next process over its store may have voted in a later term."""
+    leader, (follower, _) = nodes.roles()
+    follower.apply(put("key", b"first"), 30)
+    runtime, store_id, term = leader._runtime, follower._runtime.services.store_id, leader.status().term
+
+    def answer() -> ReadIndexAnswer:
+        return runtime.services.answer_read_question(follower.id, store_id, term)
+
+    wait_until("the leader confirms", lambda: answer().read_index)
+    runtime.life.failed(RuntimeError("a component has failed"))
+    assert runtime.parts.raft.leadership is not None
+    assert answer() == ReadIndexAnswer(term)
+
+
+def read_at(address: str, key: str, timeout_seconds: float) -> bytes:
+    """Make a linearizable read at this node. Raises grpc.RpcError if it gives no answer."""
+    with grpc.insecure_channel(address) as channel:
+        asked = pb.ApplyReq(message=get(key), timeout_ms=int(timeout_seconds * 1000), wait_for_leader=True)
+        return bytes(RaftStub(channel).RequestApply(asked, timeout=timeout_seconds + 5).message)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [3, 5])
+def test_rule_23_follower_of_a_deposed_leader_gives_no_stale_answer(tmp_path: Path, size: int) -> None:
+    """A leader that still leads is cut off with a minority. Of five nodes, that includes the follower that is asked."""
+    with LinkedCluster(tmp_path, size) as cluster:
+        leader = cluster.leader()
+        follower, *others = (node for node in cluster.members if node != leader)
+        minority, majority = ([leader, follower], others) if size == 5 else ([leader], [follower, *others])
+
+        def write(node: str, value: bytes) -> bool:
+            with grpc.insecure_channel(cluster.address(node)) as channel:
+                try:
+                    RaftStub(channel).RequestApply(pb.ApplyReq(message=put("key", value), mutation=True), timeout=2)
+                except grpc.RpcError:
+                    return False
+                return True
+
+        wait_until("the first write succeeds", lambda: write(leader, b"before"))
+        assert decode_value(read_at(cluster.address(follower), "key", 30)) == b"before"
+        tune([cluster.address(node) for node in minority], acceptable_pause_seconds=60.0)
+        pairs = [(one, other) for one in minority for other in majority]
+        with cluster.links.cut([*pairs, *((other, one) for one, other in pairs)]):
+            wait_until("the majority takes a write", lambda: write(others[-1], b"after"))
+            assert cluster.status(leader).role == "leader"
+            if follower in minority:
+                with pytest.raises(grpc.RpcError):
+                    read_at(cluster.address(follower), "key", 0.5)
+            else:
+                assert decode_value(read_at(cluster.address(follower), "key", 30)) == b"after"
+        assert decode_value(read_at(cluster.address(follower), "key", 30)) == b"after"
