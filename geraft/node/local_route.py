@@ -183,7 +183,7 @@ class LocalRoute(Route):
 
     def status(self, timeout_seconds: float) -> NodeStatus:
         self._life.check()
-        return self._runtime.status()
+        return self._runtime.report.status()
 
     def measurements(self, timeout_seconds: float) -> Measurements:
         self._life.check()
@@ -191,7 +191,7 @@ class LocalRoute(Route):
 
     def cluster_info(self, timeout_seconds: float) -> ClusterInfo:
         self._life.check()
-        return self._runtime.info()
+        return self._runtime.report.cluster_info()
 
     def wait_for_leader(self, timeout_seconds: float) -> str:
         wanted = LeaderRequest(monotonic() + timeout_seconds)
@@ -201,7 +201,7 @@ class LocalRoute(Route):
 
     def take_snapshot(self, timeout_seconds: float) -> int:
         self.check()
-        index: int = self._runtime.take_snapshot().result(
+        index: int = self._runtime.parts.snapshot_manager.request().result(
             timeout_seconds,
             lambda: OutcomeUnknown(f"the snapshot took longer than {timeout_seconds} s, and may still be made"),
         )

@@ -223,7 +223,7 @@ class RaftNode(NodeMethods):
         _running.discard(self)
         self.pages.close()
         self._close_other_servers()
-        self._runtime.stop(self.config.stop_timeout_seconds if timeout_seconds is None else timeout_seconds)
+        self._runtime.life.stop(self.config.stop_timeout_seconds if timeout_seconds is None else timeout_seconds)
         self._replace_route()
 
     def __enter__(self) -> Self:

@@ -29,7 +29,6 @@ from geraft.runtime.settings import NodeSpec
 from geraft.storage.base import Identity, StoredState
 from geraft.storage.newcomer_mark import NewcomerMark
 from geraft.threads.native import monotonic
-from geraft.threads.waiters import Waiter
 from geraft.transport.grpc_mode import sleep
 from geraft.transport.seeds import SeedClient
 
@@ -53,30 +52,18 @@ UNSETTLED_SECONDS = 15.0
 class ClusterJoin:
     """Makes a node a member of an existing cluster, and later a voter in it.
 
-    seeds: creates the client that asks other servers. put: passes an admin request to the node loop. address: returns
-    what the node listens on.
+    seeds: creates the client that asks other servers.
 
     must_request_admission: whether the cluster does not have this node yet. addresses: those of the members according
     to the seeds, used until the log has some. other_addresses: further addresses at which members may be.
     """
 
-    def __init__(
-        self,
-        spec: NodeSpec,
-        parts: NodeComponents,
-        life: Lifecycle,
-        *,
-        seeds: Callable[[], SeedClient],
-        put: Callable[[Waiter], None],
-        address: Callable[[], str],
-    ) -> None:
+    def __init__(self, spec: NodeSpec, parts: NodeComponents, life: Lifecycle, seeds: Callable[[], SeedClient]) -> None:
         self._spec = spec
         self._id = spec.id
         self._parts = parts
         self._life = life
         self._seeds = seeds
-        self._put = put
-        self._address = address
         self.must_request_admission = False
         self.addresses: dict[str, str] = {}
         self.other_addresses: Sequence[str] = ()
@@ -140,7 +127,7 @@ class ClusterJoin:
     def request_membership(self, deadline: float) -> None:
         """Become a learner: block until the leader has added and reached this node. Raises JoinRefused."""
         seeds = self._seeds()
-        address = self._spec.advertise or self._address()
+        address = self._spec.advertise or self._life.address
         admin_request = MembershipRequest(
             AddServer(id=self._id, address=address, store_id=self._parts.identity.store_id, learner=True), deadline
         )
@@ -180,10 +167,10 @@ class ClusterJoin:
                 elif member is not None and self._spec.advertise not in ("", member.address):
                     self._tell_address(member)
                 elif (self._spec.join or raft.is_newcomer) and not self._spec.learner and _still_to_be_voter(raft):
-                    address = member.address if member is not None else self._spec.advertise or self._address()
+                    address = member.address if member is not None else self._spec.advertise or self._life.address
                     change = AddServer(id=self._id, address=address, store_id=self._parts.identity.store_id)
                     admin_request = MembershipRequest(change, monotonic() + SETTLE_SECONDS)
-                    self._put(admin_request)
+                    self._life.put(admin_request)
                     admin_request.result(
                         SETTLE_SECONDS + 1.0, lambda: OutcomeUnknown("no answer of the leader in time")
                     )
@@ -208,7 +195,7 @@ class ClusterJoin:
         admin_request = MembershipRequest(change, monotonic() + ADD_SECONDS)
         peers = [*self.other_addresses, *self._parts.raft.addresses.values(), *self._spec.join]
         if self._parts.raft.role is Role.LEADER or not peers:
-            self._put(admin_request)
+            self._life.put(admin_request)
             admin_request.result(ADD_SECONDS, lambda: OutcomeUnknown("no answer in time"))
             return
         error: GeraftError = Unreachable("no other member is known")

@@ -28,7 +28,6 @@ from geraft.runtime.services import NodeServices
 from geraft.runtime.settings import NodeSpec, SettingsTuner, component_settings
 from geraft.runtime.shared_runtime import SharedRuntime
 from geraft.runtime.signal_dispatcher import SignalDispatcher
-from geraft.runtime.status import ClusterInfo, NodeStatus
 from geraft.runtime.ticker import CommitNoticeTimer, Ticker
 from geraft.storage.base import RaftStorage, StoredState
 from geraft.storage.newcomer_mark import NewcomerMark
@@ -37,7 +36,6 @@ from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.native import native_ident
 from geraft.threads.stalls import WatchedHub, stall_detector
 from geraft.threads.uwsgi import check_threads_enabled
-from geraft.threads.waiters import Waiter
 from geraft.transport.grpc_mode import mode_for
 from geraft.transport.http_server import WsgiApplication
 from geraft.transport.listening_sockets import check_address_free
@@ -105,40 +103,19 @@ class NodeRuntime:
             put=life.put,
             check=life.check,
         )
-        self.report = StatusReporter(parts, spec.label, spec.bootstrap)
+        self.report = StatusReporter(parts, life, spec.label, spec.bootstrap)
         self.tuner = SettingsTuner(config, parts.tune, spec.label)
-        self._admission = ClusterJoin(
-            spec,
-            parts,
-            life,
-            seeds=self._seeds,
-            put=life.put,
-            address=lambda: life.address,
-        )
+        self._admission = ClusterJoin(spec, parts, life, self._seeds)
 
     def _seeds(self) -> SeedClient:
         return SeedClient(self.hub, self.tuner.config, self.spec.dial, self.spec.group, self.spec.tls)
 
     def failed(self, cause: BaseException) -> None:
-        """Stop the node after the failure of a component: every waiting call gets an error. Any thread."""
+        """Stop the node after the failure of a component: every waiting call gets an error. Any thread.
+
+        The components get this method, as they are created before their Lifecycle.
+        """
         self.life.failed(cause)
-
-    def info(self) -> ClusterInfo:
-        return self.report.cluster_info(self.life.reached_at)
-
-    def status(self) -> NodeStatus:
-        return self.report.status(self.life.address)
-
-    def take_snapshot(self) -> Waiter:
-        """Start a snapshot of what the app has applied; the waiter gets its index. Raises NodeStopped."""
-        self.life.check()
-        waiter = Waiter()
-        self.parts.snapshot_manager.make(waiter)
-        return waiter
-
-    def stop(self, timeout_seconds: float) -> None:
-        """As Lifecycle.stop."""
-        self.life.stop(timeout_seconds)
 
     def start(self, timeout_seconds: float) -> None:
         """Open the store, restore the app, listen, and run. If anything fails, everything is released again."""
@@ -247,16 +224,7 @@ class NodeRuntime:
         if not listen:
             raise ConfigError("listen must be host:port")
         self.services = NodeServices(
-            spec,
-            parts,
-            life,
-            report,
-            self.tuner,
-            self._threads,
-            self.take_snapshot,
-            self.feeds.answer,
-            self._pages,
-            self.local_reads,
+            spec, parts, life, report, self.tuner, self._threads, self.feeds, self._pages, self.local_reads
         )
         multiplexer = shared.multiplexer if shared is not None else None
         transport = self.transport = Transport(

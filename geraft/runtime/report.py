@@ -16,6 +16,7 @@ from geraft.core.membership import Configuration, advice_after_data_loss, initia
 from geraft.core.progress import ReplicationState
 from geraft.core.raft import Raft
 from geraft.names import printable
+from geraft.runtime.lifecycle import Lifecycle
 from geraft.runtime.measurements import Measurements, failed_calls
 from geraft.runtime.node_components import NodeComponents
 from geraft.runtime.snapshot_fetch import SnapshotFetch
@@ -31,8 +32,11 @@ class StatusReporter:
     Also keeps what only reports need: the time of each peer's last message, and refused connections.
     """
 
-    def __init__(self, parts: NodeComponents, label: str, listed: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, parts: NodeComponents, life: Lifecycle, label: str, listed: Mapping[str, str] | None = None
+    ) -> None:
         self._parts = parts
+        self._life = life
         self._listed = listed or {}
         self._label = label
         self._heard_at: dict[str, float] = {}
@@ -81,13 +85,13 @@ class StatusReporter:
         """The members in the log; for an undecided node those in its list."""
         return initial_configuration(self._listed) if self._parts.is_undecided else self._parts.raft.configuration
 
-    def cluster_info(self, reached_at: str) -> ClusterInfo:
-        """The leader and the members. reached_at: this node's address, in case it listens on any free port."""
+    def cluster_info(self) -> ClusterInfo:
+        """The leader and the members."""
         raft = self._parts.raft
         configuration = self.configuration
         leader = configuration.members.get(raft.leader_id)
         if leader is not None and leader.id == raft.id and leader.address.endswith(":0"):
-            leader = leader._replace(address=reached_at)
+            leader = leader._replace(address=self._life.reached_at)  # it listens on any free port
         return ClusterInfo(
             cluster_id=self._parts.identity.cluster_id,
             term=raft.term,
@@ -124,7 +128,7 @@ class StatusReporter:
             failed_calls=failed_calls(),
         )
 
-    def status(self, address: str) -> NodeStatus:
+    def status(self) -> NodeStatus:
         parts, raft = self._parts, self._parts.raft
         peers = self._peers()
         waiting = parts.callers.waiting
@@ -153,7 +157,7 @@ class StatusReporter:
             explanation += f"; is not ready: {not_ready_reason}"  # the sentence already has the other reasons
         return NodeStatus(
             id=raft.id,
-            address=address,
+            address=self._life.address,
             cluster_id=parts.identity.cluster_id,
             role=raft.role.value,
             term=raft.term,

@@ -29,6 +29,7 @@ from geraft.names import printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import encode_configuration
 from geraft.rights import AccessRules
+from geraft.runtime.feeds import NodeFeeds
 from geraft.runtime.inline_reads import InlineReader, answer_read_question
 from geraft.runtime.lifecycle import Lifecycle
 from geraft.runtime.measurements import encode_measurements
@@ -63,8 +64,7 @@ class NodeServices(Services):
         report: StatusReporter,
         tuner: SettingsTuner,
         users_threads: ThreadBackend,
-        take_snapshot: Callable[[], Waiter],
-        answer_feed: Callable[[FeedRequest], FeedPage],
+        feeds: NodeFeeds,
         pages: WsgiApplication,
         local_reads: InlineReader,
     ) -> None:
@@ -76,8 +76,7 @@ class NodeServices(Services):
         self._report = report
         self._tuner = tuner
         self._users_threads = users_threads
-        self._take_snapshot = take_snapshot
-        self._answer_feed = answer_feed
+        self._feeds = feeds
 
     # Identity and state
 
@@ -110,7 +109,7 @@ class NodeServices(Services):
 
     def cluster_info(self) -> pb.ClusterInfoRep:
         is_undecided = self.is_undecided  # read first: a node that has decided reports its final cluster id
-        info = self._report.cluster_info(self._life.reached_at)
+        info = self._report.cluster_info()
         configuration, leader_address = self._report.configuration, info.leader_address
         advertised = self._spec.advertise
         if advertised and configuration.members.keys() == {self.node_id}:
@@ -132,7 +131,7 @@ class NodeServices(Services):
         )
 
     def status(self) -> pb.StatusRep:
-        return encode_status(self._report.status(self._life.address))
+        return encode_status(self._report.status())
 
     def measurements(self) -> pb.MeasureRep:
         return encode_measurements(self._report.measurements())
@@ -191,7 +190,7 @@ class NodeServices(Services):
         self._life.put_all(calls)
 
     def submit_admin_request(self, admin_request: AdminRequest) -> None:
-        self.submit(admin_request)
+        self._life.put_all([admin_request])
 
     def read_directly(self, request: bytes, consistency: Consistency, min_index: int) -> bytes | None:
         return self._local_reads.read_soon(request, consistency, min_index)
@@ -214,7 +213,7 @@ class NodeServices(Services):
             fail([admin_request], stopped)
 
     def read_feed(self, ask: FeedRequest) -> FeedPage:
-        return self._answer_feed(ask)
+        return self._feeds.answer(ask)
 
     def record_admin_act(self, who: str, did: str) -> None:
         act = pb.AdminAct(who=who, did=did[:ACT_CHARACTERS_MAX])
@@ -259,4 +258,5 @@ class NodeServices(Services):
         return self._parts.snapshot_manager.newest
 
     def take_snapshot(self) -> Waiter:
-        return self._take_snapshot()
+        self._life.check()
+        return self._parts.snapshot_manager.request()

@@ -297,6 +297,12 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         """Make a snapshot of the applied state, by a copy if the app supports that. The waiter gets its index."""
         self._ask(waiter, may_copy=True)
 
+    def request(self) -> Waiter:
+        """Start a snapshot as `make` does; return the waiter that gets its index."""
+        waiter = Waiter()
+        self.make(waiter)
+        return waiter
+
     def run_in_background(self, run: Callable[[], None]) -> None:
         self.queue.put(run)
 
