@@ -93,7 +93,7 @@ class ApplierEvents:
         """The app has raised an exception, and will be called again."""
 
     def deadline_changed(self, time: EntryTime, due_us: int) -> None:
-        """time: the log time. due_us: the elapsed_us at which the app wants time_passed to be called, 0 for never."""
+        """The app wants time_passed to be called at another elapsed_us: due_us, 0 for never. time: the log time."""
 
     def wants_topics(self) -> bool:
         """Whether topics_notified is to be called for the next entries."""
