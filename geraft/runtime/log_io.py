@@ -90,7 +90,7 @@ class LogWriter(WorkerThread):
         then: list[Send] = list(persist.then)
         size_bytes = sum(batch.size_bytes for batch in batches)
         found = None
-        while size_bytes < GROUP_BYTES_MAX:
+        while size_bytes < GROUP_BYTES_MAX and self.queue.qsize():
             more = self.take_more()
             if not isinstance(more, Persist) or more.reset is not None:
                 found = more

@@ -37,7 +37,7 @@ from google.protobuf.message import DecodeError
 
 from geraft.common.logs import Logger
 from geraft.common.platform import sync_file
-from geraft.core.entries import Ballot, EntryBatch, EntryId, Pieces
+from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind, Pieces
 from geraft.core.membership import Configuration
 from geraft.core.snapshots import Snapshot
 from geraft.errors import (
@@ -123,6 +123,8 @@ IOERR_CORRUPTFS: Final = sqlite3.SQLITE_IOERR | 33 << 8
 it."""
 DAMAGE_ERRORS: Final = {sqlite3.SQLITE_IOERR_SHORT_READ, IOERR_CORRUPTFS}
 
+ROW_KINDS: Final = (EntryKind.COMMAND, EntryKind.SESSION, EntryKind.NOOP)
+"""Kinds of entries that change neither the configurations nor the format of the store."""
 INSERT_BATCH: Final = (
     "INSERT INTO log (first_index, last_index, term, kind, checksum, stamp, entries) VALUES (?, ?, ?, ?, ?, ?, ?)"
 )
@@ -332,6 +334,8 @@ class SqliteStorage(DiskStorage):
     def _write(
         self, state: StoredState, identity: Identity | None, ballot: Ballot | None, batches: Sequence[EntryBatch]
     ) -> None:
+        if identity is None and ballot is None and len(batches) == 1 and self._append_row(state, batches[0]):
+            return
         writer = self._connected()
         check_no_gap(state, batches, path=self.path)
         resolved = resolve_overlaps(batches)
@@ -339,29 +343,16 @@ class SqliteStorage(DiskStorage):
         rows = [_row_of(batch, stamp) for batch in resolved]
         after = after_write(state, identity, ballot, resolved)
         truncates = bool(resolved) and resolved[0].first_index <= state.last_entry.index
-        needs_room = self._wal_bytes >= self._room_bytes
-        raises_format = self._format < FORMAT_VERSION and contain_level_entry(resolved)
-        # Most writes are a single row. One statement is a transaction by itself, which saves a quarter of the CPU time.
-        single_statement = (
-            len(rows) == 1
-            and isinstance(rows[0][-1], bytes)
-            and not (truncates or needs_room or raises_format)
-            and identity is None
-            and ballot is None
-            and after.terms is state.terms
-            and after.configurations is state.configurations
-        )
         self._truncations += truncates
         try:
             execute = partial(self._execute_patiently, writer)
-            if not single_statement:
-                execute("BEGIN IMMEDIATE")
+            execute("BEGIN IMMEDIATE")
             if identity is not None:
                 execute(
                     "UPDATE meta SET cluster_id = ?, node_id = ?, store_id = ?, checksum = ?",
                     (*identity, checksum_of(self._format, *identity)),
                 )
-            self._raise_format(writer, raises_format)
+            self._raise_format(writer, self._format < FORMAT_VERSION and contain_level_entry(resolved))
             if ballot is not None:
                 execute(UPDATE_BALLOT, _ballot_row(ballot))
             if truncates:
@@ -372,10 +363,9 @@ class SqliteStorage(DiskStorage):
                 self._insert_outline(writer, state, after, resolved[0].first_index)
             else:
                 execute(UPDATE_STAMP, (stamp,))
-            if needs_room:
+            if self._wal_bytes >= self._room_bytes:
                 self._make_room()
-            if not single_statement:
-                execute("COMMIT")
+            execute("COMMIT")
             self._sync_in_full()
         except BaseException as error:
             self._roll_back(writer, error)
@@ -384,6 +374,34 @@ class SqliteStorage(DiskStorage):
         self._wal_bytes += sum(len(row[-1]) for row in rows) + 2 * PAGE_BYTES
         if self._wal_bytes >= WAL_BYTES_MAX:
             self._checkpoint(writer, after.last_entry.index)
+
+    def _append_row(self, state: StoredState, batch: EntryBatch) -> bool:
+        """Write a batch that needs nothing but one more row in `log`, as most do. Returns False for any other batch.
+
+        One statement is a transaction by itself, which saves a quarter of the CPU time.
+        """
+        if not (
+            batch.first_index == state.last_entry.index + 1
+            and state.terms
+            and state.terms[-1].term == batch.term
+            and batch.kind in ROW_KINDS
+            and isinstance(encode_in_pieces(batch), bytes)
+            and self._wal_bytes < self._room_bytes
+        ):
+            return False
+        writer, write = self._connected(), self._last_write.next
+        row = _row_of(batch, write.stamp)
+        after = after_write(state, None, None, (batch,))
+        try:
+            self._execute_patiently(writer, INSERT_BATCH, row)
+            self._sync_in_full()
+        except BaseException as error:
+            self._roll_back(writer, error)
+        self._state, self._last_write = after, write
+        self._wal_bytes += len(row[-1]) + 2 * PAGE_BYTES
+        if self._wal_bytes >= WAL_BYTES_MAX:
+            self._checkpoint(writer, batch.last_index)
+        return True
 
     def _raise_format(self, writer: sqlite3.Connection, due: bool) -> None:
         """If due, have releases refuse the store that could not apply the entries of this transaction."""

@@ -164,8 +164,11 @@ class FrameOutbox:
         """Write until the queue is empty or the socket is full. Only for the thread that has set _writing."""
         sock = self._socket
         assert sock is not None
+        sent = 0
         while True:
             with self._lock:
+                if sent:
+                    self._forget(sent)
                 if not self._pieces and self._large:
                     self._take_piece()
                 if self.closed or not self._pieces:
@@ -173,17 +176,16 @@ class FrameOutbox:
                     if self._is_released:
                         sock.close()
                     break
-                pieces = list(islice(self._pieces, PIECES_AT_A_TIME))
+                first = self._pieces[0]
+                pieces = list(islice(self._pieces, PIECES_AT_A_TIME)) if len(self._pieces) > 1 else None
             try:
-                sent = sock.sendmsg(pieces, (), MSG_NOSIGNAL)
+                sent = sock.send(first, MSG_NOSIGNAL) if pieces is None else sock.sendmsg(pieces, (), MSG_NOSIGNAL)
             except (BlockingIOError, InterruptedError):
                 self._leave_to_hub(sock)
                 return
             except OSError:
+                sent = 0
                 self.close()
-                continue
-            with self._lock:
-                self._forget(sent)
         if self.drained is not None:
             self.drained()
 

@@ -83,6 +83,15 @@ def _header(
     )
 
 
+@lru_cache(maxsize=1024)
+def _encoded_header(
+    cluster_id: str, group: str, sender: str, sender_store: str, receiver: str, term: int, forgot: bool, allowed: int
+) -> bytes:
+    """The first field of every message of a member. Cached, as it changes only with the term."""
+    header = _header(cluster_id, group, sender, sender_store, receiver, term, forgot=forgot, level_allowed=allowed)
+    return pb.TimeoutNowReq(header=header).SerializeToString()  # a message with no other field
+
+
 def encode(message: PeerMessage, cluster_id: str, receiver: str, group: str = "", level_allowed: int = 0) -> bytes:
     """Encode a message. level_allowed: the highest feature level that the sender allows its cluster; 0 to omit it."""
     return bytes(encode_in_pieces(message, cluster_id, receiver, group, level_allowed))
@@ -92,29 +101,28 @@ def encode_in_pieces(
     message: PeerMessage, cluster_id: str, receiver: str, group: str = "", level_allowed: int = 0
 ) -> bytes | Pieces:
     """As `encode`. Batches were encoded only once, for the disk and all peers; large ones are not copied."""
-    header = _header(
+    header = _encoded_header(
         cluster_id,
         group,
         message.sender,
         message.sender_store,
         receiver,
         message.term,
-        forgot=message.lost_data,
-        level_allowed=level_allowed,
+        message.lost_data,
+        level_allowed,
     )
     record: Any
     match message:
         case AppendEntries():
             batches = [records.encode_in_pieces(batch) for batch in message.batches]
             if sum(map(len, batches)) >= records.LARGE_BYTES:
-                before = pb.AppendEntryReq(header=header, prev=_entry_id(message.prev)).SerializeToString()
+                before = header + pb.AppendEntryReq(prev=_entry_id(message.prev)).SerializeToString()
                 after = pb.AppendEntryReq(
                     commit_index=message.commit_index, attempt=message.attempt, told=_told(message.acknowledged)
                 ).SerializeToString()
                 number = pb.AppendEntryReq.BATCHES_FIELD_NUMBER
                 return records.join_small([before, *records.encode_bytes_field(number, batches), after])
             record = pb.AppendEntryReq(
-                header=header,
                 prev=_entry_id(message.prev),
                 batches=map(bytes, batches),
                 commit_index=message.commit_index,
@@ -122,18 +130,15 @@ def encode_in_pieces(
                 told=_told(message.acknowledged),
             )
         case AppendEntriesReply():
-            record = pb.AppendEntryRep(header=header, match_index=message.match_index)
+            record = pb.AppendEntryRep(match_index=message.match_index)
             if message.rejected is not None:
                 record.rejected.CopyFrom(_entry_id(message.rejected))
                 record.hint.CopyFrom(_entry_id(message.hint))
                 record.attempt = message.attempt
         case OfferSnapshot():
-            record = pb.AppendEntryReq(
-                header=header, snapshot=_entry_id(message.last_entry), told=_told(message.acknowledged)
-            )
+            record = pb.AppendEntryReq(snapshot=_entry_id(message.last_entry), told=_told(message.acknowledged))
         case Heartbeat():
             record = pb.HeartbeatReq(
-                header=header,
                 commit_index=message.commit_index,
                 round=message.round,
                 told=_told(message.acknowledged),
@@ -142,7 +147,6 @@ def encode_in_pieces(
             )
         case HeartbeatReply():
             record = pb.HeartbeatRep(
-                header=header,
                 round=message.round,
                 last_applied=message.last_applied,
                 silent_seconds=message.silent_seconds,
@@ -157,7 +161,6 @@ def encode_in_pieces(
             )
         case RequestVote():
             record = pb.RequestVoteReq(
-                header=header,
                 last_entry=_entry_id(message.last_entry),
                 pre_vote=message.pre_vote,
                 forced=message.forced,
@@ -165,7 +168,6 @@ def encode_in_pieces(
             )
         case RequestVoteReply():
             record = pb.RequestVoteRep(
-                header=header,
                 granted=message.granted,
                 pre_vote=message.pre_vote,
                 removed_at=message.removed_at,
@@ -173,8 +175,8 @@ def encode_in_pieces(
                 campaign=message.campaign,
             )
         case TimeoutNow():
-            record = pb.TimeoutNowReq(header=header)
-    encoded: bytes = record.SerializeToString()
+            record = pb.TimeoutNowReq()
+    encoded: bytes = header + record.SerializeToString()
     return encoded
 
 
