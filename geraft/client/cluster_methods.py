@@ -16,11 +16,10 @@ from geraft.calls.requests import (
     MembershipRequest,
     TransferRequest,
     check_index,
-    check_message_size,
     checked_consistency,
 )
 from geraft.client.remote_route import RemoteRoute
-from geraft.client.route import Route, RouteSlot
+from geraft.client.route import RouteSlot
 from geraft.client.session import WriteSession
 from geraft.client.write_batches import check_command, split_into_batches
 from geraft.core.membership import MembershipChange
@@ -92,10 +91,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         available, and OutcomeUnknown if the write may have happened or may still happen. A Client with exactly_once
         raises the errors of Session.apply.
         """
-        if type(command) is not bytes:
-            check_command(command)
-        seconds = self._seconds(timeout_seconds)
-        reply: bytes = self._slot().call(lambda route: route.write(CallKind.APPLY, command, seconds, wait_for_leader))
+        reply: bytes = self._write(CallKind.APPLY, command, timeout_seconds, wait_for_leader)
         return reply
 
     def commit(self, command: bytes, timeout_seconds: float | None = None, *, wait_for_leader: bool = True) -> int:
@@ -104,11 +100,22 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         Returns the index of its entry. Raises the errors of apply. A Client with exactly_once blocks until the command
         is applied.
         """
+        index: int = self._write(CallKind.COMMIT, command, timeout_seconds, wait_for_leader)
+        return index
+
+    def _write(self, kind: CallKind, command: bytes, timeout_seconds: float | None, wait_for_leader: bool) -> Any:
         if type(command) is not bytes:
             check_command(command)
-        seconds = self._seconds(timeout_seconds)
-        index: int = self._slot().call(lambda route: route.write(CallKind.COMMIT, command, seconds, wait_for_leader))
-        return index
+        if timeout_seconds is None:
+            timeout_seconds = self._timeout_seconds
+        else:
+            check_timeout(timeout_seconds)
+        slot = self._slots.made() or self._slot()
+        route = slot.route
+        try:  # as slot.call, without its two frames
+            return route.write(kind, command, timeout_seconds, wait_for_leader)
+        except NodeStopped as error:
+            return slot.replacement(route, error).write(kind, command, timeout_seconds, wait_for_leader)
 
     def apply_many(self, commands: Iterable[bytes], timeout_seconds: float | None = None) -> list[bytes | GeraftError]:
         """Write many commands at once. A thousand take little longer than one.
@@ -157,7 +164,10 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         """
         if not isinstance(request, bytes):
             raise ConfigError(f"a request must be bytes, not {type(request).__name__}")
-        seconds = self._timeout_seconds if timeout_seconds is None else self._seconds(timeout_seconds)
+        if timeout_seconds is None:
+            seconds = self._timeout_seconds
+        else:
+            check_timeout(seconds := timeout_seconds)
         if max_age_seconds is not None:
             min_index, seconds = self._fresh_reads.begin(
                 max_age_seconds, consistency, min_index, seconds, self.read_index
@@ -166,7 +176,11 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         level = checked_consistency(consistency, min_index)
         if not address and not read_from:
             slot = self._slots.made() or self._slot()
-            return slot.call(lambda route: route.read(request, level, min_index, seconds, wait_for_leader))
+            route = slot.route
+            try:  # as in _write
+                return route.read(request, level, min_index, seconds, wait_for_leader)
+            except NodeStopped as error:
+                return slot.replacement(route, error).read(request, level, min_index, seconds, wait_for_leader)
         if read_from:
             check_read_from(read_from)
         if address:
@@ -402,7 +416,8 @@ class Session:
         seconds = self._node._seconds(timeout_seconds)
         session = self._session
         slot = session.slot
-        batches = split_into_batches(commands, slot.call(_checked_bytes_max))
+        batches = split_into_batches(commands, slot.route.command_bytes_max)
+        slot.call(lambda route: route.check())
         deadline = monotonic() + seconds
         return [
             answer
@@ -415,7 +430,7 @@ class Session:
             check_command(command)
         seconds = self._node._seconds(timeout_seconds)
         session = self._session
-        check_message_size(command, session.slot.call(_checked_bytes_max))
+        session.slot.route.check_message(command)
         return session.write(kind, command, monotonic() + seconds)
 
     @property
@@ -434,8 +449,3 @@ class _SlotSession(WriteSession):
     def __init__(self, slot: RouteSlot) -> None:
         super().__init__(slot.attempt, slot.may_retry)
         self.slot = slot
-
-
-def _checked_bytes_max(route: Route) -> int:
-    route.check()
-    return route.command_bytes_max

@@ -18,6 +18,7 @@ from geraft.calls.requests import (
     RemoteCall,
     RemoteCaller,
     SessionWrite,
+    check_message_size,
     timeout_in_ms,
 )
 from geraft.client.binding import OtherIncarnation
@@ -99,6 +100,10 @@ class RemoteRoute(Route):
 
     def check(self) -> None:
         self.gateway.check()
+
+    def check_message(self, message: bytes) -> None:
+        if len(message) > self._message_bytes_max:
+            check_message_size(message, self._message_bytes_max)
 
     def close(self) -> None:
         """Close the session, which blocks for at most a second, and then the connections."""

@@ -33,6 +33,10 @@ class Route(ABC):
     def check(self) -> None:
         """Raise NodeStopped, NodeForked or Rejected if the caller can't use this route now."""
 
+    @abstractmethod
+    def check_message(self, message: bytes) -> None:
+        """Raise CommandTooLarge or Rejected for a message that must not be sent, however often a session tries."""
+
     # Writes
 
     @abstractmethod
@@ -109,15 +113,25 @@ class RouteSlot:
     def __init__(self, route: Route) -> None:
         self.route = route
 
-    def call(self, ask: Callable[[Route], T]) -> T:
-        """Return ask(route). A call that gets NodeStopped from a replaced route starts again: nothing has happened."""
-        while True:
-            route = self.route
-            try:
-                return ask(route)
-            except NodeStopped:
-                if self.route is route:
-                    raise
+    def call(self, method: Callable[[Route], T]) -> T:
+        """Return method(route). See `replacement`."""
+        route = self.route
+        try:
+            return method(route)
+        except NodeStopped as error:
+            return method(self.replacement(route, error))
+
+    def replacement(self, route: Route, error: NodeStopped) -> Route:
+        """Return the route on which a call starts again that got this error, which says that nothing has happened.
+
+        Raises the error if the route that raised it is still in use.
+        """
+        if self.route is not route:
+            return self.route
+        try:
+            raise error
+        finally:
+            del error  # avoids a reference cycle of error and frame
 
     # For a WriteSession. Its name and numbers are replicated state, so each attempt may take another route.
 

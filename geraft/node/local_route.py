@@ -70,16 +70,16 @@ class LocalRoute(Route):
             raise Rejected(CALLED_BY_APP)
         self._life.check()
 
-    def _refuse(self, message: bytes) -> None:
-        """Raise the error for a message that is too large, or for a call of the app itself."""
+    def check_message(self, message: bytes) -> None:
         check_message_size(message, self._tuner.config.largest_command_bytes)
-        raise Rejected(CALLED_BY_APP)
+        if self._applier.inside:
+            raise Rejected(CALLED_BY_APP)
 
     # Writes
 
     def write(self, kind: CallKind, command: bytes, timeout_seconds: float, wait_for_leader: bool) -> Any:
         if len(command) > self._tuner.config.largest_command_bytes or self._applier.inside:
-            self._refuse(command)
+            self.check_message(command)
         call = Call(kind, command, deadline=monotonic() + timeout_seconds, wait_for_leader=wait_for_leader)
         if tracing.tracer is not None:
             return self._trace(call, timeout_seconds)
@@ -140,7 +140,7 @@ class LocalRoute(Route):
         wait_for_leader: bool = True,
     ) -> bytes:
         if len(request) > self._tuner.config.largest_command_bytes or self._applier.inside:
-            self._refuse(request)
+            self.check_message(request)
         local_reads = self._inline_reads
         if consistency is not Consistency.LINEARIZABLE and local_reads.can_answer(consistency, min_index):
             return local_reads.read(request)
