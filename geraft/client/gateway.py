@@ -103,6 +103,12 @@ def parse_seeds(seeds: Seeds) -> tuple[str, ...]:
     return found
 
 
+def patience_until(deadline: float) -> float:
+    """Return until when to wait for one server, so that time is left to ask the others."""
+    now: float = monotonic()
+    return now + min((deadline - now) / 2, POLL_PATIENCE_SECONDS)
+
+
 class Connection:
     """The connections to one server: a stream for calls that it must answer itself, and one for calls that it may
     forward.
@@ -598,6 +604,23 @@ class Gateway:
         for address in probe.answers:
             return self.connection(self._leader or address)
         raise probe.no_answer_error()
+
+    def answering_leader(self, deadline: float) -> str:
+        """Return the presumed leader, for a unary request that can't be repeated elsewhere; "" if there is none.
+
+        A leader that was not checked lately has to answer within a part of the time, unless no other server does.
+        """
+        leader = self._leader
+        if not leader:
+            return ""
+        try:
+            self._metadata_for(leader, patience_until(deadline))
+        except Unreachable:
+            self.unreachable(leader)
+            return self._leader if self.probe(deadline).answers else leader
+        except GeraftError:
+            pass  # the request gets the same error
+        return leader
 
     def spread(self, deadline: float) -> Connection:
         """Return the members in turn, without unreachable ones. Raises the errors of LeaderProbe.no_answer_error."""

@@ -55,10 +55,10 @@ class AdminSender:
         uncertain = False
         for attempt in count():
             address = ""
-            method, record = encode_admin_request(admin_request, forwarded=False)
             kind = pb.MembershipRep if isinstance(admin_request, MembershipRequest) else pb.TransferLeadershipRep
             try:
                 address = self._choose_server(attempt, admin_request.deadline)
+                method, record = encode_admin_request(admin_request, forwarded=False)  # with the time that is left
                 self._gateway.ask(
                     address,
                     method,
@@ -105,8 +105,8 @@ class AdminSender:
     def _choose_server(self, attempt: int, deadline: float) -> str:
         """Return the leader if it is known, else another server at each attempt, as removed servers answer too."""
         gateway = self._gateway
-        if gateway.leader:
-            return gateway.leader
+        if leader := gateway.answering_leader(deadline):
+            return leader
         probe = gateway.probe(deadline)
         answering = list(probe.answers)
         if not answering:

@@ -22,7 +22,7 @@ from geraft.calls.requests import (
     timeout_in_ms,
 )
 from geraft.client.binding import OtherIncarnation
-from geraft.client.gateway import POLL_PATIENCE_SECONDS, Connection, Gateway, Metadata
+from geraft.client.gateway import Connection, Gateway, Metadata, patience_until
 from geraft.client.membership import AdminSender
 from geraft.client.retry import AttemptTime, retry_until
 from geraft.client.route import Route
@@ -351,7 +351,7 @@ class RemoteRoute(Route):
         gateway = self.gateway
         gateway.use()
         deadline = monotonic() + (ask.wait_seconds or self.timeout_seconds) + FEED_GRACE_SECONDS
-        address = address or gateway.any_server(deadline).address
+        address = address or self.choose_server(deadline)
         deadline += ask.bytes_max / SLOWEST_BYTES  # the page's time on a slow link; pings notice a silent server
 
         def ask_node(method: str, request: Any, answer_type: Any) -> Any:
@@ -365,6 +365,10 @@ class RemoteRoute(Route):
 
     # The node and its cluster
 
+    def choose_server(self, deadline: float) -> str:
+        """Return the leader, or another server if the leader is unknown or silent. For requests that are sent once."""
+        return self.gateway.answering_leader(deadline) or self.gateway.any_server(deadline).address
+
     def ask_any(self, deadline: float, ask: Callable[[str, float], T]) -> T:
         """Return ask(address, deadline) of the leader, or of another server if the leader is unreachable or silent.
 
@@ -372,7 +376,7 @@ class RemoteRoute(Route):
         """
         gateway = self.gateway
         first = gateway.any_server(deadline).address
-        patience = _patience(deadline)
+        patience = patience_until(deadline)
         try:
             return ask(first, patience)
         except (Unreachable, UnknownGroup):
@@ -408,7 +412,7 @@ class RemoteRoute(Route):
         gateway, deadline = self.gateway, monotonic() + timeout_seconds
         leader, was_silent = gateway.leader, False
         if leader:
-            patience = _patience(deadline)
+            patience = patience_until(deadline)
             try:
                 return _cluster_info(gateway.who_leads(leader, patience))
             except NothingHappened:
@@ -437,7 +441,7 @@ class RemoteRoute(Route):
         return retry_until(deadline, lambda: ask(max(deadline - monotonic(), QUESTION_SECONDS)), self.may_retry)
 
     def take_snapshot(self, timeout_seconds: float) -> int:
-        return self.take_snapshot_at(self.gateway.any_server(monotonic() + timeout_seconds).address, timeout_seconds)
+        return self.take_snapshot_at(self.choose_server(monotonic() + timeout_seconds), timeout_seconds)
 
     def take_snapshot_at(self, address: str, timeout_seconds: float) -> int:
         answer = self.gateway.ask(
@@ -472,12 +476,6 @@ def _timed_out(kind: CallKind, asked: str) -> GeraftError:
     if kind in READ_KINDS:
         return ReadTimeout(f"{asked} did not answer the read in time")
     return OutcomeUnknown(f"{asked} did not answer in time: the write may have happened, or may still happen")
-
-
-def _patience(deadline: float) -> float:
-    """Return until when to wait for one server, so that time is left to ask the others."""
-    now: float = monotonic()
-    return now + min((deadline - now) / 2, POLL_PATIENCE_SECONDS)
 
 
 def _members(records: Iterable[pb.Member]) -> tuple[Member, ...]:

@@ -59,7 +59,7 @@ class RightsCalls(ABC):
         deadline = self._deadline(timeout_seconds)
         request = pb.SetAccessReq(rule=rule, timeout_ms=timeout_in_ms(deadline - monotonic()))
         route = self._remote()
-        address = route.gateway.any_server(deadline).address
+        address = route.choose_server(deadline)
         route.gateway.ask(
             address, "SetAccess", request, pb.SetAccessRep, deadline, changes_something=True, metadata=route.metadata
         )

@@ -13,6 +13,7 @@ from runtime_parts import QUICK, Journal, lone_node, run_script, wait_until
 
 import geraft
 from geraft import Client, MemoryStorage, OpenedNode, RaftNode
+from geraft.client import gateway
 from geraft.client.cluster_methods import ClusterMethods
 from geraft.errors import CommandTooLarge, ConfigError, NodeStopped, NoLeader, OutcomeUnknown, Unreachable
 from geraft.node import attached_routes
@@ -236,14 +237,17 @@ def test_forked_child_never_uses_the_session_of_its_parent() -> None:
 
 
 @pytest.mark.slow
-def test_other_members_answer_for_a_frozen_leader(tmp_path: Path) -> None:
+def test_other_members_answer_for_a_frozen_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gateway, "PROBE_SECONDS", SECONDS / 2)  # for a busy machine
     with Cluster(tmp_path) as cluster, ExitStack() as stack:
         leader = cluster.leader()
         clients = [stack.enter_context(cluster.client(SECONDS)) for _ in range(3)]
         for client in clients:
             client.status()  # the client learns the leader, and does not poll it without reads or writes
+            client._gateway._checked.clear()  # as after a pause of some seconds
+        monkeypatch.setattr(gateway, "POLL_PATIENCE_SECONDS", 0.1)
         cluster.pause(leader)
         stack.callback(cluster.resume, leader)
         assert len(clients[0].cluster_info().members) == 3
         assert clients[1].status().id != leader
-        clients[2].remove_server(leader, timeout_seconds=SECONDS)  # by now the client has to check the leader again
+        clients[2].remove_server(leader, timeout_seconds=SECONDS)
