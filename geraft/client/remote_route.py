@@ -187,7 +187,10 @@ class RemoteRoute(Route):
         spreads: bool = False,
         until: float = 0.0,
     ) -> Any:
-        """address, spreads: as in `ask`. until: limit for a read whose large answer is arriving."""
+        """Send a write or read once, and report the result to the gateway.
+
+        address, spreads: as in `ask`. until: limit for a read whose large answer is arriving.
+        """
         gateway = self.gateway
         gateway.use()
         asked, direct = "", True
@@ -345,7 +348,7 @@ class RemoteRoute(Route):
         return self.ask_feed_at("", ask)
 
     def ask_feed_at(self, address: str, ask: FeedRequest) -> FeedPage:
-        """address: "" for the leader, or else any server."""
+        """Send the request of a Feed. address: "" for the leader, or else any server."""
         if self._caller is not None:
             ask = ask._replace(client=self._caller.client)
         gateway = self.gateway
@@ -391,7 +394,10 @@ class RemoteRoute(Route):
         return self.ask_any(monotonic() + timeout_seconds, self.status_at)
 
     def status_at(self, address: str, deadline: float, *, is_named: bool = False) -> NodeStatus:
-        """is_named: the caller has named the server, which may belong to another cluster unless a store decides."""
+        """Return the status of one server.
+
+        is_named: the caller has named the server, which may belong to another cluster unless a store decides.
+        """
         of_any_cluster = is_named and self.gateway.takes_first_cluster
         try:
             record = self.gateway.ask(
