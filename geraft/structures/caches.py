@@ -237,7 +237,9 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
             raise KeyError(key)
 
     def ttl_seconds(self, key: Any) -> float | None:
-        """Return the seconds until the key expires; None if it never does, or if it does not exist."""
+        """Return the seconds from the cluster's last write until the key expires; None if it never does, or if it does
+        not exist.
+        """
         return call_store(self.store.cache_seconds_left, self.name, checked_key(key))
 
     def delete(self, key: Any) -> bool:

@@ -234,12 +234,12 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
     def pttl(self, key: str, version: int | None = None) -> int | None:
         """Like ttl, in milliseconds."""
-        made_key, cache = self.make_and_validate_key(key, version), self._cache
-        seconds = cache.ttl_seconds(made_key)
-        if seconds is None:
-            if made_key not in cache:
-                return 0
-            seconds = cache.ttl_seconds(made_key)  # the key may have been set between the two queries
+        made_key = self.make_and_validate_key(key, version)
+        seconds = _seconds_left(self._cache, made_key)
+        if seconds:
+            latest = self._latest
+            latest.delete_many([])  # queries see the log time of the last write, which may be long ago
+            seconds = _seconds_left(latest, made_key)
         return None if seconds is None else round(seconds * 1000)
 
     def expire(self, key: str, timeout: Any, version: int | None = None) -> bool:
@@ -372,6 +372,14 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
     async def aincr(self, key: str, delta: Any = 1, version: int | None = None) -> Any:
         return await sync_to_async(self.incr)(key, delta, version)
+
+
+def _seconds_left(cache: Cache[Any], made_key: str) -> float | None:
+    """Return the seconds from the cluster's last write until the key expires; None: never, 0: it is missing."""
+    seconds = cache.ttl_seconds(made_key)
+    if seconds is not None:
+        return seconds
+    return cache.ttl_seconds(made_key) if made_key in cache else 0.0  # the key may have been set between the queries
 
 
 def encode(place: str, value: Any) -> Any:

@@ -41,6 +41,14 @@ def test_time_to_live_is_read_and_changed(cluster: Any) -> None:
     assert [cache.expire("a", 0), cache.expire("a", -1), cache.has_key("a")] == [True, False, False]
 
 
+def test_time_to_live_falls_while_nothing_is_written(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache.set("a", "value", 100)
+    cache.set("lasting", "value", None)
+    apply = cluster.apply  # a node's log time advances only with an entry
+    monkeypatch.setattr(cluster, "apply", lambda *a, **k: cluster.pass_time(60) or apply(*a, **k))
+    assert [cache.ttl(key) for key in ("missing", "lasting", "a", "a")] == [0, None, 40, 0]
+
+
 def test_set_with_nx_keeps_an_existing_value(cluster: Any) -> None:
     assert [cache.set("a", 1, nx=True), cache.set("a", 2, nx=True), cache.set("a", 3, 0, nx=True)] == [
         True,
