@@ -16,7 +16,7 @@ from geraft.structures.claims import answer_deadline, retry_idempotent
 from geraft.structures.handle import call_store, checked_seconds
 from geraft.structures.lease_renewer import Lease
 from geraft.structures.state import SECONDS_MAX
-from geraft.threads.native import monotonic
+from geraft.threads.native import fork_generation, monotonic
 from geraft.watches.notifications import wait_for
 
 
@@ -142,7 +142,8 @@ class TimedLock(CacheLock):
             thread_local=thread_local,
         )
         self._held = local() if thread_local else SimpleNamespace()
-        """`lease`: the one that was acquired last. `ends_at`: its end on the monotonic clock."""
+        """`lease`: the one that was acquired last. `ends_at`: its end on the monotonic clock. `forks`: the
+        fork_generation of the process that acquired it."""
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
         """Add seconds to the time that is left, or replace it. Raises the errors of release."""
@@ -163,7 +164,7 @@ class TimedLock(CacheLock):
 
     def _leases(self) -> list[Lease]:
         lease: Lease | None = getattr(self._held, "lease", None)
-        return [lease] if lease is not None and lease.depth else []
+        return [lease] if lease is not None and lease.depth and self._held.forks == fork_generation() else []
 
     def _take(self, deadline: float | None, about: object = None) -> bool:
         def is_free() -> bool | None:
@@ -175,7 +176,7 @@ class TimedLock(CacheLock):
                 may_wait = monotonic() < (math.inf if deadline is None else deadline)
                 if not may_wait or not wait_for(is_free, (self.kind, self.name), deadline, self.store):
                     return False
-            self._held.lease = lease
+            self._held.forks, self._held.lease = fork_generation(), lease
             return True
         except BaseException as error:
             self._renewer.end_failed([lease], error)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import UTC, datetime, timedelta
@@ -180,6 +181,22 @@ def test_lock_with_a_timeout_belongs_to_its_thread_and_wakes_waiters(cluster: An
         assert waiting.result(60)
     shared.release()
     assert not lock.locked()
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize("timeout", [None, 60])
+def test_forked_child_does_not_hold_the_lock_of_its_parent(cluster: Any, timeout: float | None) -> None:
+    with cache.lock("report", timeout=timeout) as lock:
+        if not (child := os.fork()):
+            try:
+                assert not lock.owned()
+                for call in (lock.reacquire, lock.release):
+                    with pytest.raises(LockError):
+                        call()
+                os._exit(0)
+            finally:
+                os._exit(1)
+        assert os.waitpid(child, 0)[1] == 0
 
 
 def test_lock_with_a_timeout_raises_an_error_while_the_cluster_is_unreachable(cluster: Any) -> None:
