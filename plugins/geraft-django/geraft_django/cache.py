@@ -293,7 +293,11 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         if not isinstance(glob, str):
             raise TypeError(f"a pattern must be text, not {type(glob).__name__}")
         parts = self.key_prefix if prefix is None else prefix, self.version if version is None else version
-        pattern = KeyPattern(self.key_func(glob, *(escaped(one) if isinstance(one, str) else one for one in parts)))
+        before, _, after = self.key_func("\0", *parts).partition("\0")
+        if self.key_func(glob, *parts) == before + glob + after:
+            pattern = KeyPattern(escaped(before) + glob + escaped(after))
+        else:  # the KEY_FUNCTION changes keys, and has to change the pattern in the same way
+            pattern = KeyPattern(self.key_func(glob, *(escaped(one) if isinstance(one, str) else one for one in parts)))
         return filter(pattern.matches, cache.iter_keys(pattern.prefix))
 
     def _key_of(self, made_key: str, version: int | None) -> str:

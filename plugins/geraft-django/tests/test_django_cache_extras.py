@@ -98,6 +98,16 @@ def test_patterns_stay_within_prefix_and_version(cluster: Any) -> None:
         ours.delete_pattern(b"*")  # type: ignore[arg-type]
 
 
+@pytest.mark.parametrize("form", ["[{1}]:{2}:{0}", "{1}*{2}*{0}", "{0}*{1}?{2}"])
+def test_text_of_a_key_function_has_no_wildcards(cluster: Any, form: str) -> None:
+    ours, theirs = (GeraftCache("", {"KEY_FUNCTION": form.format, "KEY_PREFIX": one}) for one in ("shop", "shop2"))
+    for one in (ours, theirs):
+        one.set("a", 1)
+    ours.set("a", 1, version=11)
+    assert (ours.keys("*"), ours.delete_pattern("a*")) == (["a"], 1)
+    assert (ours.get("a"), ours.get("a", version=11), theirs.get("a")) == (None, 1, 1)
+
+
 def test_keys_are_restored_from_a_key_function(cluster: Any) -> None:
     def made(function: Any, **others: Any) -> GeraftCache:
         one = GeraftCache("", {"KEY_FUNCTION": function, **others})
