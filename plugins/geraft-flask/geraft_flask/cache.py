@@ -17,7 +17,6 @@ from collections import Counter, OrderedDict, deque, namedtuple
 from datetime import date, datetime, timedelta
 from enum import Enum, EnumType
 from functools import lru_cache
-from pickle import PicklingError
 from types import ModuleType
 from typing import Any, NamedTuple, cast
 
@@ -202,7 +201,8 @@ class GeraftCache(BaseCache):
         place = place_of(items.cache.name, key)
         try:
             signed = items.pickles.dumps(place, (False, value))
-        except (PicklingError, TypeError, AttributeError):  # such as a streamed response, or a local subclass of dict
+            items.pickles.loads(place, signed)  # fails for an exception with arguments of its own, for example
+        except Exception:  # such as for a streamed response, or a local subclass of dict
             signed = items.pickles.dumps(place, (True, _kept(value, exact)))
         return MARKUP, copy, signed, SIGNED
 

@@ -372,6 +372,23 @@ def test_value_that_cannot_be_pickled_is_converted_or_refused(site: Flask) -> No
         cache.set("generator", (part for part in "ab"))
 
 
+class NoSuch(NotFound):
+    def __init__(self, what: str) -> None:
+        super().__init__(f"no such {what}")
+
+
+class Pair(tuple[int, int]):
+    def __new__(cls, first: int, second: int) -> Any:
+        return super().__new__(cls, (first, second))
+
+
+def test_value_whose_pickle_cannot_be_unpickled_is_converted(site: Flask) -> None:
+    with site.app_context():
+        cache = GeraftCache("other")
+        cache.set_many({"abort": NoSuch("user"), "pair": Pair(1, 2)})
+        assert (cache.get("abort").description, cache.get("pair")) == ("no such user", (1, 2))
+
+
 def test_forged_or_moved_pickle_counts_as_missing(site: Flask, store: Structures) -> None:
     cache, stranger = cache_of(site), store.cache("cache")
     cache.set("ann", "may do everything")
