@@ -34,6 +34,7 @@ from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of
 from geraft.structures import Cache, Structures
 from geraft.structures.dict_state import NUMBERS
 from geraft.structures.state import SECONDS_MAX
+from geraft.threads.native import monotonic
 from geraft_flask.extension import object_of, own_name, secret_keys_of
 
 log = Logger(__name__)
@@ -112,6 +113,8 @@ class GeraftCache(BaseCache):
         self._signed_only = signed_only
         self._app: Flask | None = None
         self._reported: set[str] = set()
+        self._written_at = -math.inf
+        """When the last successful set began, on the monotonic clock."""
 
     def _items(self) -> _Items:
         store, name, pickles = self._store, self._name, self._pickles
@@ -225,7 +228,8 @@ class GeraftCache(BaseCache):
         left_seconds = cache.ttl_seconds(key)
         if left_seconds is None or ttl_seconds is None:
             return left_seconds is None and ttl_seconds is None
-        return (1 - RENEWAL) * ttl_seconds <= left_seconds <= ttl_seconds
+        # The node counts from the cluster's last write, which may be as old as the last one of this object.
+        return (1 - RENEWAL) * ttl_seconds + (monotonic() - self._written_at) <= left_seconds <= ttl_seconds
 
     def set_many(self, mapping: dict[str, Any], timeout: Timeout = None) -> list[str]:
         ttl_seconds = self._ttl_seconds(timeout)
@@ -237,7 +241,9 @@ class GeraftCache(BaseCache):
         if outdated := mapping.keys() - forms:
             items.cache.delete_many(outdated)
         if forms:
+            began_at = monotonic()
             items.cache.set_many(forms, ttl_seconds=ttl_seconds)
+            self._written_at = began_at
         return [*forms]
 
     def add(self, key: str, value: Any, timeout: Timeout = None) -> bool:

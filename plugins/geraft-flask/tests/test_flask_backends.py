@@ -511,6 +511,21 @@ def test_unchanged_session_is_written_only_to_prolong_it(cluster: MemoryCluster[
         assert visitor.get("/me").text == "ann"
 
 
+def test_session_is_prolonged_while_nothing_else_is_written(
+    cluster: MemoryCluster[Structures], store: Structures, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = [0.0]  # log time stands still, as on a node without new entries
+    monkeypatch.setattr("geraft_flask.cache.monotonic", lambda: now[0])
+    visitor = site_with_sessions(store, "a", PERMANENT_SESSION_LIFETIME=100).test_client()
+    visitor.get("/login")
+    writes = []
+    for now[0] in (9, 11, 12):
+        index = cluster.index
+        visitor.get("/login")
+        writes.append(cluster.index - index)
+    assert writes == [0, 1, 0]
+
+
 def test_unwritten_session_was_compared_with_the_latest_one(
     cluster: MemoryCluster[Structures], store: Structures, monkeypatch: pytest.MonkeyPatch
 ) -> None:
