@@ -18,6 +18,10 @@ V = TypeVar("V")
 
 PAGE_KEYS = 10_000
 """Maximum number of keys in an answer of cache_keys. It is high because each answer takes a pass over the cache."""
+MOVES_LEVEL = 3
+"""From this feature level on, an item that is written again counts as removed for cache_page: it moves to the end, and
+the items behind it move forward. Nodes must count alike, as a reader may continue at another node.
+"""
 
 
 @register_structure
@@ -73,6 +77,8 @@ class CacheCommands(StructureState):
     ) -> None:
         if key not in held.items:
             held.make_room(maxsize, cull_frequency)
+        elif self.context.feature_level >= MOVES_LEVEL:
+            held.removed += 1
         held.put(key, value)
         held.last(self, name, key, seconds)
 
@@ -115,7 +121,7 @@ class CacheCommands(StructureState):
 
     @query
     def cache_page(self, name: str, position: int, removed_before: int) -> StructurePage:
-        """Return keys with their values, as dict_page does. An item that is written meanwhile may be left out."""
+        """Return keys with their values, as dict_page does. Below MOVES_LEVEL, a write may hide other items."""
         held = self._find(CacheState, name)
         if held is None:
             return 0, 0, []

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
+from operator import itemgetter
 from typing import Any
 
 import pytest
 
 from geraft.errors import FeatureLevelTooLow, ReadFailed, Refused, WrongKind
 from geraft.structures import Cache, Structures
+from geraft.structures.pages import PAGE_ITEMS, read_pages
+from geraft.testing.memory import MemoryCluster
 
 
 def test_cache_items_expire(cluster: Any, store: Structures) -> None:
@@ -65,6 +69,19 @@ def test_listing_skips_no_key_while_items_are_written(
         pages.delete(key)
     assert found == keys
     assert list(store.cache("missing").iter_keys()) == []
+
+
+def test_pages_skip_no_item_while_others_are_rewritten() -> None:
+    store = MemoryCluster(Structures).object()
+    numbers: Cache[int] = store.cache("numbers")
+    items = dict.fromkeys(range(2 * PAGE_ITEMS), 0)
+    numbers.set_many(items)
+    found = []
+    for key, _ in read_pages(partial(store.cache_page, "numbers"), itemgetter(0)):
+        found.append(key)
+        if key < 10:
+            numbers.set(key, 1)
+    assert found == list(items)
 
 
 def test_listing_at_a_member_of_an_earlier_release_asks_for_an_upgrade(store: Structures) -> None:
