@@ -117,6 +117,7 @@ def test_keys_are_restored_from_a_key_function(cluster: Any) -> None:
 
     assert made(lambda key, prefix, version: f"<{key}>{version:d}").keys("a*") == ["a/b"]
     assert made(lambda key, *_: key.upper(), REVERSE_KEY_FUNCTION=str.lower).keys("a*") == ["a/b"]
+    assert made(lambda key, prefix, _: prefix + key.upper(), KEY_PREFIX="[p]").delete_pattern("a*") == 1
     hexadecimal = made(lambda key, *_: key.encode().hex())
     with pytest.raises(ImproperlyConfigured, match="REVERSE_KEY_FUNCTION"):
         hexadecimal.keys("a/b")
