@@ -15,8 +15,10 @@ CALLS_MAX = 32
 SECONDS_PER_CALL = 0.0002
 SECONDS_MAX = 0.01
 """Time for one thread to take its answer and call again, and the limit for a whole crowd."""
+ABSENT_MAX = 3
 PAUSE_SECONDS = 0.1
-"""After a crowd whose threads did not call again, no call waits for this long."""
+"""After so many crowds in a row whose threads did not call again, no call waits for this long. The threads of a single
+such crowd may only have lacked a processor."""
 
 
 class Crowd:
@@ -36,6 +38,8 @@ class Crowd:
         self._timer: Any = None
         self._began_count = 0
         self._complete_count = 0  # value of count_calls with the last call of the crowd; 0 without a crowd
+        self._joined_count = 0  # threads that were answered after the timer began
+        self._absent_count = 0  # crowds in a row whose threads did not call again
         self._paused_until = 0.0
 
     def holds(self, queued_count: int) -> bool:
@@ -47,17 +51,26 @@ class Crowd:
         if answered_count < CALLS_MIN or monotonic() < self._paused_until:
             return
         count = self._count_calls()
-        if count >= self._complete_count:  # else they join the crowd that is gathering, without extending its time
+        if count < self._complete_count:  # they join the crowd that is gathering, without extending its time
+            self._joined_count += answered_count
+        else:
+            if self._timer is not None:  # the previous crowd is complete
+                self._absent_count = 0
             self.end()
-            self._began_count = count
+            self._began_count, self._joined_count = count, 0
             self._timer = self._hub.hub.loop.timer(min(answered_count * SECONDS_PER_CALL, SECONDS_MAX))
             self._timer.start(self._time_is_up)
         self._complete_count = max(self._complete_count, count) + answered_count
 
     def _time_is_up(self) -> None:
-        self.end()  # first: a call that is queued from here on is sent by its thread
-        if self._count_calls() - self._began_count < CALLS_MIN:
+        """Send the queue. Threads that joined late and have not called yet become a crowd of their own."""
+        count = self._count_calls()
+        late_count = min(self._complete_count - count, self._joined_count)
+        self.end()  # before the send: a call that is queued after it is sent by its thread, or by the next timer
+        self._absent_count = self._absent_count + 1 if count - self._began_count < CALLS_MIN else 0
+        if self._absent_count >= ABSENT_MAX:
             self._paused_until = monotonic() + PAUSE_SECONDS
+        self.expect(late_count)
         self._send()
 
     def end(self) -> None:

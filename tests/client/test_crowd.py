@@ -11,7 +11,7 @@ from geraft import Client, MemoryStorage, RaftNode
 from geraft.calls.requests import Call
 from geraft.kv import KeyValueApp, put
 from geraft.simple import MemoryRepository, to_raft_app
-from geraft.testing.cluster import free_addresses
+from geraft.testing.cluster import free_addresses, wait_until
 from geraft.transport import call_client_frames, crowd
 from geraft.transport.call_client_frames import FramedCallStream
 
@@ -74,10 +74,27 @@ def test_large_crowd_sends_in_parts(client: Client, sent: list[tuple[FramedCallS
     assert [count for _, count in sent] == [crowd.CALLS_MAX]
 
 
-def test_call_is_sent_although_the_others_do_not_come(client: Client, sent: list[tuple[FramedCallStream, int]]) -> None:
-    absent = expect(client, sent, 1000)
-    client.apply(WRITE)
-    assert not absent.holds(1) and absent._paused_until > 0
+def test_calls_are_sent_and_stop_waiting_if_the_others_do_not_come(
+    client: Client, sent: list[tuple[FramedCallStream, int]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(crowd, "PAUSE_SECONDS", 600.0)
+    for _ in range(crowd.ABSENT_MAX):
+        absent = expect(client, sent, 1000)
+        client.apply(WRITE)
+        wait_until("its time is up", lambda absent=absent: not absent.holds(1))
+    assert not expect(client, sent, 1000).holds(1)
+
+
+@pytest.mark.usefixtures("endless_timer")
+def test_threads_that_joined_late_get_a_time_of_their_own(
+    client: Client, sent: list[tuple[FramedCallStream, int]]
+) -> None:
+    gathering = expect(client, sent, 1000)
+    gathering._hub.call(gathering.expect, 8)
+    gathering._hub.call(gathering._time_is_up)
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(client.apply, [WRITE] * 8))
+    assert [count for _, count in sent] == [8]
 
 
 @pytest.mark.usefixtures("endless_timer")
