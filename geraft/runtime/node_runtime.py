@@ -259,7 +259,7 @@ class NodeRuntime:
         self.tuner.also += [ticker.tune, transport.tune]
         if shared is None:
             notices = CommitNoticeTimer(parts.inbox)
-            parts.ticks.delay_commit_notice, life.stop_ticks = notices.restart, notices.close
+            parts.ticks.restart_notice_timer, life.stop_ticks = notices.restart, notices.stop
         else:
             life.stop_ticks = partial(shared.ticker.discard, ticker)
             parts.raft.clock.tick_seconds = shared.ticker.interval_seconds

@@ -21,6 +21,11 @@ from geraft.threads.inbox import Inbox
 
 EARLY_TICK_SECONDS = 0.006
 """Delay of a tick that was asked for by tick_now. So frequent requests cause one tick per interval."""
+COMMIT_NOTICE_SECONDS = 0.003
+"""If no append follows a commit within this time, the followers get a notice."""
+SERIES_SECONDS = 0.025
+"""Commits at shorter intervals are a series of writes, in which the next append is likely to carry the commit index.
+Then the notice waits this long, so that a series causes none on a busy machine either."""
 FOLLOWER_TICK_HEARTBEATS = 5
 """An idle follower without heartbeats ticks after this many heartbeat intervals."""
 
@@ -39,8 +44,9 @@ class TickSchedule:
         self.expected_at = -math.inf
         """Time of an idle leader's next tick, as last estimated."""
         self._waiter: Any = None  # set while the ticker sleeps
-        self.delay_commit_notice: Callable[[], None] = lambda: None
-        """Causes one CommitNoticeDue shortly after the last call. Groups have none: it would double their messages."""
+        self.restart_notice_timer: Callable[[float], None] = lambda seconds: None
+        """Causes one CommitNoticeDue after this time. Groups have no such timer: it would double their messages."""
+        self._committed_at = -math.inf
 
     def due_seconds(self) -> float:
         """Seconds until a tick can have an effect if no event arrives; 0 if it may have one at any time.
@@ -89,6 +95,12 @@ class TickSchedule:
         """End the ticker's sleep, for events that make the last estimate of the next tick wrong."""
         if self._waiter is not None:
             self._waiter.hub.loop.run_callback(self._waiter.switch, True)
+
+    def delay_commit_notice(self) -> None:
+        """Schedule the notice of a commit after which no entry waits, in place of the notice of an earlier one."""
+        before, self._committed_at = self._committed_at, self._driver.clock()
+        is_series = self._committed_at - before < SERIES_SECONDS
+        self.restart_notice_timer(SERIES_SECONDS if is_series else COMMIT_NOTICE_SECONDS)
 
     def end_idle_pause(self) -> None:
         """Have an idle leader tick before expected_at."""

@@ -23,9 +23,6 @@ LATE_SECONDS = 0.5
 
 TIMER_TOLERANCE_SECONDS = 0.001
 """Added to the time until a tick is due: a timer may end early by so much, and the tick would have no effect."""
-COMMIT_NOTICE_SECONDS = 0.003
-"""If no append follows a commit within this time, the followers get a notice. It is longer than a caller in another
-process needs from one write to its next, so writes in a row cause no notices."""
 SLOWEST_BYTES_PER_SECOND = 1024 * 1024
 """Large writes get additional time, as if the disk wrote at this rate."""
 
@@ -108,22 +105,23 @@ class Ticker:
 
 
 class CommitNoticeTimer:
-    """Puts CommitNoticeDue into the inbox COMMIT_NOTICE_SECONDS after the last call of `restart`. Hub only."""
+    """Puts CommitNoticeDue into the inbox when the time given to the last call of `restart` is over. Hub only."""
 
     def __init__(self, inbox: Inbox) -> None:
         self._inbox = inbox
-        self._timer: Any = gevent.get_hub().loop.timer(COMMIT_NOTICE_SECONDS, COMMIT_NOTICE_SECONDS)
+        self._loop: Any = gevent.get_hub().loop
+        self._timer: Any = None
 
-    def restart(self) -> None:
-        self._timer.again(self._ring)
+    def restart(self, seconds: float) -> None:
+        self.stop()
+        self._timer = self._loop.timer(seconds)
+        self._timer.start(self._inbox.put, CommitNoticeDue(), update=True)
 
-    def _ring(self) -> None:
-        self._timer.stop()
-        self._inbox.put(CommitNoticeDue())
-
-    def close(self) -> None:
-        self._timer.stop()
-        self._timer.close()
+    def stop(self) -> None:
+        timer, self._timer = self._timer, None
+        if timer is not None:
+            timer.stop()
+            timer.close()
 
 
 class SharedTicker:

@@ -18,7 +18,7 @@ from geraft.core.messages import ReadIndexAnswer
 from geraft.kv import decode_value, get, put
 from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
-from geraft.runtime import ticker
+from geraft.runtime import tick_schedule
 from geraft.testing.cluster import LinkedCluster, wait_until
 from geraft.transport.frames import FrameConnection
 
@@ -65,7 +65,7 @@ def test_rule_24_followers_apply_a_write_without_a_heartbeat(nodes: Nodes, monke
 
 
 def test_rule_24_follower_with_a_waiting_read_asks_for_the_commit_index(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ticker, "COMMIT_NOTICE_SECONDS", 600.0)
+    monkeypatch.setattr(tick_schedule.TickSchedule, "delay_commit_notice", lambda _: None)
     with running(config=PATIENT) as nodes:
         leader, follower = roles_without_heartbeats(nodes, monkeypatch)
         index = leader.commit(put("key", b"second"), 30)

@@ -10,6 +10,7 @@ from geraft.core.messages import ReadIndexAnswer
 from geraft.runtime.callers import WaitingCallers
 from geraft.runtime.follower_reads import FollowerReads, ReadIndexReply
 from geraft.runtime.leader_questions import LeaderQuestions
+from geraft.runtime.tick_schedule import COMMIT_NOTICE_SECONDS, SERIES_SECONDS, TickSchedule
 from geraft.threads.native import monotonic
 
 COMMITTED, APPLIED = 9, 5
@@ -66,3 +67,15 @@ def test_rule_23_reads_that_arrive_during_a_question_share_the_next_one() -> Non
     assert (early, late, len(in_flight)) == ([first], [], 2)
     in_flight[1](second)
     assert (early, late, len(in_flight)) == ([first], [second, second], 2)
+
+
+def test_commit_notice_waits_longer_during_a_series_of_writes() -> None:
+    times = [1.0, 1.01, 1.02, 2.0]
+    driver: Any = SimpleNamespace(raft=None, clock=iter(times).__next__)
+    unused: Any = None
+    ticks = TickSchedule(driver, unused, unused, unused)
+    delays: list[float] = []
+    ticks.restart_notice_timer = delays.append
+    for _ in times:
+        ticks.delay_commit_notice()
+    assert delays == [COMMIT_NOTICE_SECONDS, SERIES_SECONDS, SERIES_SECONDS, COMMIT_NOTICE_SECONDS]

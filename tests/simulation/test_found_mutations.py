@@ -148,7 +148,7 @@ FOUND_AMONG_QUARANTINES = {
 FOUND_AMONG_FOLLOWER_READS = {
     # 23: a follower confirms its leader
     "questions do not wait for an entry of our term": 80,
-    "a read joins the question in flight": 80,
+    "a read joins the question in flight": 400,
     "a follower's read where it is asked does not wait for the app": 80,
     "a refused question confirms a read where it is asked": 160,
     "a question without an answer confirms a read": 40,

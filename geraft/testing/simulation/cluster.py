@@ -723,7 +723,9 @@ class Simulation(World):
             answer = leader.answer_read_question(origin.id, origin.store_id, term)
             check(answer)
             self.log(leader_id, f"-> {origin.id} {answer}")
-            self.at(self._delay(leader_id, origin.id), origin.at_once, come_back, answer)
+            # The answer has a connection of its own, which may stall while appends pass.
+            stall_seconds = self.rng.uniform(0.0, 0.5) if self.injector.raging and self.rng.random() < 0.2 else 0.0
+            self.at(self._delay(leader_id, origin.id) + stall_seconds, origin.at_once, come_back, answer)
 
         if self.injector.reaches(origin.id, leader_id):
             self.at(self._delay(origin.id, leader_id), arrive)

@@ -26,7 +26,6 @@ from geraft.runtime.inline_reads import InlineReader, answer_read_question
 from geraft.runtime.lifecycle import Lifecycle, StartDeadline
 from geraft.runtime.loop_events import TICK_DUE, WAKE_UP
 from geraft.runtime.settings import ComponentSettings
-from geraft.runtime.ticker import COMMIT_NOTICE_SECONDS
 from geraft.storage.base import Identity, StoredState
 from geraft.testing.simulation.app_under_test import AppUnderTest
 from geraft.testing.simulation.disk import SimulatedDisk, SimulatedFiles
@@ -189,7 +188,7 @@ class SimulatedServer(Server):
         self._wait_for_interval()
         keepalives = self._mail.keepalives
         if keepalives is None and world.followers_read:
-            parts.ticks.delay_commit_notice = self._delay_commit_notice
+            parts.ticks.restart_notice_timer = self._restart_notice_timer
         if keepalives is not None:
             parts.enable_quiescence(
                 self._mail,
@@ -435,9 +434,9 @@ class SimulatedServer(Server):
                 matters = detector.heard_at_seconds + detector.suspect_after_seconds()
         return min(matters, raft.now + self._idle_seconds)
 
-    def _delay_commit_notice(self) -> None:
+    def _restart_notice_timer(self, seconds: float) -> None:
         self._notice_delays += 1
-        self.later(COMMIT_NOTICE_SECONDS, self._end_notice_delay, self._notice_delays)
+        self.later(seconds, self._end_notice_delay, self._notice_delays)
 
     def _end_notice_delay(self, number: int) -> None:
         if number == self._notice_delays:
