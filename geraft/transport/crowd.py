@@ -10,7 +10,7 @@ from geraft.threads.native import monotonic
 
 CALLS_MIN = 4
 """Number of answers in one message from which on their threads count as a crowd."""
-CALLS_MAX = 32
+CALLS_MAX = 64
 """So many calls are sent without waiting for the rest of a crowd, so that the server works while the rest runs."""
 SECONDS_PER_CALL = 0.0002
 SECONDS_MAX = 0.01
