@@ -1566,21 +1566,27 @@ class ReadIndexRep(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     COMMIT_INDEX_FIELD_NUMBER: _builtins.int
     READ_INDEX_FIELD_NUMBER: _builtins.int
+    HEADER_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     commit_index: _builtins.int
     """0 unless the receiver of the request leads its term."""
     read_index: _builtins.int
     """The entry that those reads must wait for. 0 unless the request confirms the leader: the two are a quorum."""
+    @_builtins.property
+    def header(self) -> Global___Header:
+        """Checked as in any other reply: another store may answer at the leader's address, also in the same term."""
+
     def __init__(
         self,
         *,
         number: _builtins.int = ...,
         commit_index: _builtins.int = ...,
         read_index: _builtins.int = ...,
+        header: Global___Header | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_index", b"commit_index", "number", b"number", "read_index", b"read_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_index", b"commit_index", "header", b"header", "number", b"number", "read_index", b"read_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

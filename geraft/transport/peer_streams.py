@@ -104,6 +104,9 @@ class PeerConnectionOwner(Protocol):
 
     def sender_rejected(self, sentence: str, *, passing: bool = False) -> None: ...
 
+    def accepts(self, header: pb.Header) -> bool:
+        """Whether a reply with this header is from the member, and from its known store."""
+
     def take(self, kind: int, record: Any) -> None:
         """Deliver a decoded reply. Raises BadMessage."""
 

@@ -306,7 +306,7 @@ class FramedPeerStream(ReconnectingStream):
         connection.begin()
         self._is_up(outbox)
         watch = None if self._appends else KeepaliveTimeout(self._hub, connection, self._streams.reopen)
-        questions = ReadQuestions(outbox)
+        questions = ReadQuestions(outbox, self._streams.link.accepts)
         try:
             self.read_questions = questions if answer.tells_read_index else None
             for kind, encoded in frames:

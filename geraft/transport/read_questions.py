@@ -16,14 +16,18 @@ from geraft.transport.frames import FrameOutbox
 from geraft.transport.services import Services
 
 OnReadIndex = Callable[[ReadIndexAnswer | None], None]
-"""Gets the answer, on the hub; or None, in any thread, if the connection has ended. Must not block."""
+"""Gets the answer, on the hub; or None, in any thread, if there is no valid answer. Must not block."""
 
 
 class ReadQuestions:
-    """The unanswered questions of one connection. Each gets exactly one result."""
+    """The unanswered questions of one connection. Each gets exactly one result.
 
-    def __init__(self, outbox: FrameOutbox) -> None:
+    accepts: checks the sender of an answer.
+    """
+
+    def __init__(self, outbox: FrameOutbox, accepts: Callable[[pb.Header], bool]) -> None:
         self._outbox = outbox
+        self._accepts = accepts
         self._numbers = count(1)
         self._open: dict[int, tuple[int, OnReadIndex]] = {}
         self._has_ended = False
@@ -39,9 +43,10 @@ class ReadQuestions:
     def take_answer(self, encoded: bytes) -> None:
         """Pass an answer to the function that waits for it. On the hub. Raises BadMessage."""
         record = wire.parse(pb.ReadIndexRep.FromString, encoded)
+        is_accepted = self._accepts(record.header)
         if (question := self._open.pop(record.number, None)) is not None:
             term, answered = question
-            answered(ReadIndexAnswer(term, record.commit_index, record.read_index))
+            answered(ReadIndexAnswer(term, record.commit_index, record.read_index) if is_accepted else None)
 
     def end(self) -> None:
         """End all open and future questions without an answer. Any thread."""
@@ -55,5 +60,10 @@ def answer_question(services: Services, header: pb.Header, encoded: bytes) -> by
     """Return the encoded answer. header: that with which the connection was admitted. On the hub. Raises BadMessage."""
     question = wire.parse(pb.ReadIndexReq.FromString, encoded)
     _, commit_index, read_index = services.answer_read_question(header.sender, header.sender_store, question.term)
-    answer = pb.ReadIndexRep(number=question.number, commit_index=commit_index, read_index=read_index)
+    answer = pb.ReadIndexRep(
+        number=question.number,
+        commit_index=commit_index,
+        read_index=read_index,
+        header=wire.header_for(header.sender, services),
+    )
     return answer.SerializeToString()

@@ -15,11 +15,12 @@ from node_stories import BRISK, Nodes, running
 from geraft import RaftNode
 from geraft.core import replication
 from geraft.core.messages import ReadIndexAnswer
+from geraft.errors import OutcomeUnknown, ReadTimeout
 from geraft.kv import decode_value, get, put
 from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
 from geraft.runtime import tick_schedule
-from geraft.testing.cluster import LinkedCluster, wait_until
+from geraft.testing.cluster import LinkedCluster, free_addresses, wait_until
 from geraft.transport.frames import FrameConnection
 
 PATIENT = replace(BRISK, acceptable_pause_seconds=60.0)
@@ -72,6 +73,33 @@ def test_rule_24_follower_with_a_waiting_read_asks_for_the_commit_index(monkeypa
         wait_until("the follower holds the entry", lambda: follower.status().last_log_index >= index)
         assert decode_value(follower.read(get("key"), min_index=index, timeout_seconds=30)) == b"second"
         monkeypatch.undo()
+
+
+def test_rule_24_follower_ignores_the_commit_index_of_another_store() -> None:
+    """The founder returns with an empty store, and leads a second cluster with the same id, in the same term."""
+    first, second, third = free_addresses(3)
+    with running(members={"n1": first}, config=PATIENT) as nodes:
+        leader = nodes.leader()
+        learner = nodes.make("n2", bootstrap=None, join=[first], listen=second, learner=True)
+        learner.start()
+        nodes.make("n3", bootstrap=None, join=[first], listen=third).start()
+        wait_until("n3 votes", lambda: "n3" in leader._runtime.parts.raft.configuration.voter_ids)
+        leader.commit(put("key", b"committed"), 30)
+        nodes["n3"].stop()
+        with pytest.raises(OutcomeUnknown):
+            leader.commit(put("key", b"never committed"), 0.1)
+        wait_until("the entry is appended", lambda: (now := leader.status()).last_log_index > now.commit_index)
+        index = leader.status().last_log_index
+        wait_until("the learner holds the entry", lambda: learner.status().last_log_index == index)
+        leader.stop()
+        nodes.start("n1")
+        while nodes["n1"].commit(put("other", b""), 30) < index:
+            pass
+        assert nodes["n1"].status().term == learner.status().term
+        wait_until("the learner can ask n1", lambda: learner._runtime.transport.can_ask_read_index("n1"))
+        with pytest.raises(ReadTimeout):
+            learner.read(get("key"), min_index=index, timeout_seconds=0.3)
+        assert learner.status().commit_index < index
 
 
 def test_follower_reads_beside_a_leader_that_takes_no_questions(monkeypatch: pytest.MonkeyPatch) -> None:
