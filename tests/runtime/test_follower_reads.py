@@ -12,6 +12,7 @@ from geraft.runtime.follower_reads import FollowerReads, ReadIndexReply
 from geraft.runtime.leader_questions import LeaderQuestions
 from geraft.runtime.tick_schedule import COMMIT_NOTICE_SECONDS, SERIES_SECONDS, TickSchedule
 from geraft.threads.native import monotonic
+from geraft.transport.read_questions import ReadQuestions
 
 COMMITTED, APPLIED = 9, 5
 
@@ -67,6 +68,18 @@ def test_rule_23_reads_that_arrive_during_a_question_share_the_next_one() -> Non
     assert (early, late, len(in_flight)) == ([first], [], 2)
     in_flight[1](second)
     assert (early, late, len(in_flight)) == ([first], [second, second], 2)
+
+
+def test_no_read_waits_behind_a_question_whose_connection_has_ended() -> None:
+    outbox: Any = SimpleNamespace(put=lambda item: None)
+    connection = ReadQuestions(outbox, lambda header: True)
+    transport: Any = SimpleNamespace(ask_read_index=lambda leader_id, term, answered: connection.ask(term, answered))
+    questions = LeaderQuestions(transport, "1", 3)
+    answers: list[ReadIndexAnswer | None] = []
+    questions.ask(answers.append)
+    questions.ask(answers.append)
+    connection.end()
+    assert answers == [None, None]
 
 
 def test_commit_notice_waits_longer_during_a_series_of_writes() -> None:
