@@ -62,7 +62,8 @@ def expect(client: Client, sent: list[tuple[FramedCallStream, int]], count: int)
 def test_threads_that_call_again_share_each_message(client: Client, sent: list[tuple[FramedCallStream, int]]) -> None:
     expect(client, sent, 8)
     with ThreadPoolExecutor(8) as threads:
-        list(threads.map(lambda _: [client.apply(WRITE) for _ in range(5)], range(8)))
+        for _ in range(5):  # in rounds: a thread that is still sending would take calls of the next round along
+            list(threads.map(client.apply, [WRITE] * 8))
     assert [count for _, count in sent] == [8] * 5
 
 
