@@ -172,9 +172,25 @@ def test_read_that_a_signal_interrupts_leaves_no_answer_for_the_next(app: Probe,
     assert read(node) == DIRECT
 
 
-def test_greenlet_that_waits_blocks_no_other_and_gets_its_own_timeout(app: Probe, node: OpenedNode) -> None:
+def test_failed_connection_raises_nothing_while_the_exception_of_a_signal_is_handled(tmp_path: Path) -> None:
+    def interrupt(number: int, frame: object) -> None:
+        raise LookupError("the task took too long")
+
+    before = signal.signal(signal.SIGUSR1, interrupt)
+    try:
+        signal.raise_signal(signal.SIGUSR1)
+    except LookupError:
+        assert DirectReads(str(tmp_path / "none.sock"), 2**24).read(b"", Consistency.STALE, 0, LIMIT_SECONDS) is None
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+
+
+@pytest.mark.parametrize("kind", [TimeoutError, ConnectionError])
+def test_greenlet_that_waits_blocks_no_other_and_gets_its_own_timeout(
+    app: Probe, node: OpenedNode, kind: type[OSError]
+) -> None:
     def wait() -> None:
-        with pytest.raises(TimeoutError, match="of the caller"):
+        with pytest.raises(kind, match="of the caller"):
             read(node, b"hold")
 
     def in_a_hub() -> bytes:
@@ -182,9 +198,9 @@ def test_greenlet_that_waits_blocks_no_other_and_gets_its_own_timeout(app: Probe
             waiting = gevent.spawn(wait)
             while not app.is_held.is_set():
                 gevent.sleep(0.01)  # lets the other greenlet run
-            waiting.kill(TimeoutError("of the caller"))  # as gevent.Timeout(seconds, TimeoutError) does
-            waiting.get()
+            waiting.kill(kind("of the caller"), timeout=1.0)  # as gevent.Timeout(seconds, kind) does
             app.go_on.set()
+            waiting.get()
             return read(node)
         finally:
             gevent.get_hub().destroy()

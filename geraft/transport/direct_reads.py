@@ -18,6 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from struct import Struct
+from traceback import walk_tb
 from typing import Any
 
 import gevent
@@ -127,7 +128,7 @@ class BlockingFrames:
             watcher = hub.loop.io(self._descriptor, event, ref=self._keeps_hub)
             try:
                 with gevent.Timeout(seconds, False, ref=False):  # type: ignore[arg-type]  # False: ends silently
-                    hub.wait(watcher)
+                    _wait_in_hub(hub, watcher)
                     return
             finally:
                 watcher.close()
@@ -140,6 +141,21 @@ class BlockingFrames:
             self._socket.close()
 
     __del__ = close  # a signal handler may interrupt the owner anywhere
+
+
+def _wait_in_hub(hub: Any, watcher: Any) -> None:
+    """Wait for the watcher. A function of its own, so that a traceback shows an exception that was thrown into it."""
+    hub.wait(watcher)
+
+
+def _interrupts_caller(error: Exception) -> bool:
+    """Whether the error comes from the caller's program (gevent.Timeout, kill, a signal), and not from the socket."""
+    if isinstance(error, TimeoutError) and error.errno is None:
+        return True
+    if any(frame.f_code is _wait_in_hub.__code__ for frame, _ in walk_tb(error.__traceback__)):
+        return True
+    # The caller may read while it handles an earlier exception of a signal handler.
+    return passed_signal_handler(error) and not passed_signal_handler(error.__context__)
 
 
 class DirectReads:
@@ -185,8 +201,8 @@ class DirectReads:
             failure = wire.parse(pb.Failure.FromString, answer) if kind == pb.ITEM_KIND_FAILURE else None
             is_complete = True
         except (OSError, BadMessage) as error:
-            if (isinstance(error, TimeoutError) and error.errno is None) or passed_signal_handler(error):
-                raise  # the caller's own time limit, by gevent.Timeout or by a signal
+            if _interrupts_caller(error):
+                raise
             self._paused_until = dict.fromkeys(Consistency, monotonic() + PAUSE_SECONDS)
             return None
         finally:
