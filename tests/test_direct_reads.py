@@ -19,7 +19,8 @@ import pytest
 import geraft
 from geraft import OpenedNode, SimpleRaftApp, tracing
 from geraft.calls.requests import Consistency
-from geraft.errors import ReadFailed
+from geraft.errors import ReadFailed, ReadTimeout
+from geraft.node.attached_routes import DirectoryRoute
 from geraft.pb import geraft_pb2 as pb
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.threads.native import _own_threads, own_thread_name
@@ -145,6 +146,22 @@ def test_second_caller_uses_the_stream_meanwhile(app: Probe, node: OpenedNode) -
         app.go_on.set()
         assert first.result() == b"held"
     assert read(node) == DIRECT
+
+
+def test_slow_read_gets_its_direct_answer_if_the_stream_has_none_in_time(
+    app: Probe, node: OpenedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def time_out(*arguments: object) -> None:
+        assert app.is_held.wait(LIMIT_SECONDS)
+        monkeypatch.setattr(direct_reads, "IDLE_SECONDS", 0.0)  # the node's thread ends once it has answered
+        app.go_on.set()
+        wait_until("no direct connection is served", lambda: direct_threads() == 0)
+        raise ReadTimeout("the repeated read had too little time")
+
+    assert read(node) == DIRECT
+    monkeypatch.setattr(direct_reads, "ANSWER_SECONDS", 0.0)
+    monkeypatch.setattr(DirectoryRoute, "ask", time_out)
+    assert read(node, b"hold", "linearizable") == b"held"
 
 
 def test_app_that_forbids_reads_in_callers_is_read_by_its_readers(app: Probe, tmp_path: Path) -> None:

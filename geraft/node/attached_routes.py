@@ -10,7 +10,7 @@ from geraft.calls.requests import LOCAL_CONSISTENCIES, AdminRequest, CallKind, C
 from geraft.client.client import Client
 from geraft.client.remote_route import RemoteRoute
 from geraft.client.retry import RETRY_SECONDS, AttemptTime, retry_until
-from geraft.errors import NodeStopped, NothingHappened
+from geraft.errors import NodeStopped, NothingHappened, ReadTimeout
 from geraft.node.candidates import why_none_runs
 from geraft.storage.store_lock import holder_of
 from geraft.threads.native import monotonic
@@ -142,8 +142,22 @@ class DirectoryRoute(AttachedRoute):
     ) -> bytes:
         """Try the direct connection first. Any other member answers a stale read while the home node does not."""
         deadline = monotonic() + timeout_seconds
-        if (answer := self.direct_reads.read(request, consistency, min_index, timeout_seconds)) is not None:
+        direct = self.direct_reads.read(request, consistency, min_index, timeout_seconds)
+        if isinstance(direct, bytes):
+            return direct
+        try:
+            return self._read_over_stream(request, consistency, min_index, deadline, wait_for_leader)
+        except ReadTimeout:
+            if direct is None or (answer := direct.answer()) is None:
+                raise
             return answer
+        finally:
+            if direct is not None:
+                direct.close()
+
+    def _read_over_stream(
+        self, request: bytes, consistency: Consistency, min_index: int, deadline: float, wait_for_leader: bool
+    ) -> bytes:
         if consistency in LOCAL_CONSISTENCIES and (self._home or holder_of(self._storage.lock_path)[1]):
             with suppress(NothingHappened):
                 seconds = min(_seconds_until(deadline), HOME_READ_SECONDS)

@@ -62,6 +62,10 @@ _POLLED = {READ: select.POLLIN, WRITE: select.POLLOUT}
 _new_poll = monkey.get_original("select", "poll")
 
 
+class NoFrame(OSError):
+    """No byte of the next frame has arrived by the deadline, so the frame can still be received later."""
+
+
 class BlockingFrames:
     """One end of a connection on which the two ends send a frame in turn. Blocks only the calling thread or greenlet.
 
@@ -89,7 +93,7 @@ class BlockingFrames:
 
     def receive(self, bytes_max: int, deadline: float, preface: bytes = b"") -> tuple[int, bytes]:
         """Return the kind and the message of the next frame, which follows the preface. Raises BadMessage."""
-        data = self._receive_some(deadline)
+        data = self._receive_some(deadline, OSError if preface else NoFrame)
         begin = len(preface) + HEAD.size
         while len(data) < begin:
             data += self._receive_some(deadline)
@@ -106,9 +110,9 @@ class BlockingFrames:
             raise BadMessage("a second frame was sent before the first was answered")
         return kind, message
 
-    def _receive_some(self, deadline: float) -> bytes:
+    def _receive_some(self, deadline: float, timed_out: type[OSError] = OSError) -> bytes:
         while True:
-            self._wait(READ, deadline)
+            self._wait(READ, deadline, timed_out)
             try:
                 data = self._socket.recv(RECEIVED_BYTES_MAX)
             except BlockingIOError:
@@ -117,7 +121,7 @@ class BlockingFrames:
                 raise OSError(errno.ECONNRESET, "the peer ended the connection")
             return data
 
-    def _wait(self, event: int, deadline: float) -> None:
+    def _wait(self, event: int, deadline: float, timed_out: type[OSError] = OSError) -> None:
         seconds = max(deadline - monotonic(), 0.0)
         hub: Any = existing_hub()
         if hub is None or hub is gevent.getcurrent():
@@ -132,7 +136,7 @@ class BlockingFrames:
                     return
             finally:
                 watcher.close()
-        raise OSError(errno.ETIMEDOUT, "the peer did not respond in time")
+        raise timed_out(errno.ETIMEDOUT, "the peer did not respond in time")
 
     def close(self) -> None:
         """Close the descriptor. Idempotent; not while another thread uses the connection."""
@@ -158,6 +162,30 @@ def _interrupts_caller(error: Exception) -> bool:
     return passed_signal_handler(error) and not passed_signal_handler(error.__context__)
 
 
+class LateRead:
+    """A read that the node has not answered in time. The node may be frozen, or the query may be slow everywhere.
+
+    The caller repeats the read over its stream. If too little time is left for that, this answer may have arrived.
+    """
+
+    def __init__(self, frames: BlockingFrames, message_bytes_max: int) -> None:
+        self._frames = frames
+        self._message_bytes_max = message_bytes_max
+
+    def answer(self) -> bytes | None:
+        """Return the app's answer if it has arrived. Does not wait for it."""
+        try:
+            kind, answer = self._frames.receive(self._message_bytes_max, monotonic())
+        except (OSError, BadMessage) as error:
+            if _interrupts_caller(error):
+                raise
+            return None
+        return answer if kind == pb.ITEM_KIND_DIRECT_READ_REP else None
+
+    def close(self) -> None:
+        self._frames.close()
+
+
 class DirectReads:
     """The caller's end, for the threads and greenlets of one process. path: of the socket in the node's directory."""
 
@@ -171,8 +199,10 @@ class DirectReads:
         self._paused_until = dict.fromkeys(Consistency, 0.0)
         self._is_closed = False
 
-    def read(self, request: bytes, consistency: Consistency, min_index: int, timeout_seconds: float) -> bytes | None:
-        """Return the app's answer, or None if the caller has to use its stream. Raises the errors of process_read."""
+    def read(
+        self, request: bytes, consistency: Consistency, min_index: int, timeout_seconds: float
+    ) -> bytes | LateRead | None:
+        """Return the app's answer, or else the caller has to use its stream. Raises the errors of process_read."""
         now = monotonic()
         if now < self._paused_until[consistency] or len(request) > REQUEST_BYTES_MAX:
             return None
@@ -191,9 +221,11 @@ class DirectReads:
         with tracer.follow("read"):
             return self._ask(connection, encoded, consistency, deadline)
 
-    def _ask(self, connection: _Connection, encoded: bytes, consistency: Consistency, deadline: float) -> bytes | None:
+    def _ask(
+        self, connection: _Connection, encoded: bytes, consistency: Consistency, deadline: float
+    ) -> bytes | LateRead | None:
         """Send the request, and return as `read`. Keeps the connection only if the whole answer has arrived."""
-        is_complete = False
+        is_complete, late = False, None
         try:
             frames = connection.frames if monotonic() < connection.valid_until else self._renew(connection, deadline)
             frames.send(encoded, deadline)
@@ -204,7 +236,9 @@ class DirectReads:
             if _interrupts_caller(error):
                 raise
             self._paused_until = dict.fromkeys(Consistency, monotonic() + PAUSE_SECONDS)
-            return None
+            if isinstance(error, NoFrame):
+                late = LateRead(connection.frames, self._message_bytes_max)
+            return late
         finally:
             if is_complete:
                 self._idle.append(connection)
@@ -212,7 +246,8 @@ class DirectReads:
                     self.close()
             else:
                 self._open.discard(connection)
-                connection.close()
+                if late is None:
+                    connection.close()
         if kind == pb.ITEM_KIND_DIRECT_READ_REP:
             return answer
         if failure is not None:
