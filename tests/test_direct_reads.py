@@ -164,6 +164,15 @@ def test_slow_read_gets_its_direct_answer_if_the_stream_has_none_in_time(
     assert read(node, b"hold", "linearizable") == b"held"
 
 
+def test_stale_read_waits_for_a_silent_node_only_once(node: OpenedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert read(node) == DIRECT
+    monkeypatch.setattr(direct_reads, "ANSWER_SECONDS", 0.05)
+    monkeypatch.setattr("geraft.node.attached_routes.HOME_READ_SECONDS", 0.04)
+    monkeypatch.setattr(DirectoryRoute, "_ask_home", lambda *arguments: b"home again")
+    monkeypatch.setattr(DirectoryRoute, "ask", lambda *arguments: b"any member")
+    assert read(node, b"hold") == b"any member"
+
+
 def test_app_that_forbids_reads_in_callers_is_read_by_its_readers(app: Probe, tmp_path: Path) -> None:
     app.reads_in_callers = False
     with attached_to(app, tmp_path) as node:

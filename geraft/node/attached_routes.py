@@ -141,12 +141,12 @@ class DirectoryRoute(AttachedRoute):
         wait_for_leader: bool = True,
     ) -> bytes:
         """Try the direct connection first. Any other member answers a stale read while the home node does not."""
-        deadline = monotonic() + timeout_seconds
+        began_at = monotonic()
         direct = self.direct_reads.read(request, consistency, min_index, timeout_seconds)
         if isinstance(direct, bytes):
             return direct
         try:
-            return self._read_over_stream(request, consistency, min_index, deadline, wait_for_leader)
+            return self._read_over_stream(request, consistency, min_index, began_at, timeout_seconds, wait_for_leader)
         except ReadTimeout:
             if direct is None or (answer := direct.answer()) is None:
                 raise
@@ -156,11 +156,23 @@ class DirectoryRoute(AttachedRoute):
                 direct.close()
 
     def _read_over_stream(
-        self, request: bytes, consistency: Consistency, min_index: int, deadline: float, wait_for_leader: bool
+        self,
+        request: bytes,
+        consistency: Consistency,
+        min_index: int,
+        began_at: float,
+        timeout_seconds: float,
+        wait_for_leader: bool,
     ) -> bytes:
-        if consistency in LOCAL_CONSISTENCIES and (self._home or holder_of(self._storage.lock_path)[1]):
+        deadline = began_at + timeout_seconds
+        home_seconds = began_at + HOME_READ_SECONDS - monotonic()  # the direct read has waited for the same process
+        if (
+            consistency in LOCAL_CONSISTENCIES
+            and home_seconds > 0
+            and (self._home or holder_of(self._storage.lock_path)[1])
+        ):
             with suppress(NothingHappened):
-                seconds = min(_seconds_until(deadline), HOME_READ_SECONDS)
+                seconds = min(_seconds_until(deadline), home_seconds)
                 return cast(bytes, self._ask_home(CallKind.READ, request, consistency, min_index, seconds))
         seconds = _seconds_until(deadline)
         return cast(bytes, self.ask(CallKind.READ, request, consistency, min_index, seconds, wait_for_leader))
