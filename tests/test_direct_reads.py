@@ -173,6 +173,17 @@ def test_stale_read_waits_for_a_silent_node_only_once(node: OpenedNode, monkeypa
     assert read(node, b"hold") == b"any member"
 
 
+def test_node_declines_a_read_for_which_its_state_is_too_old(
+    app: Probe, node: OpenedNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("geraft.runtime.inline_reads.SOON_SECONDS", 0.01)
+    reads = DirectReads(socket_in(tmp_path), 2**24)
+    assert reads.read(b"too early", Consistency.REACHED, 10**6, LIMIT_SECONDS) is None
+    assert reads.read(b"stale", Consistency.STALE, 0, LIMIT_SECONDS) == DIRECT
+    assert app.requests == [b"stale"]
+    reads.close()
+
+
 def test_app_that_forbids_reads_in_callers_is_read_by_its_readers(app: Probe, tmp_path: Path) -> None:
     app.reads_in_callers = False
     with attached_to(app, tmp_path) as node:
