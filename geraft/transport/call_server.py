@@ -316,7 +316,7 @@ class InboundCallStream:
             return _failed(number, ProposalDropped(BUDGET_EXHAUSTED))
         if call.kind is CallKind.READ and self._share.account is not None:
             self._share.account.count_reads(1)
-        if tracing.tracer is not None and 0 < len(item.trace) <= tracing.CONTEXT_BYTES_MAX:
+        if 0 < len(item.trace) <= tracing.CONTEXT_BYTES_MAX:  # also without a tracer: other nodes may have one
             followed[call] = item.trace
         try:
             if group := item.group:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import pytest
@@ -110,6 +111,22 @@ def test_without_a_tracer_nothing_is_traced(three: dict[str, RaftNode]) -> None:
     # Followers may have stored it before the leader.
     (batch,) = wait_until("it is stored", lambda: leader._runtime.parts.storage.read(index, index, 1))
     assert batch.trace == b"" and tracing.tracer is None
+
+
+@pytest.mark.parametrize("through", ["the leader", "a follower"])
+def test_nodes_without_a_tracer_pass_the_context_on(three: dict[str, RaftNode], through: str) -> None:
+    class OnlyAtCaller(tracing.Tracer):
+        def follow(self, kind: str) -> AbstractContextManager[bytes]:
+            tracing.trace_with(None)  # before the call reaches the nodes, which share this process
+            return nullcontext(b"context")
+
+    leader = three[three["n1"].wait_for_leader(30)]
+    follower = next(node for node in three.values() if node is not leader)
+    with Client(leader.address, exactly_once=False) as client:
+        tracing.trace_with(OnlyAtCaller())
+        index = (client if through == "the leader" else follower).commit(put("a", b"5"), 30.0)
+    (batch,) = wait_until("it is stored", lambda: follower._runtime.parts.storage.read(index, index, 1))
+    assert batch.trace == b"context"
 
 
 def test_a_program_without_a_provider_has_no_spans(three: dict[str, RaftNode], monkeypatch: pytest.MonkeyPatch) -> None:
