@@ -323,9 +323,9 @@ class Applier(WorkerThread):
             self._rest_ended.put(None)
 
     def before_wait(self) -> None:
-        if self._may_rest and not self.recent.wanted:
-            self._is_resting = True
-            if self._may_rest and not self._giving_up:  # checked again: from here on allow_rest ends the rest
+        if self._may_rest:
+            self._is_resting = True  # before the checks: from here on allow_rest ends the rest
+            if self._may_rest and not self._giving_up and not self.recent.wanted:
                 with contextlib.suppress(Empty):
                     self._rest_ended.get(timeout=REST_SECONDS)
             self._is_resting = False

@@ -195,6 +195,7 @@ class NodeFeeds:
             news = applier.recent.waiter()  # created before the look, so that no entry in between is missed
             try:
                 page = self._look(after, ask.bytes_max, ask.acts)
+                applier.allow_rest(False)  # the look prevents the next rest, but does not end one that has begun
                 if page.items:
                     return page
                 if page.compacted is not None:

@@ -52,7 +52,17 @@ def lead(leader: RaftNode, follower: RaftNode, index: int) -> None:
     leader.transfer_leadership(follower.id)
 
 
-@pytest.mark.parametrize("need", [wait_for_index, read, write_more, lead])
+def read_feed(leader: RaftNode, follower: RaftNode, index: int) -> None:
+    its_applier = follower._runtime.parts.applier
+    with follower.feed(after=index - 1, timeout_seconds=30.0) as feed:
+        assert next(iter(feed)).index == index
+        for _ in range(3):  # the feed is open, but does not wait
+            later = leader.commit(put("a", b"2"), 30.0)
+            wait_until("it is applied", lambda later=later: its_applier.applied_index >= later)
+    its_applier.recent.stop_keeping()  # so that the applier rests in the next test
+
+
+@pytest.mark.parametrize("need", [wait_for_index, read, write_more, lead, read_feed])
 def test_entry_waits_until_the_app_is_needed(nodes: dict[str, RaftNode], need: Callable[..., None]) -> None:
     leader = nodes[nodes["n1"].wait_for_leader(30.0)]
     follower = next(node for node in nodes.values() if node is not leader)
