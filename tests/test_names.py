@@ -96,7 +96,7 @@ ADDRESS_INTERFACES: dict[str, Callable[[str], object]] = {
     "dialled": lambda address: node(dial={"n1:1": address}),
     "RaftHost": RaftHost,
     "Client": lambda address: Client([address or "x"]),
-    "Client.take_snapshot": lambda address: call_without_server(lambda client: client.take_snapshot(address)),
+    "Client.take_snapshot": lambda address: call_without_server(lambda client: client.take_snapshot(address or "x")),
     "Client.add_server": lambda address: call_without_server(lambda client: client.add_server("n2", address)),
     "Client.change_membership": lambda address: call_without_server(
         lambda client: client.change_membership(voters={"n1": address or "x"})
