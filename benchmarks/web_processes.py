@@ -168,7 +168,7 @@ def run_redis_worker(address: str) -> None:
     deadline = time.monotonic() + WAIT_SECONDS
     while count_replicas(plain) < 2:
         assert time.monotonic() < deadline, f"Redis at {address} did not get two replicas"
-        time.sleep(0.1)
+        time.sleep(0.1)  # polls until the replicas are connected
     set_up_django({"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": url})
     from django.core.cache import cache
 

@@ -251,3 +251,10 @@ def test_other_members_answer_for_a_frozen_leader(tmp_path: Path, monkeypatch: p
         assert len(clients[0].cluster_info().members) == 3
         assert clients[1].status().id != leader
         clients[2].remove_server(leader, timeout_seconds=SECONDS)
+
+
+def test_client_without_an_address_takes_a_snapshot_on_the_leader(open_tally: Open) -> None:
+    tally = open_tally()
+    tally.add()
+    with tally.node.make_client() as client:
+        assert client.take_snapshot() == tally.node.status().snapshot_index > 0
