@@ -218,6 +218,13 @@ MUTATIONS = (
         ("test_rule_15_calendar_follows_a_majority",),
     ),
     Mutation(
+        "a reply to a heartbeat of an earlier term confirms the leader's clocks",
+        "reads.py",
+        "    if reply.round:  # a reply",
+        "    if True:  # a reply",
+        ("test_rule_15_reply_to_a_heartbeat_of_an_earlier_term_confirms_no_clock",),
+    ),
+    Mutation(
         "the calendar steps back where members apply that differently",
         "log_time.py",
         "        if not self.may_step_back or ahead_us <= STEP_BACK_US:",

@@ -2014,6 +2014,16 @@ def test_rule_15_calendar_follows_a_majority() -> None:
     assert calendar_us(raft, 3_600_000_000, 6_000_000) == 6_000_000, "our clock alone is an hour ahead"
 
 
+def test_rule_15_reply_to_a_heartbeat_of_an_earlier_term_confirms_no_clock() -> None:
+    """Such a reply has the present term, round 0 and no clocks, like those of releases whose clocks count as ours."""
+    raft = make_leader()
+    step(raft, Tick(now_seconds=raft.now + 0.01, wall_us=ZERO_US + 3_600_000_000))
+    answer_round(raft, "2", wall_us=ZERO_US)
+    step(raft, HeartbeatReply(sender="3", sender_store=raft.store_ids.get("3", ""), term=raft.term, round=0))
+    (time,) = stamps(step(raft, Propose(token=1, commands=(b"x",))))
+    assert time.wall_us == ZERO_US
+
+
 def test_rule_15_calendar_stands_still_until_all_members_allow_a_step_back() -> None:
     raft = make_leader()
     assert calendar_us(raft, 6_000_000, 6_000_000) == 6_000_000
