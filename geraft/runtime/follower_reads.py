@@ -60,7 +60,7 @@ class FollowerReads:
         self._transport = transport
         self._forward = forward
         self._refused_in = 0  # the term whose leader does not support READ_INDEX
-        self._questions = LeaderQuestions(transport, "", 0)
+        self._questions = LeaderQuestions(transport, "", 0, lambda: 0)
 
     def confirming_questions(self) -> LeaderQuestions | None:
         """The questions that confirm reads which have arrived by now; None if no question can. Any thread."""
@@ -76,7 +76,7 @@ class FollowerReads:
         if not self.enabled or not self._transport.can_ask_read_index(leader_id):
             return None
         if questions.term != term or questions.leader_id != leader_id:
-            questions = self._questions = LeaderQuestions(self._transport, leader_id, term)
+            questions = self._questions = LeaderQuestions(self._transport, leader_id, term, lambda: self._raft.term)
         return questions
 
     def take(self, calls: list[Call]) -> list[Call]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 
 from geraft.core.messages import ReadIndexAnswer
@@ -15,10 +16,12 @@ class LeaderQuestions:
     """Questions to the leader of one term. Any thread in which no signal handler runs; never blocks.
 
     One question is in flight at a time. Callers that arrive meanwhile share the next one: the leader may have answered
-    the one in flight before they began (docs/hazards.md, rule 23).
+    the one in flight before they began (docs/hazards.md, rule 23). present_term: returns the follower's term; once
+    that has changed, the former leader is not asked, and callers get no answer.
     """
 
-    def __init__(self, transport: PeerTransport, leader_id: str, term: int) -> None:
+    def __init__(self, transport: PeerTransport, leader_id: str, term: int, present_term: Callable[[], int]) -> None:
+        self._present_term = present_term
         self.leader_id = leader_id
         self.term = term
         self._transport = transport
@@ -34,7 +37,10 @@ class LeaderQuestions:
         waiting = self._waiting
         while waiting and self._in_flight.acquire(False):
             if askers := [waiting.popleft() for _ in range(len(waiting))]:
-                self._transport.ask_read_index(self.leader_id, self.term, partial(self._answered, askers))
+                if self._present_term() == self.term:
+                    self._transport.ask_read_index(self.leader_id, self.term, partial(self._answered, askers))
+                else:
+                    self._answered(askers, None)
                 return
             self._in_flight.release()  # another thread has sent them
 

@@ -57,7 +57,7 @@ def test_leader_answers_reads_whose_index_the_follower_does_not_know_as_committe
 def test_rule_23_reads_that_arrive_during_a_question_share_the_next_one() -> None:
     in_flight: list[Any] = []
     transport: Any = SimpleNamespace(ask_read_index=lambda leader_id, term, answered: in_flight.append(answered))
-    questions = LeaderQuestions(transport, "1", 3)
+    questions = LeaderQuestions(transport, "1", 3, lambda: 3)
     early: list[ReadIndexAnswer | None] = []
     late: list[ReadIndexAnswer | None] = []
     for answers in (early, late, late):
@@ -70,11 +70,24 @@ def test_rule_23_reads_that_arrive_during_a_question_share_the_next_one() -> Non
     assert (early, late, len(in_flight)) == ([first], [second, second], 2)
 
 
+def test_reads_that_wait_for_a_question_go_on_without_it_in_a_later_term() -> None:
+    in_flight: list[Any] = []
+    terms = [3]
+    transport: Any = SimpleNamespace(ask_read_index=lambda leader_id, term, answered: in_flight.append(answered))
+    questions = LeaderQuestions(transport, "1", 3, lambda: terms[-1])
+    answers: list[ReadIndexAnswer | None] = []
+    questions.ask(answers.append)
+    questions.ask(answers.append)
+    terms.append(4)
+    in_flight[0](ReadIndexAnswer(3, 7, 7))
+    assert (answers, len(in_flight)) == ([None, ReadIndexAnswer(3, 7, 7)], 1)
+
+
 def test_no_read_waits_behind_a_question_whose_connection_has_ended() -> None:
     outbox: Any = SimpleNamespace(put=lambda item: None)
     connection = ReadQuestions(outbox, lambda header: True)
     transport: Any = SimpleNamespace(ask_read_index=lambda leader_id, term, answered: connection.ask(term, answered))
-    questions = LeaderQuestions(transport, "1", 3)
+    questions = LeaderQuestions(transport, "1", 3, lambda: 3)
     answers: list[ReadIndexAnswer | None] = []
     questions.ask(answers.append)
     questions.ask(answers.append)
