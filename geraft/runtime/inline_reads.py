@@ -101,7 +101,8 @@ class InlineReader:
 
         On a follower a linearizable read bypasses the node loop, if one round trip confirms it and the app is current.
         """
-        questions = self._questions() if call.consistency is Consistency.LINEARIZABLE else None
+        may_ask = call.consistency is Consistency.LINEARIZABLE and self._parts.raft.leadership is None
+        questions = self._questions() if may_ask else None
         if questions is None:
             self._life.put(call)
         elif on_own_thread():
