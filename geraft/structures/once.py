@@ -359,7 +359,11 @@ class Once(StructureHandle[OnceCommands]):
             if slot > now:
                 self._sleep(min(slot - now, CLOCK_CHECK_SECONDS) + random.uniform(0, JITTER_SECONDS))
                 return None
-        standing, lease = self._take(self.store.once_take, slot, monotonic() + self._lease_seconds)
+        deadline = monotonic() + self._lease_seconds
+        if self._again:
+            standing, lease = self._take(self.store.once_take, slot, deadline)
+        else:  # once_take would repeat the slot if another process has left it unfinished since the query
+            standing, lease = self._take(self.store.once_take_later, slot, deadline, 0.0, 0)
         if standing == WAITING:  # the clock of this machine is ahead of the cluster's
             self._sleep(random.uniform(0, self._pause_seconds))
             self._pause_seconds = min(2 * self._pause_seconds, CLOCK_CHECK_SECONDS)

@@ -127,7 +127,8 @@ def test_each_run_of_the_example_job_happens_in_one_process(start: Start) -> Non
         assert process.stdout is not None
         times.append(process.stdout.readline()[:8])
         process.send_signal(signal.SIGINT)
-        output, _ = process.communicate(timeout=60)
+        process.wait(60)
+        output = process.stdout.read()  # communicate would skip the lines that readline has buffered
         times += [line[:8] for line in output.splitlines() if line != "stopped"]
         assert "stopped" in output and process.returncode == 0
     assert len(times) >= 3 and len(set(times)) == len(times), times

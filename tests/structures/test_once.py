@@ -83,6 +83,31 @@ def test_slot_of_a_dead_process_is_listed_or_repeated(cluster: Any) -> None:
     assert store.once_slots("job")[1:] == ([], [])
 
 
+@pytest.mark.parametrize("again", [False, True])
+def test_late_request_repeats_an_unfinished_slot_only_with_again(cluster: Any, monkeypatch: Any, again: bool) -> None:
+    """Between the query of this process and its request, another process takes the slot and is interrupted."""
+    now = [1_800_000_005.0]
+    cluster.wall_clock = lambda: now[0]
+    monkeypatch.setattr(time, "time", lambda: now[0])
+    store = cluster.store()
+    store.once_begin("job")
+    now[0] += 6.0
+    job = store.once("job", 10, again=again)
+    take, interrupted = job._take, []
+
+    def take_late(command: Any, slot: float, *arguments: float) -> Any:
+        assert len(store.once_take("job", slot, b"other", 15.0)) == 2
+        store.claim_end("job", b"other")
+        interrupted.append(slot)
+        job.stop()
+        return take(command, slot, *arguments)
+
+    job._take = take_late
+    ran = [slot.time.timestamp() for slot in job]
+    assert interrupted == [1_800_000_010.0]
+    assert (ran, store.once_slots("job")[2]) == ((interrupted, []) if again else ([], interrupted))
+
+
 def test_external_scheduler_gets_each_slot_in_one_process(cluster: Any) -> None:
     cluster.wall_clock = lambda: 1_800_000_100.0
     jobs = [cluster.store().once("job") for _ in range(2)]
