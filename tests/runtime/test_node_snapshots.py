@@ -126,13 +126,16 @@ def leader_of(*members: Member) -> RaftNode:
     return found
 
 
-def cut_log(node: RaftNode) -> int:
-    """Make two snapshots and compact the log up to the older one; returns the index of the newer."""
-    indexes = []
+def cut_log(leader: RaftNode, *followers: RaftNode) -> int:
+    """Make two snapshots on these nodes and compact their logs up to the older one; returns the index of the newer.
+
+    Another node may apply both commands together, and then stores only the newer copy.
+    """
+    nodes, indexes = (leader, *followers), []
     for word in (b"nearly!", b"enough!"):
-        indexes.append(int(node.apply(word)))
-        wait_until(lambda: node.status().snapshot_index == indexes[-1])
-    wait_until(lambda: node.status().log_base_index == indexes[0])
+        indexes.append(int(leader.apply(word)))
+        wait_until(lambda: all(node.status().snapshot_index == indexes[-1] for node in nodes))
+    wait_until(lambda: all(node.status().log_base_index == indexes[0] for node in nodes))
     return indexes[1]
 
 
@@ -394,9 +397,8 @@ def test_leader_that_can_neither_read_nor_make_a_snapshot_transfers_leadership(
     other.start()
     leader = leader_of(one, other)
     follower = other if leader is one.node else one
-    cut_log(leader)
     assert follower.node is not None
-    wait_until(lambda: follower.node.status().log_base_index > 0)
+    cut_log(leader, follower.node)
     leading = one if leader is one.node else other
     for index in leading.repository.indexes():
         leading.repository.delete(index)
