@@ -54,7 +54,7 @@ from geraft.transport.dialer import TURN_SECONDS, Dialer
 from geraft.transport.groups import group_metadata
 from geraft.transport.grpc_mode import GrpcMode, interpreter_is_ending, mode_for, sleep
 from geraft.transport.lazy_grpc import grpc
-from geraft.transport.rpcs import STORE_KEY, store_name
+from geraft.transport.rpcs import store_metadata, store_name
 from geraft.transport.seeds import shows_leader
 from geraft.transport.wire import BadMessage
 
@@ -407,7 +407,7 @@ class Gateway:
 
     def _check_server(self, address: str, answer: pb.ClusterInfoRep) -> None:
         """Raise WrongCluster unless the server that gave this answer belongs to the client's cluster."""
-        store = ((STORE_KEY, store_name(answer.cluster_id, answer.store_id)),) if answer.store_id else ()
+        store = store_metadata(store_name(answer.cluster_id, answer.store_id))
         with self._lock:
             self._checked.pop(address, None)
             self._binding.check(address, answer)

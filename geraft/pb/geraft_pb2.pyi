@@ -1468,6 +1468,7 @@ class CallerHelloReq(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     TAKES_PIECES_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     """The group for calls that name none; empty for the only or the first one."""
     message_bytes_max: _builtins.int
@@ -1476,6 +1477,8 @@ class CallerHelloReq(_message.Message):
     """Token of a client without a certificate."""
     takes_pieces: _builtins.bool
     """Whether the sender of this message accepts large messages in pieces."""
+    store: _builtins.bytes
+    """The node that the calls are for, as in the metadata geraft-store-bin; empty for any node."""
     @_builtins.property
     def header(self) -> Global___Header:
         """Set by a member that forwards calls."""
@@ -1488,10 +1491,11 @@ class CallerHelloReq(_message.Message):
         header: Global___Header | None = ...,
         token: _builtins.str = ...,
         takes_pieces: _builtins.bool = ...,
+        store: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "header", b"header", "message_bytes_max", b"message_bytes_max", "takes_pieces", b"takes_pieces", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "header", b"header", "message_bytes_max", b"message_bytes_max", "store", b"store", "takes_pieces", b"takes_pieces", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -141,6 +141,9 @@ class NodeServices(Services):
     def admit(self, sender: str, sender_store: str) -> PeerRefusal | None:
         return self._parts.raft.refusal_of(sender, sender_store)
 
+    def store_of(self, id: str) -> str:
+        return self._parts.raft.store_ids.get(id, "")
+
     def is_member(self, id: str) -> bool:
         return id in self._parts.raft.configuration.members
 

@@ -379,8 +379,8 @@ ANSWER_SECONDS = 3.0
 class GrpcCallStream(CallStream):
     """A CallStream over gRPC, for servers that do not support frames.
 
-    group: the server's group for calls that name none. header: metadata that identifies a member. options: those of
-    CallStream.
+    group: the server's group for calls that name none. header: metadata that identifies a member and the receiver.
+    options: those of CallStream.
     """
 
     def __init__(

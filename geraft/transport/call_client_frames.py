@@ -186,7 +186,8 @@ class FramedCallStream(CallStream):
 
     gathers: the callers wait in hubs of their own; calls made in one turn of such a hub are sent together. id: of the
     member that must answer; by default any member may. group: the server's group for calls that name none. header:
-    identifies this member, if the caller is one. options: those of CallStream.
+    identifies this member, if the caller is one. store: rpcs.store_name of the node that must answer; by default any
+    node may. options: those of CallStream.
     """
 
     def __init__(
@@ -200,6 +201,7 @@ class FramedCallStream(CallStream):
         id: str = "",
         group: str = "",
         header: bytes = b"",
+        store: bytes = b"",
         **options: Any,
     ) -> None:
         self._calls = PendingCalls()
@@ -210,7 +212,7 @@ class FramedCallStream(CallStream):
         self._address = address
         self._id = id
         self._hello = pb.CallerHelloReq(
-            group=group, message_bytes_max=dialer.message_bytes_max, token=dialer.token, takes_pieces=True
+            group=group, message_bytes_max=dialer.message_bytes_max, token=dialer.token, takes_pieces=True, store=store
         )
         if header:
             self._hello.header.ParseFromString(header)

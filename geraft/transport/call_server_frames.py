@@ -18,6 +18,7 @@ from geraft.transport import failures, wire
 from geraft.transport.call_server import CallService, InboundCallStream
 from geraft.transport.frames import FrameConnection, FrameOutbox, Frames
 from geraft.transport.limits import IDLE_SECONDS, REQUEST_SECONDS, SLOWEST_BYTES, client_for_quotas
+from geraft.transport.rpcs import store_refusal
 from geraft.transport.services import Services
 from geraft.transport.wire import BadMessage
 
@@ -189,6 +190,8 @@ class FramedCallService:
         identity = calls.authorizer.identity_in_frames(connection.caller, hello.token)
         services = calls.services_of(hello.group)
         identified()
+        if refusal := store_refusal(hello.store, services):
+            raise refusal
         header = hello.header if hello.HasField("header") else None
         if header is not None:
             wire.check_header(header)

@@ -10,7 +10,16 @@ from geraft.common.logs import Logger
 from geraft.config import ENVELOPE_BYTES, Config
 from geraft.core.entries import EntryId
 from geraft.core.messages import AppendEntries, Heartbeat, PeerMessage
-from geraft.errors import GeraftError, NodeFull, NodeStopped, NoLeader, NotLeader, OutcomeUnknown, Rejected
+from geraft.errors import (
+    GeraftError,
+    NodeFull,
+    NodeStopped,
+    NoLeader,
+    NotLeader,
+    OutcomeUnknown,
+    Rejected,
+    WrongCluster,
+)
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import fail, finish
@@ -26,6 +35,7 @@ from geraft.transport.peer_inbound import admission_refusal
 from geraft.transport.peer_streams import PeerConnection, PeerConnectionOwner
 from geraft.transport.peer_streams_frames import FramedPeerConnection
 from geraft.transport.read_questions import ReadQuestions
+from geraft.transport.rpcs import store_metadata, store_name
 from geraft.transport.services import Services, SnapshotSink
 from geraft.transport.snapshots import SnapshotFetcher
 from geraft.transport.wire import BadMessage
@@ -108,6 +118,10 @@ class PeerLink:
     def header(self) -> bytes:
         """Header that opens a stream: it names this node and the peer."""
         return wire.header_for(self.peer, self._services).SerializeToString()
+
+    def store(self) -> bytes:
+        """Name of the peer's store, for requests whose answers have no header. Any other node rejects them."""
+        return store_name(self._services.cluster_id, self._services.store_of(self.peer))
 
     def tune(self, config: Config) -> None:
         """Apply another config. Any thread."""
@@ -230,7 +244,7 @@ class PeerLink:
                 fail([admin_request], OutcomeUnknown("the connection to the leader was closed"))
             except grpc.RpcError as error:
                 reason = failures.error_from_rpc(error, self.address, sent=True)
-                if isinstance(reason, NotLeader | NoLeader | NodeStopped):
+                if isinstance(reason, NotLeader | NoLeader | NodeStopped | WrongCluster):
                     self._services.resubmit_admin_request(admin_request)
                 else:
                     fail([admin_request], reason)
@@ -242,7 +256,7 @@ class PeerLink:
             future = rpc.future(
                 record.SerializeToString(),
                 timeout=record.timeout_ms / 1000 + 2 * ANSWER_GRACE_SECONDS,
-                metadata=self._metadata,
+                metadata=(*self._metadata, *store_metadata(self.store())),
             )
         except ValueError:  # the channel was closed
             self._admin_requests.discard(admin_request)

@@ -23,7 +23,7 @@ from geraft.transport.dialer import Dialer, LazyChannel
 from geraft.transport.grpc_mode import GrpcMode, Outbox, SendQueue, sleep
 from geraft.transport.keepalive import ProcessKeepalive
 from geraft.transport.lazy_grpc import grpc
-from geraft.transport.rpcs import HEADER_KEY, wait_until_accepted
+from geraft.transport.rpcs import HEADER_KEY, store_metadata, wait_until_accepted
 from geraft.transport.wire import BadMessage
 
 log = Logger(__name__)
@@ -91,6 +91,9 @@ class PeerConnectionOwner(Protocol):
 
     def header(self) -> bytes:
         """Header that opens a stream: it names this node and the peer."""
+
+    def store(self) -> bytes:
+        """Name of the member's store, for requests whose answers have no header."""
 
     def connected(self, carrier: str = "grpc") -> None:
         """Appends can be sent from now on. carrier: grpc or frames."""
@@ -453,7 +456,7 @@ class GrpcPeerConnection:
                     f"{self.peer} ({self._link.address})",
                     forwarded=True,
                     returned=returned,
-                    header=((HEADER_KEY, self._link.header()),),
+                    header=((HEADER_KEY, self._link.header()), *store_metadata(self._link.store())),
                 )
             stream = self._calls
         stream.submit(calls)

@@ -164,6 +164,7 @@ class FramedPeerConnection:
                     forwarded=True,
                     returned=partial(self._not_forwarded, returned),
                     header=self.link.header(),
+                    store=self.link.store(),
                 )
             stream = self._calls
         stream.submit(calls)

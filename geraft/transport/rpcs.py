@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError
 
 from geraft.common.logs import Logger
 from geraft.config import MESSAGE_BYTES_MOST
-from geraft.errors import NodeStopped
+from geraft.errors import NodeStopped, WrongCluster
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import native_lock
 from geraft.transport import failures, wire
@@ -106,13 +106,27 @@ BYTES_KEY = "geraft-message-bytes-max"
 """Metadata key of the largest message that an end takes; used by both ends. A larger message would end the stream, also
 for other callers."""
 STORE_KEY = "geraft-store-bin"
-"""Metadata key of the store_name of the node that a client has checked. A gRPC channel reconnects by itself, perhaps to
+"""Metadata key of the store_name of the node that an RPC is for. A gRPC channel reconnects by itself, perhaps to
 another node, so the server has to compare."""
 
 
 def store_name(cluster_id: str, store_id: str) -> bytes:
-    """The value of STORE_KEY for a node."""
-    return f"{cluster_id} {store_id}".encode()
+    """The value of STORE_KEY for a node; empty if its store is unknown."""
+    return f"{cluster_id} {store_id}".encode() if store_id else b""
+
+
+def store_metadata(store: bytes) -> tuple[tuple[str, bytes], ...]:
+    """Metadata that restricts an RPC to the node with this store_name, unless that is empty."""
+    return ((STORE_KEY, store),) if store else ()
+
+
+def store_refusal(store: bytes, node: wire.MessageSender) -> WrongCluster | None:
+    """The error for a request that names this store_name; None if it is empty or that of the node."""
+    if store in (b"", store_name(node.cluster_id, node.store_id)):
+        return None
+    return WrongCluster(
+        f"node {node.node_id} of cluster {node.cluster_id} has taken the address of the node that this request is for"
+    )
 
 
 def opening_header(context: grpc.ServicerContext) -> pb.Header | None:

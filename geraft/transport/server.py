@@ -8,7 +8,7 @@ from typing import Any
 
 from geraft.common.logs import Logger
 from geraft.config import Config
-from geraft.errors import AccessDenied, GeraftError, NodeStopped, UnknownGroup, WrongCluster
+from geraft.errors import AccessDenied, GeraftError, NodeStopped, UnknownGroup
 from geraft.names import is_loopback, split_address
 from geraft.security.tls import Tls
 from geraft.threads.hub import HubThread
@@ -28,7 +28,7 @@ from geraft.transport.limits import ConcurrencyLimit, ServerLimits, client_for_q
 from geraft.transport.listening_sockets import bind, exposed_without_tls
 from geraft.transport.peer_inbound import InboundStreamRegistry, PeerInbox, PeerRpcs
 from geraft.transport.port import Port, ServeConnection, ServeHttp
-from geraft.transport.rpcs import STORE_KEY, Context, OpenStreams, store_name, with_failure_status
+from geraft.transport.rpcs import STORE_KEY, Context, OpenStreams, store_refusal, with_failure_status
 from geraft.transport.services import Services
 from geraft.transport.snapshots import SnapshotRpcs
 from geraft.transport.tls_terminator import TlsTerminator
@@ -106,16 +106,10 @@ class RaftHandlers:
         return _NodeHandler(self._every_method(), self._refusal)
 
     def _refusal(self, metadata: Any) -> GeraftError | None:
-        group, services = group_in_metadata(metadata), self.services
+        group = group_in_metadata(metadata)
         if group not in ("", self._group):
             return self._no_such_group(group)
-        for key, value in metadata or ():
-            if key == STORE_KEY and value != store_name(services.cluster_id, services.store_id):
-                return WrongCluster(
-                    f"node {services.node_id} of cluster {services.cluster_id} has taken the address of the node that"
-                    " this request is for"
-                )
-        return None
+        return store_refusal(dict(metadata or ()).get(STORE_KEY, b""), self.services)
 
     def _every_method(self) -> grpc.GenericRpcHandler:
         server_limits, stream = self._server_limits, grpc.stream_stream_rpc_method_handler

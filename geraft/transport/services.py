@@ -43,6 +43,9 @@ class Services(Protocol):
     def admit(self, sender: str, sender_store: str) -> PeerRefusal | None:
         """Why messages of this sender and store are rejected; None if they are accepted."""
 
+    def store_of(self, id: str) -> str:
+        """Id of the store from which this node gets the member's messages; "" if it has got none."""
+
     def is_member(self, id: str) -> bool:
         """Whether the newest configuration includes this server."""
 

@@ -5,18 +5,20 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
+from node_stories import BRISK, key_value_app, running
 
 import geraft
 from geraft import kv, recovery
 from geraft.calls.requests import Call, CallKind
 from geraft.cli.restore import restore
 from geraft.client import Client, gateway
-from geraft.errors import BootstrapRefused, WrongCluster
+from geraft.errors import BootstrapRefused, GeraftError, WrongCluster
 from geraft.node.opened_node import OpenedNode
 from geraft.opening import storage_in
 from geraft.pb import geraft_pb2 as pb
@@ -286,6 +288,33 @@ def test_directory_follows_its_own_restore(machine: Machine) -> None:
     machine.restore(backup, "n1", machine.address)
     machine.run("n1")
     assert value_in(attached) == b"of the caller"
+
+
+@pytest.mark.parametrize("has_frames", [True, False])
+def test_rule_22_member_forwards_nothing_to_another_store(monkeypatch: pytest.MonkeyPatch, has_frames: bool) -> None:
+    """The founder returns with an empty store and leads a second cluster with the same id. Its learner keeps it."""
+    monkeypatch.setattr(port, "OWN", has_frames)
+    first, second, third = free_addresses(3)
+    storages = {"n1": geraft.MemoryStorage(), "n2": geraft.MemoryStorage()}
+    config = replace(BRISK, election_timeout_seconds=60.0, acceptable_pause_seconds=60.0)
+    with running(members={"n1": first}, storage=storages.__getitem__, config=config) as nodes:
+        nodes.leader()
+        learner = nodes.make("n2", bootstrap=None, join=[first], listen=second, learner=True).start()
+        learner.apply(kv.put("key", b"before"), 30)
+        nodes["n1"].stop()
+        with geraft.RaftNode(key_value_app(), geraft.MemoryStorage(), id="n1", bootstrap={"n1": first}) as emptied:
+            emptied.wait_for_leader(30)
+            assert (learner.status().cluster_id, learner.status().leader_id) == (emptied.status().cluster_id, "n1")
+            with pytest.raises(GeraftError):
+                learner.read(READ, timeout_seconds=1.0)
+            with pytest.raises(GeraftError):
+                learner.apply(WRITE, 0.5)
+            with pytest.raises(GeraftError):
+                learner.add_server("n3", third, learner=True, timeout_seconds=1.0)
+            assert kv.decode_value(emptied.read(READ, timeout_seconds=30)) is None
+            assert [member.id for member in emptied.cluster_info().members] == ["n1"]
+        nodes.start("n1")
+        assert kv.decode_value(learner.read(READ, timeout_seconds=30)) == b"before"
 
 
 def test_node_takes_no_calls_that_a_member_of_another_cluster_forwards(machine: Machine) -> None:

@@ -129,6 +129,9 @@ class Peer:
     def admit(self, sender: str, sender_store: str) -> PeerRefusal | None:
         return self.refusals.get(sender)
 
+    def store_of(self, id: str) -> str:
+        return ""
+
     def is_member(self, id: str) -> bool:
         return id in self.member_ids
 
