@@ -24,7 +24,7 @@ from geraft.node.attached_routes import DirectoryRoute
 from geraft.pb import geraft_pb2 as pb
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.threads.native import _own_threads, own_thread_name
-from geraft.transport import direct_reads
+from geraft.transport import direct_reads, direct_reads_server
 from geraft.transport.direct_reads import REQUEST, DirectReads
 from geraft.transport.frames import HEAD, PREFACE, frame
 
@@ -71,6 +71,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy machine must not turn a direct read into one over the stream."""
     monkeypatch.setattr(direct_reads, "HELLO_SECONDS", LIMIT_SECONDS)
     monkeypatch.setattr(direct_reads, "ANSWER_SECONDS", LIMIT_SECONDS)
+    monkeypatch.setattr(direct_reads_server, "SEND_SECONDS", LIMIT_SECONDS)
     monkeypatch.setattr("geraft.runtime.inline_reads.SOON_SECONDS", LIMIT_SECONDS)
 
 
@@ -153,7 +154,7 @@ def test_slow_read_gets_its_direct_answer_if_the_stream_has_none_in_time(
 ) -> None:
     def time_out(*arguments: object) -> None:
         assert app.is_held.wait(LIMIT_SECONDS)
-        monkeypatch.setattr(direct_reads, "IDLE_SECONDS", 0.0)  # the node's thread ends once it has answered
+        monkeypatch.setattr(direct_reads_server, "IDLE_SECONDS", 0.0)  # its thread ends once it has answered
         app.go_on.set()
         wait_until("no direct connection is served", lambda: direct_threads() == 0)
         raise ReadTimeout("the repeated read had too little time")
@@ -275,7 +276,7 @@ def test_silent_node_costs_one_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_node_limits_its_direct_connections(node: OpenedNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(direct_reads, "CONNECTIONS_MAX", 1)
+    monkeypatch.setattr(direct_reads_server, "CONNECTIONS_MAX", 1)
     other = DirectReads(socket_in(tmp_path), 2**24)
     assert other.read(b"", Consistency.STALE, 0, LIMIT_SECONDS) == DIRECT
     assert read(node) == STREAM

@@ -23,7 +23,8 @@ call_client_frames   the same in frames, the usual form; and requests for the le
 crowd                threads that were answered together send their next calls together
 call_server          server side of writes and reads over gRPC
 call_server_frames   the same in frames
-direct_reads         both sides of single reads over the socket in a node's directory
+direct_reads         client side of single reads over the socket in a node's directory
+direct_reads_server  their server side
 feed_rpcs            feeds and signals
 admin_requests       admin requests as protobuf
 admin                admin requests and questions about a node, on the server
@@ -45,6 +46,7 @@ limits               overload protection: open RPCs, memory, turns of busy clien
 Used by both ends
 wire                 the core's messages as protobuf, and their validation
 frames               messages in frames on a socket
+blocking_frames      the same for a thread that reads its socket itself
 tls_socket           a socket with TLS
 dialer               outgoing connections
 failures             errors over the wire

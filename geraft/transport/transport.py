@@ -20,7 +20,7 @@ from geraft.transport import port
 from geraft.transport.authorization import authorizer_for
 from geraft.transport.call_server_frames import FramedCallService
 from geraft.transport.dialer import Dialer
-from geraft.transport.direct_reads import DirectReadService
+from geraft.transport.direct_reads_server import DirectReadService
 from geraft.transport.grpc_mode import mode_for, sleep
 from geraft.transport.health import HealthService, NodeHealth
 from geraft.transport.http_server import HttpServer
