@@ -10,10 +10,7 @@ from types import TracebackType
 from typing import Self, cast
 from weakref import finalize
 
-from geraft.calls.requests import (
-    RemoteCaller,
-    timeout_in_ms,
-)
+from geraft.calls.requests import RemoteCaller, timeout_in_ms
 from geraft.client.backups import Backup, keep_connection, request_backup, request_leader_backup
 from geraft.client.binding import Binding, FirstCluster
 from geraft.client.cluster_methods import ClusterMethods, Session, check_read_from
@@ -22,11 +19,7 @@ from geraft.client.remote_route import FEED_GRACE_SECONDS, RemoteRoute
 from geraft.client.rights import RightsCalls
 from geraft.client.route import RouteSlot
 from geraft.config import MIB, Setting
-from geraft.errors import (
-    ConfigError,
-    NodeStopped,
-    NothingHappened,
-)
+from geraft.errors import ConfigError, NodeStopped, NothingHappened
 from geraft.feeds.items import FeedPage, FeedRequest, FeedSource
 from geraft.names import checked_address
 from geraft.pb import geraft_pb2 as pb

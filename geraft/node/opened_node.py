@@ -17,15 +17,7 @@ from geraft.client.client import Client
 from geraft.client.cluster_methods import Session
 from geraft.client.route import RouteSlot
 from geraft.common.logs import Logger
-from geraft.errors import (
-    AddressInUse,
-    ConfigError,
-    GeraftError,
-    NodeForked,
-    NodeStopped,
-    StorageForeign,
-    StorageLocked,
-)
+from geraft.errors import AddressInUse, ConfigError, GeraftError, NodeForked, NodeStopped, StorageForeign, StorageLocked
 from geraft.node.attached_routes import HOME_READ_SECONDS, DirectoryRoute
 from geraft.node.candidates import Candidacy
 from geraft.node.directory_client import directory_client, seeds_of

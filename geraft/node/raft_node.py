@@ -14,11 +14,7 @@ from geraft.client.cluster_methods import Session
 from geraft.client.route import Route, RouteSlot
 from geraft.common.logs import Logger
 from geraft.config import Config
-from geraft.errors import (
-    ConfigError,
-    OutcomeUnknown,
-    StorageLocked,
-)
+from geraft.errors import ConfigError, OutcomeUnknown, StorageLocked
 from geraft.names import (
     WILDCARD_HOSTS,
     check_id,

@@ -17,13 +17,7 @@ from geraft.app import DiskRaftApp, MakeSnapshot, RaftApp, overrides_time_passed
 from geraft.common.logs import Logger
 from geraft.core.entries import COMMAND_KINDS, EntryBatch, EntryId, EntryKind, EntryTime, StateCheck, StateHash
 from geraft.core.snapshots import Snapshot
-from geraft.errors import (
-    AnswerLost,
-    GeraftError,
-    OutcomeUnknown,
-    Refused,
-    StorageCorrupt,
-)
+from geraft.errors import AnswerLost, GeraftError, OutcomeUnknown, Refused, StorageCorrupt
 from geraft.replicated.applied_time import due_in_us
 from geraft.replicated.costly_commands import CostlyCommand
 from geraft.replicated.sessions import SessionTable

@@ -4,14 +4,7 @@ from __future__ import annotations
 
 from geraft import signals
 from geraft.common.logs import Logger
-from geraft.core.effects import (
-    Apply,
-    Committed,
-    LeaderChanged,
-    PeersChanged,
-    RemovedFromCluster,
-    Send,
-)
+from geraft.core.effects import Apply, Committed, LeaderChanged, PeersChanged, RemovedFromCluster, Send
 from geraft.runtime.applier import Applier, ApplyWork
 from geraft.runtime.call_handler import CallHandler
 from geraft.runtime.callers import WaitingCallers

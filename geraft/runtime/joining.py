@@ -9,19 +9,9 @@ from dataclasses import replace
 from geraft.calls.requests import MembershipRequest
 from geraft.common.logs import Logger
 from geraft.core.effects import Role
-from geraft.core.membership import (
-    AddServer,
-    Member,
-)
+from geraft.core.membership import AddServer, Member
 from geraft.core.raft import Raft
-from geraft.errors import (
-    AccessDenied,
-    GeraftError,
-    JoinRefused,
-    MembershipRefused,
-    OutcomeUnknown,
-    Unreachable,
-)
+from geraft.errors import AccessDenied, GeraftError, JoinRefused, MembershipRefused, OutcomeUnknown, Unreachable
 from geraft.replicated.encoding import decode_configuration
 from geraft.runtime.lifecycle import Lifecycle, Phase
 from geraft.runtime.node_components import NodeComponents

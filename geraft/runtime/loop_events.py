@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-from geraft.core.effects import (
-    Role,
-)
-from geraft.core.events import (
-    Applied,
-    Persisted,
-)
+from geraft.core.effects import Role
+from geraft.core.events import Applied, Persisted
 from geraft.core.messages import AppendEntriesReply, PeerMessage
 from geraft.core.progress import ReplicationState
 from geraft.core.raft import Raft

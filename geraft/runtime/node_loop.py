@@ -19,14 +19,7 @@ from geraft.calls.requests import (
     TransferRequest,
 )
 from geraft.core.effects import Role
-from geraft.core.events import (
-    Applied,
-    LogCompacted,
-    PeerConnected,
-    PeerExited,
-    SettingsChanged,
-    SnapshotRecorded,
-)
+from geraft.core.events import Applied, LogCompacted, PeerConnected, PeerExited, SettingsChanged, SnapshotRecorded
 from geraft.core.messages import RequestVote
 from geraft.errors import GeraftError
 from geraft.replicated.encoding import Verdict

@@ -4,17 +4,8 @@ from __future__ import annotations
 
 from geraft import signals
 from geraft.common.logs import Logger
-from geraft.core.effects import (
-    CancelFetch,
-    CreateSnapshot,
-    DiscardSnapshot,
-    FetchSnapshot,
-    InstallSnapshot,
-)
-from geraft.core.events import (
-    LogCompacted,
-    SnapshotRecorded,
-)
+from geraft.core.effects import CancelFetch, CreateSnapshot, DiscardSnapshot, FetchSnapshot, InstallSnapshot
+from geraft.core.events import LogCompacted, SnapshotRecorded
 from geraft.runtime.applier import Applier, FetchWork, InstallWork
 from geraft.runtime.callers import WaitingCallers
 from geraft.runtime.raft_driver import PeerTransport, RaftDriver

@@ -9,9 +9,7 @@ from typing import Any
 import gevent
 from gevent.hub import Waiter
 
-from geraft.core.effects import (
-    Role,
-)
+from geraft.core.effects import Role
 from geraft.core.quiescence import IDLE_HEARTBEATS
 from geraft.runtime.callers import WaitingCallers
 from geraft.runtime.loop_events import TICK_DUE, WAKE_UP
