@@ -11,7 +11,7 @@ from __future__ import annotations
 import hmac
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import asdict
@@ -359,6 +359,11 @@ class _TrackedNode:
         self._note()
         index: int = self._writer.commit(command, *limits, **options)
         return index
+
+    def apply_many(self, commands: Iterable[bytes], *limits: float, **options: float) -> list[bytes | GeraftError]:
+        self._note()
+        answers: list[bytes | GeraftError] = self._writer.apply_many(commands, *limits, **options)
+        return answers
 
     def session(self) -> Any:
         return _TrackedNode(self._node, self._node.session(), self._present)

@@ -26,7 +26,7 @@ class Node:
         self.behind += 1
         return b"done"
 
-    commit = apply
+    commit = apply_many = apply
 
     def read_index(self, timeout_seconds: float) -> int:
         if self.fails is not None:
@@ -72,7 +72,7 @@ def test_lagging_node_leaves_the_read_to_the_leader_and_the_mark_is_renewed() ->
     assert node.reads == [("stale", 900), (None, 0), (None, 0)]
 
 
-@pytest.mark.parametrize("write", ["apply", "commit", "session"])
+@pytest.mark.parametrize("write", ["apply", "commit", "apply_many", "session"])
 def test_a_write_of_unknown_outcome_counts_as_one(write: str) -> None:
     visits, node = Visits(), Node()
     node.fails = OutcomeUnknown("late")
