@@ -331,9 +331,10 @@ class Once(StructureHandle[OnceCommands]):
         pause_seconds = JITTER_SECONDS
         while True:
             Waiter().wait(random.uniform(0, pause_seconds))
-            last, _, _ = retry_idempotent(lambda: call_store(local.once_slots, self.name), deadline)
+            last, running, unfinished = retry_idempotent(lambda: call_store(local.once_slots, self.name), deadline)
             standing = GONE
-            if not is_taken(last, slot, apart_seconds):  # most processes find the slot taken, and write nothing
+            # Most processes find the slot taken, and write nothing. `last` omits the slots that were taken too early.
+            if not is_taken(last, slot, apart_seconds) and slot not in (*running, *unfinished):
                 standing, lease = self._take(store.once_take_later, slot, deadline, apart_seconds, running_max)
             if standing != WAITING:
                 break
@@ -348,7 +349,7 @@ class Once(StructureHandle[OnceCommands]):
 
     def _next(self) -> tuple[float, Lease] | None:
         """Wait for the next slot, and take it; None if another process has it, or it is still in the future."""
-        last, _, unfinished = self.store.with_options(consistency="stale").once_slots(self.name)
+        last, running, unfinished = self.store.with_options(consistency="stale").once_slots(self.name)
         now = time.time()
         if self._passed > now:  # the clock of this machine was set back
             self._passed = 0.0
@@ -358,6 +359,9 @@ class Once(StructureHandle[OnceCommands]):
             slot = self._due(max(last, self._passed), now)
             if slot > now:
                 self._sleep(min(slot - now, CLOCK_CHECK_SECONDS) + random.uniform(0, JITTER_SECONDS))
+                return None
+            if slot in (*running, *unfinished):  # taken too early, so `last` omits it, and a request could repeat it
+                self._passed = slot
                 return None
         deadline = monotonic() + self._lease_seconds
         if self._again:

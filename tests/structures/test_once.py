@@ -284,3 +284,30 @@ def test_slot_is_taken_once_after_the_clock_was_set_back_by_seconds(cluster: Any
     now[0] += 10
     assert len(store.once_take("job", now[0], b"a", 5.0)) == 2
     assert store.once_take("job", now[0], b"b", 5.0) == []
+
+
+@pytest.mark.parametrize("has_schedule", [True, False])
+def test_unfinished_slot_is_not_repeated_after_the_clocks_were_corrected(
+    cluster: Any, monkeypatch: Any, has_schedule: bool
+) -> None:
+    """The slot was taken too early. At its true time the clock of this machine is slightly ahead of the cluster's."""
+    slot, now = 1_800_003_600.0, [1_800_000_000.0]
+    cluster.wall_clock = lambda: now[0]
+    monkeypatch.setattr(time, "time", lambda: now[0] + 0.2)
+    store = cluster.store()
+    store.once_begin("job")
+    now[0] = slot
+    assert len(store.once_take("job", slot, b"early", 15.0)) == 2
+    store.claim_end("job", b"early")
+    now[0] = slot - 3590.0
+    cluster.pass_time(1.0)
+    now[0] = slot - 0.1
+    cluster.pass_time(1.0)
+    if has_schedule:
+        job = store.once("job", 3600)
+        job._sleep = lambda seconds: job.stop()
+        assert next(iter(job), None) is None
+    else:
+        with store.once("job").at(datetime.fromtimestamp(slot, UTC)) as taken:
+            assert taken is None
+    assert store.once_slots("job")[2] == [slot]
