@@ -123,6 +123,9 @@ class PeerLink:
         """Name of the peer's store, for requests whose answers have no header. Any other node rejects them."""
         return store_name(self._services.cluster_id, self._services.store_of(self.peer))
 
+    def _metadata_with_store(self) -> tuple[tuple[str, str | bytes], ...]:
+        return (*self._metadata, *store_metadata(self.store()))
+
     def tune(self, config: Config) -> None:
         """Apply another config. Any thread."""
         self._config = config
@@ -223,7 +226,8 @@ class PeerLink:
         try:
             rpc: Any = self._connection.channel.get().unary_unary("/geraft.Raft/Status")
             timeout_seconds = self._config.election_timeout_seconds
-            future = rpc.future(pb.StatusReq().SerializeToString(), timeout=timeout_seconds, metadata=self._metadata)
+            metadata = self._metadata_with_store()
+            future = rpc.future(pb.StatusReq().SerializeToString(), timeout=timeout_seconds, metadata=metadata)
         except ValueError:
             return  # the channel was closed
         future.add_done_callback(answered)
@@ -256,7 +260,7 @@ class PeerLink:
             future = rpc.future(
                 record.SerializeToString(),
                 timeout=record.timeout_ms / 1000 + 2 * ANSWER_GRACE_SECONDS,
-                metadata=(*self._metadata, *store_metadata(self.store())),
+                metadata=self._metadata_with_store(),
             )
         except ValueError:  # the channel was closed
             self._admin_requests.discard(admin_request)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Iterator
 
 import pytest
 from runtime_parts import Journal, applier_events, wait_until
 
-from geraft import MakeSnapshot, MemoryStorage
+from geraft import MakeSnapshot, MemoryStorage, RaftNode
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.membership import Configuration, Member
 from geraft.core.snapshots import Snapshot
+from geraft.errors import OutcomeUnknown
 from geraft.replicated.costly_commands import CostlyCommand, Exhausted, LeaderFirst
 from geraft.replicated.encoding import Verdict, encode_level, encode_verdict
 from geraft.replicated.sessions import SessionTable, need_higher_level
@@ -24,6 +26,7 @@ from geraft.runtime.applier import (
 )
 from geraft.runtime.costly_entries import ClusterView
 from geraft.runtime.snapshot_fetch import SnapshotFetch
+from geraft.testing.cluster import free_addresses
 
 
 class App(Journal):
@@ -201,6 +204,33 @@ def test_progress_of_the_leader_counts_only_with_its_whole_log(bench: Bench) -> 
     bench.append(Verdict(1, False))
     wait_until(lambda: bench.applier.applied_index == 2)
     assert bench.app.commands == [b"b"]
+
+
+@pytest.mark.slow
+def test_rule_22_progress_of_another_store_is_no_verdict() -> None:
+    """The founder stops before its verdict, and returns with an empty store. Its new log reaches the same index."""
+
+    class Failing(App):
+        def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
+            raise OSError("the disk is full")
+
+    first, second = free_addresses(2)
+    app = App()
+    learner = RaftNode(app, MemoryStorage(), id="n2", join=[first], listen=second, learner=True)
+    try:
+        with RaftNode(Failing(), MemoryStorage(), id="n1", bootstrap={"n1": first}) as founder:
+            learner.start()
+            wait_until(lambda: learner.status().last_applied == founder.status().last_log_index)
+            with pytest.raises(OutcomeUnknown):
+                founder.apply(b"costly", 0.3)
+            wait_until(lambda: learner.status().commit_index == founder.status().last_log_index)
+        with RaftNode(App(), MemoryStorage(), id="n1", bootstrap={"n1": first}) as emptied:
+            while emptied.status().last_log_index < learner.status().last_log_index:
+                emptied.apply(b"x", 30)
+            time.sleep(1.5)  # the learner reconnects, and asks several times
+            assert app.commands == []
+    finally:
+        learner.stop()
 
 
 def test_replay_accepts_what_the_log_does_not_refuse() -> None:
