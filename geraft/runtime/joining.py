@@ -11,7 +11,15 @@ from geraft.common.logs import Logger
 from geraft.core.effects import Role
 from geraft.core.membership import AddServer, Member
 from geraft.core.raft import Raft
-from geraft.errors import AccessDenied, GeraftError, JoinRefused, MembershipRefused, OutcomeUnknown, Unreachable
+from geraft.errors import (
+    AccessDenied,
+    GeraftError,
+    JoinRefused,
+    MembershipRefused,
+    OutcomeUnknown,
+    Unreachable,
+    WrongCluster,
+)
 from geraft.replicated.encoding import decode_configuration
 from geraft.runtime.lifecycle import Lifecycle, Phase
 from geraft.runtime.node_components import NodeComponents
@@ -192,6 +200,7 @@ class ClusterJoin:
         for address in peers:
             try:
                 seeds = self._seeds()
+                self._check_own_cluster(seeds, address)
                 seeds.fulfil(address, admin_request, self._parts.identity.cluster_id, ADD_SECONDS)
             except MembershipRefused:
                 raise
@@ -209,6 +218,22 @@ class ClusterJoin:
                     sleep(0.1)  # until the leader has sent the entry with the new address
                 return
         raise error
+
+    def _check_own_cluster(self, seeds: SeedClient, address: str) -> None:
+        """Raise unless the members of the server include this node or a store that it knows (docs/hazards.md, rule 22).
+
+        A founder that returns with an empty store leads a second cluster with the same id, and would add this node.
+        """
+        answers, reasons = seeds.cluster_infos([address], ADD_SECONDS)
+        if not answers:
+            raise reasons[0]
+        identity, members = self._parts.identity, self._parts.raft.configuration.members
+        known = {(self._id, ""), (self._id, identity.store_id)}
+        known |= {(id, member.store_id) for id, member in members.items() if member.store_id}
+        listed = answers[0].configuration  # empty if the server is a member of no cluster yet
+        theirs = {(member.id, member.store_id) for member in (*listed.voters, *listed.learners, *listed.outgoing)}
+        if answers[0].cluster_id != identity.cluster_id or known.isdisjoint(theirs):
+            raise WrongCluster(f"the server at {address} is not a member of this node's cluster")
 
 
 def _foreign(identity: Identity, cluster_id: str) -> JoinRefused:

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from node_stories import BRISK, key_value_app, running
+from node_stories import BRISK, PATIENT, key_value_app, running
 
 import geraft
 from geraft import kv, recovery
@@ -315,6 +315,29 @@ def test_rule_22_member_forwards_nothing_to_another_store(monkeypatch: pytest.Mo
             assert [member.id for member in emptied.cluster_info().members] == ["n1"]
         nodes.start("n1")
         assert kv.decode_value(learner.read(READ, timeout_seconds=30)) == b"before"
+
+
+def test_rule_22_moved_member_reports_its_address_only_to_its_cluster() -> None:
+    """The first member that it asks has returned with an empty store, and leads a second cluster with the same id."""
+    first, second, third, moved = free_addresses(4)
+    storages = {id: geraft.MemoryStorage() for id in ("n1", "n2", "n3")}
+    with running(members={"n1": first}, storage=storages.__getitem__, config=PATIENT) as nodes:
+        leader = nodes.make("n2", bootstrap=None, join=[first], listen=second, learner=True).start()
+        learner = nodes.make("n3", bootstrap=None, join=[first], listen=third, learner=True).start()
+        leader.promote("n2", timeout_seconds=30)
+        leader.transfer_leadership("n2", timeout_seconds=30)
+        leader.demote("n1", timeout_seconds=30)
+        learner.read(READ, timeout_seconds=30)
+        learner.stop()
+        nodes["n1"].stop()
+        with geraft.RaftNode(key_value_app(), geraft.MemoryStorage(), id="n1", bootstrap={"n1": first}) as emptied:
+            emptied.wait_for_leader(30)
+            nodes.make("n3", bootstrap=None, join=[second], listen=moved, advertise=moved, learner=True).start()
+            wait_until(
+                "a cluster has the new address",
+                lambda: any(one.address == moved for node in (leader, emptied) for one in node.cluster_info().members),
+            )
+            assert [member.id for member in emptied.cluster_info().members] == ["n1"]
 
 
 def test_node_takes_no_calls_that_a_member_of_another_cluster_forwards(machine: Machine) -> None:
