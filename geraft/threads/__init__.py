@@ -17,6 +17,7 @@ worker.py           a thread with a queue: the base of most parts of a node
 pool.py             a thread pool that many nodes share
 yield_timer.py      yielding to other greenlets during long work
 stalls.py           detects hubs and processes that make no progress
+stacks.py           reads the stack of another thread
 signal_handlers.py  recognises exceptions raised by signal handlers
 per_process.py      an object that each process creates for itself
 uwsgi.py            checks and workarounds for uWSGI

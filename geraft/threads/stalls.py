@@ -12,14 +12,11 @@ import logging
 import os
 import sys
 import time
-import traceback
 from collections import UserString
 from collections.abc import Callable
-from itertools import islice
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from gevent import monkey
-from gevent.hub import Hub
 
 from geraft.common.logs import Logger
 from geraft.common.platform import context_switches, cpu_seconds_of_thread
@@ -33,13 +30,13 @@ from geraft.threads.native import (
     own_threads,
     start_native_thread,
 )
+from geraft.threads.stacks import stack_of
 
 log = Logger(__name__)
 
 CHECK_SECONDS = 0.25
 STALL_SECONDS = 0.5
 """Shortest time without progress that is reported."""
-FRAMES_MAX = 20
 SWITCHES_MIN = 5
 """Voluntary context switches that show that the detector's thread waited for the interpreter lock. A waiting thread
 wakes up every sys.getswitchinterval(), 200 times a second."""
@@ -181,7 +178,7 @@ def _new_stalls(hub: WatchedHub, now: float) -> list[Stall]:
             hub.reported.discard(what)
         elif what not in hub.reported:
             hub.reported.add(what)
-            stalls.append(Stall(what, seconds, _stack_of(thread)))
+            stalls.append(Stall(what, seconds, stack_of(thread)))
     return stalls
 
 
@@ -215,7 +212,7 @@ def _find_cause(seconds: float, switches: int, before: CpuTime, main_thread: int
     used[0] = after.of_process - before.of_process - sum(used.values())
     used.pop(native_thread_id(), None)
     busiest = max(used, key=lambda id: used[id])
-    return Stall("interpreter", seconds, _stack_of(_threads(main_thread).get(busiest, 0)))
+    return Stall("interpreter", seconds, stack_of(_threads(main_thread).get(busiest, 0)))
 
 
 def _count_cpu_time(main_thread: int) -> CpuTime:
@@ -238,15 +235,6 @@ def _threads(main_thread: int) -> dict[int, int]:
 def _main_thread(hubs: list[WatchedHub]) -> int:
     """Return the ident of the main thread in a monkey-patched process, else 0."""
     return hubs[0].app_threads.ident if hubs else 0
-
-
-def _stack_of(thread: int) -> str:
-    """Return the stack of the thread; "" for a hub that waits in its event loop, which only lacked CPU time."""
-    frame: Any = sys._current_frames().get(thread)
-    if frame is None or frame.f_code is Hub.run.__code__:
-        return ""
-    calls = reversed(list(islice(traceback.walk_stack(frame), FRAMES_MAX)))
-    return "".join(f'  File "{at.f_code.co_filename}", line {line}, in {at.f_code.co_name}\n' for at, line in calls)
 
 
 stall_detector = StallDetector()

@@ -162,7 +162,8 @@ def test_cpu_times_and_stacks_are_read_without_releasing_the_interpreter_lock() 
     """Beside a thread that computes, each release would delay the detector, which would report the delay as a stall."""
     program = """
         import sys, threading, time
-        from geraft.threads.stalls import _count_cpu_time, _stack_of
+        from geraft.threads.stacks import stack_of
+        from geraft.threads.stalls import _count_cpu_time
 
         def take_turns():
             while True:
@@ -174,9 +175,9 @@ def test_cpu_times_and_stacks_are_read_without_releasing_the_interpreter_lock() 
         threading.Thread(target=take_turns, daemon=True).start()
         before, end = len(turns), time.thread_time() + 0.2
         while time.thread_time() < end:
-            counted, stack = _count_cpu_time(0), _stack_of(threading.get_ident())
+            counted, stack = _count_cpu_time(0), stack_of(threading.get_ident())
         assert len(turns) == before
-        assert stack.startswith('  File "<string>", line 15, in <module>'), stack
+        assert stack.startswith('  File "<string>", line 16, in <module>'), stack
         assert len(counted.of_threads) == (2 if sys.platform == "linux" else 0), counted
     """
     subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=120)

@@ -1,0 +1,113 @@
+"""The stack of another thread can be read at any moment, and the garbage collector stays as the program set it."""
+
+from __future__ import annotations
+
+import gc
+import subprocess
+import sys
+import textwrap
+import threading
+
+import pytest
+
+from geraft.threads.stacks import FRAMES_MAX, stack_of
+
+pytestmark = pytest.mark.interpreter
+
+AT_EACH_ALLOCATION = """
+import faulthandler, gc, threading
+from geraft.threads.stacks import stack_of
+
+faulthandler.dump_traceback_later(60, exit=True)
+gc.freeze()
+for allocations in range(150):  # a collection is due after so many
+    gc.collect()
+    gc.disable()
+    thread = leave_garbage()
+    gc.set_threshold(gc.get_count()[0] + allocations)
+    gc.enable()
+    stack_of(thread)
+"""
+
+
+def run(*parts: str) -> None:
+    """Run the parts as one program, because a failure freezes or crashes the process."""
+    subprocess.run([sys.executable, "-c", "".join(map(textwrap.dedent, parts))], check=True, timeout=120)
+
+
+@pytest.mark.slow
+def test_collection_of_a_thread_local_does_not_freeze_the_process() -> None:
+    program = """
+        def leave_garbage():
+            cycle = [threading.local()]
+            cycle.append(cycle)
+            return threading.get_ident()
+    """
+    run(program, AT_EACH_ALLOCATION)
+
+
+@pytest.mark.slow
+def test_thread_that_ends_during_a_collection_does_not_crash_the_process() -> None:
+    program = """
+        def descend(depth, arrived, leave):
+            if depth:
+                return descend(depth - 1, arrived, leave)
+            arrived.set()
+            leave.wait()
+
+        class EndsItsThread:
+            def __init__(self):
+                self.cycle, self.leave, arrived = self, threading.Event(), threading.Event()
+                self.thread = threading.Thread(target=descend, args=(30, arrived, self.leave), daemon=True)
+                self.thread.start()
+                arrived.wait()
+
+            def __del__(self):
+                self.leave.set()
+                self.thread.join(10)
+
+        def leave_garbage():
+            return EndsItsThread().thread.ident
+    """
+    run(program, AT_EACH_ALLOCATION)
+
+
+def test_stack_has_the_innermost_calls_with_the_last_one_at_its_end() -> None:
+    def descend(depth: int) -> str:
+        return descend(depth - 1) if depth else stack_of(threading.get_ident())
+
+    lines = descend(2 * FRAMES_MAX).splitlines()
+    assert len(lines) == FRAMES_MAX
+    assert lines[0] == f'  File "{__file__}", line {descend.__code__.co_firstlineno + 1}, in descend'
+    assert not lines[-1].endswith("in descend")
+    assert stack_of(0) == ""
+
+
+@pytest.mark.parametrize("enabled", [True, False])
+def test_collector_stays_as_it_was(enabled: bool) -> None:
+    (gc.enable if enabled else gc.disable)()
+    try:
+        assert stack_of(threading.get_ident())
+        assert gc.isenabled() == enabled
+    finally:
+        gc.enable()
+
+
+@pytest.mark.slow
+def test_collector_stays_on_if_an_audit_hook_refuses_the_stacks() -> None:
+    program = """
+        import gc, sys
+        from geraft.threads.stacks import stack_of
+
+        def refuse(event, arguments):
+            if event == "sys._current_frames":
+                raise PermissionError
+
+        sys.addaudithook(refuse)
+        try:
+            stack_of(0)
+        except PermissionError:
+            sys.exit(0 if gc.isenabled() else "the collector is off")
+        sys.exit("the hook was not asked")
+    """
+    run(program)
