@@ -44,8 +44,8 @@ def _without_collection(read: Callable[[], T]) -> T:
         return read()
     try:
         # No other thread runs between these three calls, so none sees the collector off or forks a child without it.
-        _, result, _ = map(operator.call, (gc.disable, read, gc.enable))
+        # No variable may hold the result: it can include this frame, and the cycle would keep all frames alive.
+        return cast(T, list(map(operator.call, (gc.disable, read, gc.enable)))[1])
     except BaseException:  # of an audit hook
         gc.enable()
         raise
-    return cast(T, result)

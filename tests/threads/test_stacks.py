@@ -7,6 +7,7 @@ import subprocess
 import sys
 import textwrap
 import threading
+import weakref
 
 import pytest
 
@@ -81,6 +82,20 @@ def test_stack_has_the_innermost_calls_with_the_last_one_at_its_end() -> None:
     assert lines[0] == f'  File "{__file__}", line {descend.__code__.co_firstlineno + 1}, in descend'
     assert not lines[-1].endswith("in descend")
     assert stack_of(0) == ""
+
+
+def test_variables_of_a_function_are_freed_when_it_returns() -> None:
+    def read() -> weakref.ref[threading.Event]:
+        variable = threading.Event()
+        stack_of(0)
+        return weakref.ref(variable)
+
+    thresholds = gc.get_threshold()
+    gc.set_threshold(0)  # the collector is on, but never due
+    try:
+        assert read()() is None
+    finally:
+        gc.set_threshold(*thresholds)
 
 
 @pytest.mark.parametrize("enabled", [True, False])
