@@ -11,8 +11,9 @@ from __future__ import annotations
 import gc
 import operator
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import chain, compress
 from types import FrameType
 from typing import TypeVar, cast
 
@@ -40,12 +41,14 @@ def stack_of(thread: int) -> str:
 
 def _without_collection(read: Callable[[], T]) -> T:
     """Call `read`, a function written in C, while the garbage collector is off."""
-    if not gc.isenabled():
-        return read()
+    restore: list[Callable[[], object]] = []  # gets gc.enable if the collector is on when `save` is called
+    save = partial(restore.extend, compress([gc.enable], map(operator.call, [gc.isenabled])))
+    calls: Iterable[Callable[[], object]] = chain([save, gc.disable, read], restore)
     try:
-        # No other thread runs between these three calls, so none sees the collector off or forks a child without it.
+        # No other thread runs between these calls, so none switches the collector, sees it off or forks without it.
         # No variable may hold the result: it can include this frame, and the cycle would keep all frames alive.
-        return cast(T, list(map(operator.call, (gc.disable, read, gc.enable)))[1])
+        return cast(T, list(map(operator.call, calls))[2])
     except BaseException:  # of an audit hook
-        gc.enable()
+        if restore:
+            gc.enable()
         raise

@@ -108,6 +108,28 @@ def test_collector_stays_as_it_was(enabled: bool) -> None:
         gc.enable()
 
 
+def test_collector_stays_off_if_another_thread_turns_it_off_meanwhile() -> None:
+    """A profile function acts for that thread, at one call or return after the other."""
+    events_left = 0
+
+    def turn_off_once(*_: object) -> None:
+        nonlocal events_left
+        events_left -= 1
+        if events_left == 0:
+            gc.disable()
+
+    profile = sys.getprofile()
+    for events in range(1, 20):
+        events_left = events
+        sys.setprofile(turn_off_once)
+        try:
+            stack_of(threading.get_ident())
+            assert not gc.isenabled(), events
+        finally:
+            sys.setprofile(profile)
+            gc.enable()
+
+
 @pytest.mark.slow
 def test_collector_stays_on_if_an_audit_hook_refuses_the_stacks() -> None:
     program = """
