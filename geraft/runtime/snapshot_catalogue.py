@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import partial
 from zlib import crc32
 
 from google.protobuf.message import DecodeError
@@ -13,9 +14,9 @@ from geraft.app import RaftApp
 from geraft.common.logs import Logger
 from geraft.core.entries import EntryId
 from geraft.core.snapshots import Snapshot
-from geraft.errors import StorageCorrupt, StorageError, StorageForeign
+from geraft.errors import NodeStopped, StorageCorrupt, StorageError, StorageForeign
 from geraft.storage.base import StoredState
-from geraft.threads.native import native_lock
+from geraft.threads.native import native_lock, start_native_thread
 from geraft.threads.queues import CooperativeLock
 from geraft.threads.yield_timer import YieldTimer
 
@@ -194,10 +195,14 @@ class SnapshotCatalogue:
             if snapshot.index in self.damaged:
                 raise StorageCorrupt(self.damaged[snapshot.index])
             self._in_use[snapshot.index] += 1
+        release = partial(self._release, snapshot.index)
         try:
             yield snapshot, self._checked(snapshot)
+        except GeneratorExit:  # perhaps of a garbage collection, in a thread that holds the guard
+            release = partial(_run_in_new_thread, release)
+            raise
         finally:
-            self._release(snapshot.index)
+            release()
 
     def _checked(self, snapshot: Snapshot) -> Iterator[bytes]:
         """The bytes of a snapshot. Marks it as damaged if they can't be read or do not match the record."""
@@ -320,3 +325,8 @@ def measure(chunks: Iterator[bytes]) -> tuple[int, int]:
         size_bytes += len(chunk)
         checksum = crc32(chunk, checksum)
     return size_bytes, checksum
+
+
+def _run_in_new_thread(run: Callable[[], None]) -> None:
+    with contextlib.suppress(NodeStopped):  # no thread can be started: the process ends
+        start_native_thread(run, name="geraft snapshot release")
