@@ -4,6 +4,9 @@ Python creates the object of a frame when it is first asked for, and Python 3.11
 allocation. The collection runs finalizers, which can let other threads run. In sys._current_frames() the process then
 freezes, because the call holds the lock of the list of threads (CPython issue 106883). In `frame.f_back` it crashes if
 the other thread has left the frame.
+
+No frame may be kept while other threads run: if a thread ends with a suspended greenlet, greenlet frees the memory of
+its frames. So iterators written in C read the whole stack in one call, and return only code objects and line numbers.
 """
 
 from __future__ import annotations
@@ -13,9 +16,9 @@ import operator
 import sys
 from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import chain, compress
-from types import FrameType
-from typing import TypeVar, cast
+from itertools import accumulate, chain, compress, repeat, takewhile
+from types import CodeType
+from typing import Any, TypeVar, cast
 
 from gevent.hub import Hub
 
@@ -29,14 +32,14 @@ def stack_of(thread: int) -> str:
 
     The result is "" for an unknown thread, and for a hub that waits in its event loop.
     """
-    frame: FrameType | None = _without_collection(sys._current_frames).get(thread)
-    if frame is not None and frame.f_code is Hub.run.__code__:
+    innermost: Iterable[Any] = map(dict.get, map(operator.call, [sys._current_frames]), [thread])
+    frames = takewhile(bool, accumulate(chain(innermost, repeat("f_back", FRAMES_MAX - 1)), getattr))
+    calls: list[tuple[CodeType, int]] = _without_collection(
+        partial(list, map(operator.attrgetter("f_code", "f_lineno"), frames))
+    )
+    if calls and calls[0][0] is Hub.run.__code__:
         return ""
-    lines: list[str] = []
-    while frame is not None and len(lines) < FRAMES_MAX:
-        lines.append(f'  File "{frame.f_code.co_filename}", line {frame.f_lineno}, in {frame.f_code.co_name}\n')
-        frame = _without_collection(partial(getattr, frame, "f_back"))
-    return "".join(reversed(lines))
+    return "".join(f'  File "{code.co_filename}", line {line}, in {code.co_name}\n' for code, line in reversed(calls))
 
 
 def _without_collection(read: Callable[[], T]) -> T:
@@ -46,7 +49,6 @@ def _without_collection(read: Callable[[], T]) -> T:
     calls: Iterable[Callable[[], object]] = chain([save, gc.disable, read], restore)
     try:
         # No other thread runs between these calls, so none switches the collector, sees it off or forks without it.
-        # No variable may hold the result: it can include this frame, and the cycle would keep all frames alive.
         return cast(T, list(map(operator.call, calls))[2])
     except BaseException:  # of an audit hook
         if restore:

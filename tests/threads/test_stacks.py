@@ -73,6 +73,45 @@ def test_thread_that_ends_during_a_collection_does_not_crash_the_process() -> No
     run(program, AT_EACH_ALLOCATION)
 
 
+@pytest.mark.slow
+def test_thread_that_ends_with_a_suspended_greenlet_does_not_crash_the_process() -> None:
+    """A profile function lets the thread end, at one call or return after the other."""
+    program = """
+        import greenlet, sys, threading, time
+        from geraft.threads.stacks import stack_of
+
+        def suspend():
+            arrived.set()
+            leave.wait()
+            greenlet.getcurrent().parent.switch()
+
+        def run_greenlet():
+            kept.append(greenlet.greenlet(suspend))
+            kept[0].switch()
+
+        def end_thread_once(*_):
+            global events_left
+            events_left -= 1
+            if events_left == 0:
+                leave.set()
+                thread.join()
+                time.sleep(0.01)  # greenlet cleans up after the end of the thread
+                kept.clear()
+
+        for events in range(1, 40):
+            events_left, kept, arrived, leave = events, [], threading.Event(), threading.Event()
+            thread = threading.Thread(target=run_greenlet)
+            thread.start()
+            arrived.wait()
+            sys.setprofile(end_thread_once)
+            stack_of(thread.ident)
+            sys.setprofile(None)
+            leave.set()
+            thread.join()
+    """
+    run(program)
+
+
 def test_stack_has_the_innermost_calls_with_the_last_one_at_its_end() -> None:
     def descend(depth: int) -> str:
         return descend(depth - 1) if depth else stack_of(threading.get_ident())
