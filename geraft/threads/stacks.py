@@ -33,10 +33,11 @@ def stack_of(thread: int) -> str:
     The result is "" for an unknown thread, and for a hub that waits in its event loop.
     """
     innermost: Iterable[Any] = map(dict.get, map(operator.call, [sys._current_frames]), [thread])
-    frames = takewhile(bool, accumulate(chain(innermost, repeat("f_back", FRAMES_MAX - 1)), getattr))
+    # The walk goes to the end of the stack, because `accumulate` keeps its last item.
+    frames = takewhile(bool, accumulate(chain(innermost, repeat("f_back")), getattr))
     calls: list[tuple[CodeType, int]] = _without_collection(
         partial(list, map(operator.attrgetter("f_code", "f_lineno"), frames))
-    )
+    )[:FRAMES_MAX]
     if calls and calls[0][0] is Hub.run.__code__:
         return ""
     return "".join(f'  File "{code.co_filename}", line {line}, in {code.co_name}\n' for code, line in reversed(calls))

@@ -28,6 +28,7 @@ for allocations in range(150):  # a collection is due after so many
     gc.set_threshold(gc.get_count()[0] + allocations)
     gc.enable()
     stack_of(thread)
+gc.collect()  # at the exit, a finalizer would wait in vain for a thread
 """
 
 
@@ -121,6 +122,24 @@ def test_stack_has_the_innermost_calls_with_the_last_one_at_its_end() -> None:
     assert lines[0] == f'  File "{__file__}", line {descend.__code__.co_firstlineno + 1}, in descend'
     assert not lines[-1].endswith("in descend")
     assert stack_of(0) == ""
+
+
+def test_no_frame_of_a_deep_stack_is_held_while_other_threads_can_run() -> None:
+    """They can run at each call and return, where a profile function counts the references to the frames."""
+    frames, counts, profile = [], set(), sys.getprofile()
+
+    def descend(depth: int) -> None:
+        if depth:
+            frames.append(sys._getframe())
+            return descend(depth - 1)
+        sys.setprofile(lambda *_: counts.add(sum(map(sys.getrefcount, frames))))
+        try:
+            stack_of(threading.get_ident())
+        finally:
+            sys.setprofile(profile)
+
+    descend(2 * FRAMES_MAX)
+    assert len(counts) == 1
 
 
 def test_variables_of_a_function_are_freed_when_it_returns() -> None:
