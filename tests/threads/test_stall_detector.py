@@ -39,6 +39,26 @@ def beat(pulse: WatchedHub) -> None:
         gevent.sleep(0.05)
 
 
+def slow_down_counts(detector: StallDetector, monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+    """Return an event that this detector sets before it reads CPU times. Other detectors of the process do not."""
+    counts, threads = threading.Event(), set[int]()
+    check, count = detector._check_hubs, stall_module._count_cpu_time
+
+    def check_hubs() -> None:
+        threads.add(native_ident())
+        check()
+
+    def count_slowly(main_thread: int) -> CpuTime:
+        if native_ident() in threads:
+            counts.set()
+            time.sleep(0.05)  # another thread may take the interpreter lock at any time
+        return count(main_thread)
+
+    monkeypatch.setattr(detector, "_check_hubs", check_hubs)
+    monkeypatch.setattr(stall_module, "_count_cpu_time", count_slowly)
+    return counts
+
+
 @pytest.mark.slow
 def test_blocked_hub_is_reported_once_with_its_cause(hub: HubThread, caplog: pytest.LogCaptureFixture) -> None:
     stalls: list[Stall] = []
@@ -89,20 +109,14 @@ def test_stall_is_reported_if_it_begins_while_cpu_times_are_read(
     hub: HubThread, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     length = length_that_keeps_it(3 * stall_module.STALL_SECONDS)
-    counts, count = threading.Event(), stall_module._count_cpu_time
-
-    def count_slowly(main_thread: int) -> CpuTime:
-        counts.set()
-        time.sleep(0.05)  # another thread may take the interpreter lock at any time
-        return count(main_thread)
-
     stalls: list[Stall] = []
     detector, watched = StallDetector(), WatchedHub(hub.call(native_ident), stalls.append)
+    counts = slow_down_counts(detector, monkeypatch)
     hub.spawn(beat, watched)
     detector.add(watched)
-    time.sleep(stall_module.CHECK_SECONDS)  # the detector has begun to check
-    monkeypatch.setattr(stall_module, "_count_cpu_time", count_slowly)
     try:
+        assert counts.wait(30)  # the first count, which the next test interrupts
+        counts.clear()
         while not counts.is_set():
             sum(range(1000))  # the detector reads CPU times only if the process uses CPU time
         keep_the_interpreter(length)
@@ -116,16 +130,9 @@ def test_stall_is_reported_if_it_begins_while_cpu_times_are_read(
 @pytest.mark.slow
 def test_stall_is_reported_if_it_begins_with_the_detector(hub: HubThread, monkeypatch: pytest.MonkeyPatch) -> None:
     length = length_that_keeps_it(3 * stall_module.STALL_SECONDS)
-    count, begins = stall_module._count_cpu_time, threading.Event()
-
-    def count_slowly(main_thread: int) -> CpuTime:
-        begins.set()
-        time.sleep(0.05)
-        return count(main_thread)
-
-    monkeypatch.setattr(stall_module, "_count_cpu_time", count_slowly)
     stalls: list[Stall] = []
     detector, watched = StallDetector(), WatchedHub(hub.call(native_ident), stalls.append)
+    begins = slow_down_counts(detector, monkeypatch)
     hub.spawn(beat, watched)
     detector.add(watched)
     try:
