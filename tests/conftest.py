@@ -7,6 +7,7 @@ import gc
 import os
 import signal
 import sys
+from collections.abc import Iterator
 from typing import Any
 
 # Tests start hundreds of processes. If the environment forbids stored bytecode, each would compile geraft again.
@@ -24,6 +25,8 @@ from hypothesis import settings
 
 from geraft.common import logs
 from geraft.testing.certificates import Certificates
+from geraft.testing.cluster import wait_until
+from geraft.threads.stalls import stall_detector
 
 # A shell that starts the tests in the background lets them ignore Ctrl-C, and all their child processes too.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -98,6 +101,14 @@ def pytest_configure(config: pytest.Config) -> None:
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
     """Directories with credentials, created at their first use and shared by all tests."""
     return Certificates(tmp_path_factory.mktemp("certificates"))
+
+
+@pytest.fixture(autouse=True, scope="module")
+def no_node_is_left_running() -> Iterator[None]:
+    """Fail a file that leaves a node or a host running. Its threads would disturb later tests of the process."""
+    before = set(stall_detector._hubs)
+    yield
+    wait_until("the nodes of this file have stopped", lambda: set(stall_detector._hubs) <= before)
 
 
 @pytest.fixture(autouse=True)

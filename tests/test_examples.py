@@ -295,7 +295,8 @@ def test_the_examples_of_the_page_run(
         if "leader_confirmed" in PAGES[page]:
             with RaftNode(to_raft_app(Pot()), MemoryStorage(), id="n2", bootstrap={"n2": free_addresses(1)[0]}) as n2:
                 n2.wait_for_leader(30)
-        for made in [made for made in names.values() if isinstance(made, RaftNode | geraft.ReplicatedObject)]:
+        running = RaftNode | geraft.ReplicatedObject | geraft.sql.Database
+        for made in [made for made in names.values() if isinstance(made, running)]:
             getattr(made, "node", made).stop()
     names.clear()
 
