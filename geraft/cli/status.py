@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from geraft.cli.command import Failed, client_of, cluster_options, one_line, timeout_option
+from geraft.cli.monitoring.picture import databases_of
 from geraft.common.versions import describe_cluster_level, describe_releases
 from geraft.doctor.clocks import summarize_clocks
 from geraft.errors import AccessDenied, GeraftError, UnknownGroup, Unreachable
+from geraft.runtime.status import counted
 
 if TYPE_CHECKING:
     from geraft.client import Client
@@ -74,6 +76,8 @@ def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: 
             click.echo(level)
         if mixed := describe_releases({node["id"]: node["release"] for node in nodes if "error" not in node}):
             click.echo(f"the nodes run different releases of geraft: {mixed}")
+        for database in databases_of(nodes):
+            click.echo(describe_database(database))
     if all("error" in node for node in nodes):
         raise Failed(explain_silence(nodes))
     if check and not any(map(_leads_a_quorum, nodes)):
@@ -102,6 +106,16 @@ def describe_encryption(nodes: list[dict[str, Any]]) -> str:
     if not plain:
         return "connections between nodes are encrypted" if encrypted else ""
     return f"not encrypted: {', '.join(plain) if encrypted else 'connections between nodes'}"
+
+
+def describe_database(database: dict[str, Any]) -> str:
+    """Describe a database by its DatabaseStatus fields, in one line for a terminal."""
+    from rich.filesize import decimal
+
+    facts = [decimal(database["size_bytes"]), counted(database["commits"], "commit")]
+    facts.append(f"write lease held by {database['holder']}" if database["holder"] else "write lease free")
+    facts.append(counted(database["waiting_writers"], "waiting writer"))
+    return one_line(f"database {database['name']}: {', '.join(facts)}")
 
 
 def explain_silence(nodes: list[dict[str, Any]]) -> str:

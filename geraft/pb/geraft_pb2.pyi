@@ -2765,6 +2765,7 @@ class StatusRep(_message.Message):
     STATE_DIFFERENCE_FIELD_NUMBER: _builtins.int
     IDENTITY_FIELD_NUMBER: _builtins.int
     NOT_READY_REASON_FIELD_NUMBER: _builtins.int
+    DATABASES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     cluster_id: _builtins.str
     role: _builtins.str
@@ -2842,6 +2843,10 @@ class StatusRep(_message.Message):
 
     @_builtins.property
     def feeds(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeedStatus]: ...
+    @_builtins.property
+    def databases(self) -> _containers.RepeatedCompositeFieldContainer[Global___DatabaseStatus]:
+        """The databases of geraft.db at last_applied, ordered by name."""
+
     def __init__(
         self,
         *,
@@ -2888,10 +2893,11 @@ class StatusRep(_message.Message):
         state_difference: _builtins.str = ...,
         identity: _builtins.str = ...,
         not_ready_reason: _builtins.str = ...,
+        databases: _abc.Iterable[Global___DatabaseStatus] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "date_ahead_seconds", b"date_ahead_seconds", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "not_ready_reason", b"not_ready_reason", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "databases", b"databases", "date_ahead_seconds", b"date_ahead_seconds", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "not_ready_reason", b"not_ready_reason", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3197,6 +3203,40 @@ class FeedStatus(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FeedStatus: _TypeAlias = FeedStatus  # noqa: Y015
+
+@_typing.final
+class DatabaseStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    COMMITS_FIELD_NUMBER: _builtins.int
+    WAITING_WRITERS_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    size_bytes: _builtins.int
+    commits: _builtins.int
+    """Write transactions that were committed since the database was created."""
+    waiting_writers: _builtins.int
+    """Connections that wait for the write lease, without its holder."""
+    holder: _builtins.str
+    """The process with the write lease, as "host:pid" in its own words; empty if there is none."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+        commits: _builtins.int = ...,
+        waiting_writers: _builtins.int = ...,
+        holder: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commits", b"commits", "holder", b"holder", "name", b"name", "size_bytes", b"size_bytes", "waiting_writers", b"waiting_writers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DatabaseStatus: _TypeAlias = DatabaseStatus  # noqa: Y015
 
 @_typing.final
 class PeerStatus(_message.Message):

@@ -64,6 +64,21 @@ class FeedStatus:
     lag_entries: int
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DatabaseStatus:
+    """A database of geraft.db, as far as the asked node has applied the log.
+
+    commits: write transactions since it was created. waiting_writers: connections that wait for the write lease.
+    holder: the process with that lease, "host:pid"; "" if there is none. The caller chooses this text, so escape it.
+    """
+
+    name: str
+    size_bytes: int
+    commits: int
+    waiting_writers: int
+    holder: str
+
+
 class WaitingCounts(NamedTuple):
     """Numbers of waiting calls at a node.
 
@@ -99,6 +114,7 @@ class NodeStatus:
     leader, which members have different states without being in quarantine for it; "" if none is known to.
     identity: as in ClusterInfo.
     not_ready_reason: why a write at this node would not succeed now; "" if it would, and before 0.3.0.
+    databases: those of geraft.db, ordered by name.
     """
 
     id: str
@@ -144,6 +160,7 @@ class NodeStatus:
     state_difference: str = ""
     identity: str = ""
     not_ready_reason: str = ""
+    databases: tuple[DatabaseStatus, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -173,7 +190,8 @@ def encode_status(status: NodeStatus) -> pb.StatusRep:
     receivers = [pb.ReceiverStatus(**_values(receiver)) for receiver in status.receivers]
     feeds = [pb.FeedStatus(**_values(feed)) for feed in status.feeds]
     records = {"peers": [pb.PeerStatus(**peer) for peer in peers], "receivers": receivers, "feeds": feeds}
-    return pb.StatusRep(**values | records)
+    databases = [pb.DatabaseStatus(**_values(database)) for database in status.databases]
+    return pb.StatusRep(**values | records | {"databases": databases})
 
 
 def decode_status(record: pb.StatusRep) -> NodeStatus:
@@ -185,14 +203,18 @@ def decode_status(record: pb.StatusRep) -> NodeStatus:
     feeds = tuple(FeedStatus(**_read(FeedStatus, feed)) for feed in record.feeds)
     values = _read(NodeStatus, record)
     parts = {"peers": tuple(PeerStatus(**peer) for peer in peers), "receivers": receivers, "feeds": feeds}
-    return NodeStatus(**values | parts)
+    databases = tuple(DatabaseStatus(**_read(DatabaseStatus, database)) for database in record.databases)
+    return NodeStatus(**values | parts | {"databases": databases})
 
 
-def _read(kind: type[NodeStatus | PeerStatus | ReceiverStatus | FeedStatus], record: Any) -> dict[str, Any]:
+_Status = NodeStatus | PeerStatus | ReceiverStatus | FeedStatus | DatabaseStatus
+
+
+def _read(kind: type[_Status], record: Any) -> dict[str, Any]:
     return {each.name: getattr(record, each.name) for each in fields(kind)}
 
 
-def _values(status: NodeStatus | PeerStatus | ReceiverStatus | FeedStatus) -> dict[str, Any]:
+def _values(status: _Status) -> dict[str, Any]:
     return {each.name: getattr(status, each.name) for each in fields(status)}
 
 

@@ -120,3 +120,11 @@ def test_nodes_that_deny_access_are_not_called_silent(capsys: pytest.CaptureFixt
 def test_status_does_not_repeat_an_error_of_the_explanation(capsys: pytest.CaptureFixture[str]) -> None:
     _print_table([node("n1", explanation="follows n2; disk full", apply_error="disk full", state_error="")])
     assert capsys.readouterr().out.count("disk full") == 1
+
+
+def test_databases_are_those_of_the_node_that_has_applied_most() -> None:
+    earlier, later = ({"name": "shop", "commits": commits} for commits in (4, 5))
+    nodes = [gone("n1"), node("n2", databases=(earlier,)), node("n3", last_applied=101, databases=(later,))]
+    assert picture_of(ClusterSample(10.0, nodes), None)["databases"] == [later]
+    assert picture_of(SOUND, None)["databases"] == []
+    assert picture_of(ClusterSample(10.0, [gone("n1")]), None)["databases"] == []

@@ -5,7 +5,15 @@ from __future__ import annotations
 from dataclasses import fields, replace
 
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.status import FeedStatus, NodeStatus, PeerStatus, ReceiverStatus, decode_status, encode_status
+from geraft.runtime.status import (
+    DatabaseStatus,
+    FeedStatus,
+    NodeStatus,
+    PeerStatus,
+    ReceiverStatus,
+    decode_status,
+    encode_status,
+)
 
 PEER = PeerStatus(
     id="n2",
@@ -18,6 +26,7 @@ PEER = PeerStatus(
     applied_index=16,
 )
 FEED = FeedStatus(name="search", node_id="n2", store_id="s2", index=7, lag_entries=3)
+DATABASE = DatabaseStatus(name="shop", size_bytes=2**33, commits=9, waiting_writers=2, holder="web1:4711")
 RECEIVER = ReceiverStatus(name="site.tell", waiting=3, busy_seconds=1.5, dropped=4, failed=5)
 
 
@@ -27,7 +36,8 @@ def status() -> NodeStatus:
         each.name: each.name if each.type == "str" else number for number, each in enumerate(fields(NodeStatus), 1)
     }
     peers = (PEER, replace(PEER, id="n3", heard_seconds_ago=None))
-    return NodeStatus(**values | {"peers": peers, "receivers": (RECEIVER,), "feeds": (FEED,)})  # type: ignore[arg-type]
+    parts = {"peers": peers, "receivers": (RECEIVER,), "feeds": (FEED,), "databases": (DATABASE,)}
+    return NodeStatus(**values | parts)  # type: ignore[arg-type]
 
 
 def test_status_survives_encoding_and_decoding() -> None:
@@ -41,5 +51,6 @@ def test_status_record_has_exactly_the_fields_of_the_dataclass() -> None:
         (PeerStatus, pb.PeerStatus),
         (ReceiverStatus, pb.ReceiverStatus),
         (FeedStatus, pb.FeedStatus),
+        (DatabaseStatus, pb.DatabaseStatus),
     ):
         assert {each.name for each in fields(kind)} == {each.name for each in record.DESCRIPTOR.fields}

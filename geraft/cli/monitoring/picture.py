@@ -63,7 +63,14 @@ def picture_of(now: ClusterSample, before: ClusterSample | None) -> Figures:
         "answering": len(answering),
         "slow": slow,
         "members": members,
+        "databases": databases_of(now.nodes),
     }
+
+
+def databases_of(nodes: Sequence[dict[str, Any]]) -> list[Figures]:
+    """Return the DatabaseStatus fields of each database, from the node that has applied the most entries."""
+    newest = max(nodes, key=lambda node: int(node.get("last_applied", -1)), default={})
+    return list(newest.get("databases", ()))
 
 
 def headline(cluster_id: str, leader_id: str, term: int, answering: int, asked: int) -> str:

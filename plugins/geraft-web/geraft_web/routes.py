@@ -174,9 +174,9 @@ ROUTES = (
         "GET",
         "/v1/status",
         "read",
-        "How the cluster and each member is: roles, terms, lag, rates, latencies, and what is wrong.",
+        "How the cluster and each member is: roles, terms, lag, rates, latencies, databases, and what is wrong.",
         _status,
-        ("cluster_id", "app", "state", "explanation", "leader_id", "term", "answering", "slow", "members"),
+        ("cluster_id", "app", "state", "explanation", "leader_id", "term", "answering", "slow", "members", "databases"),
     ),
     Route("GET", "/v1/members", "read", "The members and the leader.", lambda a: changes.members_of(a.client), MEMBERS),
     Route(

@@ -11,6 +11,7 @@ let me = { role: "", caller: "" };
 let cluster = null; // as /v1/status gives it
 let points = {}; // by member: [writes per second, ms of a write to the disk, ms of a commit, lag]
 const rows = new Map();
+const databaseRows = new Map();
 
 // Creating elements -------------------------------------------------------------------------------------------------
 
@@ -176,6 +177,27 @@ function showStatus(status) {
   for (const member of status.members) {
     if (!rows.has(member.id)) rows.set(member.id, newRow(member.id));
     showMember(rows.get(member.id), member, status, most);
+  }
+  showDatabases(status.databases);
+}
+
+function showDatabases(databases) {
+  $("databases").hidden = !databases.length;
+  if (databases.map((one) => one.name).join() !== [...databaseRows.keys()].join()) {
+    databaseRows.clear();
+    for (const { name } of databases) {
+      const figures = ["Size", "Commits", "Waiting writers"].map((label) => make("td", { role: "cell", class: "number", "data-label": label }));
+      databaseRows.set(name, make("tr", { role: "row" }, make("td", { role: "cell" }, make("strong", {}, name)), ...figures, make("td", { role: "cell", "data-label": "Write lease" })));
+    }
+    $("databases").tBodies[0].replaceChildren(...databaseRows.values());
+  }
+  for (const database of databases) {
+    const [, bytes, commits, waiting, lease] = databaseRows.get(database.name).cells;
+    say(bytes, size(database.size_bytes));
+    say(commits, count.format(database.commits));
+    say(waiting, count.format(database.waiting_writers));
+    if (lease.dataset.holder !== database.holder) lease.replaceChildren(...(database.holder ? ["held by ", nameOf(database.holder)] : ["free"]));
+    lease.dataset.holder = database.holder;
   }
 }
 
