@@ -168,6 +168,8 @@ MAY_IMPORT: dict[str, set[str]] = {
         "storage.sqlite_file",
         "threads.native",
     },
+    "db": {"db"},
+    "db.adapter": {"db.adapter", "threads.native"},
     "watches": {"errors", "threads", "watches"},
     "words": {"kv", "names", "objects", "sql"},
     "objects": {

@@ -1,0 +1,21 @@
+"""The interface and the errors of the standard `sqlite3` module over APSW, for any file or VFS.
+
+connection.py   SqliteConnection: cursors, callbacks, settings and copies
+base.py         its base class: opening, transactions, and the methods that a subclass overrides
+cursor.py       Cursor: runs statements and fetches their rows in batches
+statements.py   splits SQL text into statements and classifies them
+values.py       adapters for parameters, converters for columns
+row.py          Row, and support for `sqlite3.Row`
+spill.py        buffer for the remaining rows of a statement that was closed early
+callbacks.py    wrappers for user-defined functions, collations and handlers
+backup.py       copies a database to another connection
+errors.py       translates APSW's exceptions
+"""
+
+from geraft.db.adapter.base import LEGACY_TRANSACTION_CONTROL
+from geraft.db.adapter.connection import SqliteConnection
+from geraft.db.adapter.cursor import Cursor
+from geraft.db.adapter.errors import translate_error
+from geraft.db.adapter.row import Row
+
+__all__ = ["LEGACY_TRANSACTION_CONTROL", "Cursor", "Row", "SqliteConnection", "translate_error"]

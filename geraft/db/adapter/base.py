@@ -1,0 +1,273 @@
+"""The part of a connection that cursors use: opening, transaction control, and the methods for a subclass."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import sqlite3.dump
+from collections import deque
+from collections.abc import Callable
+from operator import index
+from typing import Any, Literal, Self, TypeVar
+from weakref import WeakSet
+
+import apsw
+
+from geraft.db.adapter.errors import call_translating
+from geraft.db.adapter.statements import Statement, parse_statement
+from geraft.db.adapter.values import RawColumns
+from geraft.threads.native import native_ident
+
+T = TypeVar("T")
+
+LEGACY_TRANSACTION_CONTROL = -1
+
+_ISOLATION_LEVELS = ("", "DEFERRED", "IMMEDIATE", "EXCLUSIVE")
+_LARGEST_INT = 2**31 - 1
+
+
+class BaseConnection:
+    """A connection to a file of the default VFS or of the named one.
+
+    A subclass overrides `_run`, `_fetch`, `_is_in_transaction` and `_close`. With `autocommit=False`, `__init__`
+    already calls `_run`.
+    """
+
+    # The directory for temporary files. None is the system's.
+    _spill_directory: str | os.PathLike[str] | None = None
+    _is_closed = True
+    # The only native thread that may use the connection, or None for any.
+    _thread_id: int | None = None
+
+    def __init__(
+        self,
+        path: str | bytes | os.PathLike[str] | os.PathLike[bytes],
+        *,
+        vfs: str | None = None,
+        timeout: float = 5.0,
+        detect_types: int = 0,
+        isolation_level: str | None = "",
+        check_same_thread: bool = True,
+        cached_statements: int = 128,
+        autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
+    ) -> None:
+        path = os.fsdecode(path)
+        if not isinstance(timeout, int | float):
+            raise TypeError(f"timeout must be a number of seconds, not {type(timeout).__name__}")
+        timeout_ms = int(min(max(timeout * 1000, 0), _LARGEST_INT))
+        cache_size = min(max(index(cached_statements), 0), _LARGEST_INT)
+        self._detect_types = index(detect_types)
+        self._isolation_level = _check_isolation_level(isolation_level)
+        self._autocommit = _check_autocommit(autocommit)
+        self._thread_id = native_ident() if check_same_thread else None
+        self.row_factory: Callable[..., Any] | None = None
+        self.text_factory: Callable[[bytes], Any] = str
+        self._open_cursors: WeakSet[Any] = WeakSet()
+        self._trace: Callable[[apsw.Cursor], None] | None = None
+        self._has_started_statement = False
+        self._db = call_translating(apsw.Connection, path, vfs=vfs, statementcachesize=cache_size)
+        self._db.set_busy_timeout(timeout_ms)
+        self._is_closed = False
+        if self._autocommit is False:
+            self._run_sql("BEGIN")
+
+    # Methods for a subclass
+
+    def _run(self, step: Callable[[], T], keyword: str) -> T:
+        """Call `step`, which starts one statement or otherwise accesses the file. See `Statement` for `keyword`.
+
+        `step` raises APSW's errors, and may be called again after BusyError. It runs a statement that writes to its
+        end. A read-only statement stays open, in `_open_cursors`, if more rows may follow its first batch. For a
+        ROLLBACK, an override may return None without calling `step`. A user function can cause a nested call.
+        """
+        return step()
+
+    def _fetch(self, step: Callable[[], T]) -> T:
+        """Call `step`, which fetches a further batch of an open statement."""
+        return step()
+
+    def _is_in_transaction(self) -> bool:
+        return self._db.in_transaction
+
+    def _close(self) -> None:
+        """Release the database. `close` calls this method once."""
+        self._db.close()
+
+    def _drain_cursors(self) -> None:
+        """Buffer the remaining rows of the open statements and close them.
+
+        A statement whose user function is the caller stays open.
+        """
+        for cursor in list(self._open_cursors):
+            cursor._drain()
+
+    def _abort_cursors(self, error: Exception) -> None:
+        """Close the open statements. Their cursors raise a copy of the error after the rows that they have fetched."""
+        for cursor in list(self._open_cursors):
+            cursor._abort(error)
+
+    # Closing and running statements
+
+    def close(self) -> None:
+        """Close the connection. An open transaction is rolled back."""
+        self._check_thread()
+        if self._is_closed:
+            return
+        self._is_closed = True
+        try:
+            self._abort_cursors(sqlite3.ProgrammingError("Cannot operate on a closed database."))
+        finally:
+            call_translating(self._close)
+
+    def _check_thread(self) -> None:
+        if self._thread_id is not None and self._thread_id != native_ident():
+            raise sqlite3.ProgrammingError(
+                "SQLite objects created in a thread can only be used in that same thread. The object was created in "
+                f"thread id {self._thread_id} and this is thread id {native_ident()}."
+            )
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise sqlite3.ProgrammingError("Cannot operate on a closed database.")
+
+    def _check_usable(self) -> None:
+        if self._is_closed or (self._thread_id is not None and self._thread_id != native_ident()):
+            self._check_thread()
+            self._check_open()
+
+    def _on_statement_start(self, raw: apsw.Cursor, sql: str, bindings: object) -> bool:
+        """APSW's execution tracer: it is called between binding and the first step."""
+        self._has_started_statement = True
+        if self._trace is not None:
+            self._trace(raw)
+        return True
+
+    def _start_statement(
+        self, raw: apsw.Cursor, statement: Statement, bindings: Any, must_write: bool = False
+    ) -> RawColumns:
+        """Run the statement up to its first row. Return its columns if it is no query."""
+        columns: RawColumns = ()
+
+        def inspect(raw: apsw.Cursor, sql: str, values: object) -> bool:
+            nonlocal columns
+            if must_write and raw.is_readonly:
+                raise sqlite3.ProgrammingError("executemany() can only execute DML statements.")
+            # APSW caches `get_description()` apart from this property, so that one is still fresh after the step.
+            columns = raw.description
+            return self._on_statement_start(raw, sql, values)
+
+        if statement.may_return_rows or (must_write and not statement.is_dml):
+            raw.exec_trace = inspect
+        elif self._trace is not None or not self._has_started_statement:
+            raw.exec_trace = self._on_statement_start
+        raw.execute(statement.sql, bindings)
+        return columns
+
+    def _run_to_end(self, statement: Statement) -> None:
+        """Run a statement without parameters, and discard its rows."""
+
+        def step() -> None:
+            raw = self._db.cursor()
+            try:
+                if self._trace is not None:
+                    raw.exec_trace = self._on_statement_start
+                deque(raw.execute(statement.sql), 0)
+            finally:
+                raw.close(True)
+
+        call_translating(self._run, step, statement.keyword)
+
+    def _run_sql(self, sql: str) -> None:
+        self._run_to_end(parse_statement(sql))
+
+    # Transactions
+
+    @property
+    def in_transaction(self) -> bool:
+        self._check_open()
+        return self._is_in_transaction()
+
+    @property
+    def isolation_level(self) -> str | None:
+        self._check_open()
+        return self._isolation_level
+
+    @isolation_level.setter
+    def isolation_level(self, level: str | None) -> None:
+        self._isolation_level = _check_isolation_level(level)
+        if level is None:
+            self.commit()
+
+    @property
+    def autocommit(self) -> bool | int:
+        self._check_usable()
+        return self._autocommit
+
+    @autocommit.setter
+    def autocommit(self, mode: bool | int) -> None:
+        self._check_usable()
+        self._autocommit = _check_autocommit(mode)
+        if mode is True and self._is_in_transaction():
+            self._run_sql("COMMIT")
+        elif mode is False and not self._is_in_transaction():
+            self._run_sql("BEGIN")
+
+    def commit(self) -> None:
+        self._end_transaction("COMMIT")
+
+    def rollback(self) -> None:
+        self._end_transaction("ROLLBACK")
+
+    def __enter__(self) -> Self:
+        self._check_open()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: object, traceback: object, /) -> Literal[False]:
+        if kind is not None:
+            self._end_transaction("ROLLBACK")
+            return False
+        try:
+            self._end_transaction("COMMIT")
+        except BaseException:
+            self._end_transaction("ROLLBACK")
+            raise
+        return False
+
+    def _end_transaction(self, sql: str) -> None:
+        self._check_usable()
+        if self._autocommit is True:
+            return
+        if self._is_in_transaction():
+            self._run_sql(sql)
+        if self._autocommit is False:
+            self._run_sql("BEGIN")
+
+    def _needs_implicit_begin(self) -> bool:
+        return (
+            self._isolation_level is not None
+            and self._autocommit == LEGACY_TRANSACTION_CONTROL
+            and not self._is_in_transaction()
+        )
+
+    def _begin(self) -> None:
+        self._run_sql(f"BEGIN {self._isolation_level}")
+
+    def _commit_implicitly(self) -> None:
+        if self._autocommit == LEGACY_TRANSACTION_CONTROL:
+            self._end_transaction("COMMIT")
+
+
+def _check_isolation_level(level: object) -> str | None:
+    if level is None:
+        return None
+    if not isinstance(level, str):
+        raise TypeError("isolation_level must be str or None")
+    if not level.isascii() or str.upper(level) not in _ISOLATION_LEVELS:
+        raise ValueError("isolation_level string must be '', 'DEFERRED', 'IMMEDIATE', or 'EXCLUSIVE'")
+    return str.upper(level)
+
+
+def _check_autocommit(mode: object) -> bool | int:
+    if not isinstance(mode, int) or not (isinstance(mode, bool) or mode == LEGACY_TRANSACTION_CONTROL):
+        raise ValueError("autocommit must be True, False, or sqlite3.LEGACY_TRANSACTION_CONTROL")
+    return mode

@@ -1,0 +1,142 @@
+"""Wrappers that give user callbacks the error handling of the `sqlite3` module.
+
+An Exception fails the statement with SQLite's error, or is ignored where `sqlite3` ignores it. Any other BaseException,
+such as KeyboardInterrupt or gevent.Timeout, ends the statement and reaches the caller unchanged.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable
+from typing import Any
+
+import apsw
+
+from geraft.db.adapter.values import PLAIN_TYPES, is_storable
+
+Callback = Callable[..., Any]
+
+
+def _failure(error: Exception, message: str) -> Exception:
+    if isinstance(error, MemoryError):
+        return MemoryError()
+    if isinstance(error, OverflowError):
+        return apsw.TooBigError("string or blob too big")
+    return apsw.SQLError(message)
+
+
+def _check_result(result: Any) -> Any:
+    if isinstance(result, int):
+        if not -(2**63) <= result < 2**63:
+            raise OverflowError("Python int too large to convert to SQLite INTEGER")
+    elif isinstance(result, str):
+        if not result.isascii():
+            result.encode()  # This rejects surrogates.
+    elif type(result) not in PLAIN_TYPES and not (is_storable(result) and _is_contiguous(result)):
+        raise TypeError(f"a user-defined function cannot return a value of type {type(result).__name__} to SQLite")
+    return result
+
+
+def _is_contiguous(result: Any) -> bool:
+    return isinstance(result, float) or memoryview(result).c_contiguous
+
+
+def wrap_function(function: Callback) -> Callback:
+    def call(*arguments: Any) -> Any:
+        try:
+            return _check_result(function(*arguments))
+        except Exception as error:
+            raise _failure(error, "user-defined function raised exception") from error
+
+    return call
+
+
+class Aggregate:
+    """One evaluation of a user's aggregate or window class, with the methods that APSW calls."""
+
+    def __init__(self, user_class: Callback) -> None:
+        self._user_class = user_class
+        # As in `sqlite3`, the instance is made for the first row, and the result for no rows is NULL.
+        self._instance: Any = None
+        self._has_failed = False
+
+    def step(self, *arguments: Any) -> None:
+        self._call("step", arguments)
+
+    def inverse(self, *arguments: Any) -> None:
+        self._call("inverse", arguments)
+
+    def value(self) -> Any:
+        return self._call("value", (), has_result=True)
+
+    def final(self) -> Any:
+        # SQLite calls this method also to clean up after an error.
+        if self._instance is None or self._has_failed:
+            return None
+        return self._call("finalize", (), has_result=True)
+
+    def _call(self, method: str, arguments: tuple[Any, ...], has_result: bool = False) -> Any:
+        self._has_failed = True
+        try:
+            if self._instance is None:
+                self._instance = self._user_class()
+            result = getattr(self._instance, method)(*arguments)
+            if has_result:
+                _check_result(result)
+        except Exception as error:
+            if self._instance is None:
+                method = "__init__"
+            problem = "raised error" if method == "__init__" or hasattr(self._instance, method) else "not defined"
+            raise _failure(error, f"user-defined aggregate's '{method}' method {problem}") from error
+        self._has_failed = False
+        return result
+
+
+def wrap_collation(compare: Callback) -> Callable[[str, str], int]:
+    def call(left: str, right: str) -> int:
+        try:
+            order = operator.index(compare(left, right))
+        except Exception as error:
+            raise _failure(error, "user-defined collation raised exception") from error
+        return (order > 0) - (order < 0)
+
+    return call
+
+
+def wrap_authorizer(authorize: Callback) -> Callback:
+    def call(*arguments: Any) -> int:
+        try:
+            verdict = authorize(*arguments)
+        except Exception:
+            return apsw.SQLITE_DENY
+        return verdict if isinstance(verdict, int) and -(2**31) <= verdict < 2**31 else apsw.SQLITE_DENY
+
+    return call
+
+
+def wrap_progress_handler(handler: Callback) -> Callable[[], bool]:
+    def call() -> bool:
+        try:
+            return bool(handler())
+        except Exception:
+            return True
+
+    return call
+
+
+def wrap_trace_callback(trace: Callback) -> Callable[[apsw.Cursor], None]:
+    def call(cursor: apsw.Cursor) -> None:
+        try:
+            if cursor.has_vdbe:
+                trace(_expand_sql(cursor))
+        except Exception:
+            pass
+
+    return call
+
+
+def _expand_sql(cursor: apsw.Cursor) -> str:
+    try:
+        return cursor.expanded_sql
+    except MemoryError:  # The text with the parameters exceeds SQLITE_LIMIT_LENGTH.
+        return cursor.sql

@@ -1,0 +1,423 @@
+"""The cursor: it runs statements through its connection's `_run`, and fetches their rows in batches."""
+
+from __future__ import annotations
+
+import sqlite3
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import islice
+from operator import index, length_hint
+from typing import Any, Self
+
+import apsw
+
+from geraft.db.adapter.base import BaseConnection
+from geraft.db.adapter.errors import copy_error, translate_error
+from geraft.db.adapter.row import standard_cursor
+from geraft.db.adapter.spill import SpilledRows
+from geraft.db.adapter.statements import Statement, parse_statement, split_script
+from geraft.db.adapter.values import (
+    Converters,
+    Description,
+    RawColumns,
+    RawRow,
+    adapt_parameters,
+    convert_row,
+    describe_columns,
+)
+
+# A batch ends with the row that reaches one of these limits. Text counts by characters.
+BATCH_ROWS = 128
+BATCH_BYTES = 256 * 1024
+
+# Errors that the values of one row cause. The cursor delivers the rows before that row first.
+_ROW_ERRORS = (apsw.SQLError, apsw.TooBigError, UnicodeDecodeError)
+_ALL_ROWS = sys.maxsize
+
+_CLOSED = "Cannot operate on a closed cursor."
+_RECURSIVE_USE = "Recursive use of cursors not allowed."
+_INTERRUPTED = "an earlier exception ended this result before its last row: execute the statement again"
+
+
+class Cursor:
+    """A cursor with the interface of `sqlite3.Cursor`.
+
+    The rest of a result is `_rows`, then the rows of `_open_statement` or `_spilled`, then `_error`.
+    """
+
+    arraysize = 1
+    row_factory: Callable[..., Any] | None = None
+
+    _connection: BaseConnection
+    _rows: deque[RawRow]
+    _open_statement: apsw.Cursor | None = None
+    _spilled: SpilledRows | None = None
+    _error: Exception | None = None
+    _description: Description | None = None
+    _converters: Converters | None = None
+    _rowcount = -1
+    _lastrowid: int | None = None
+    # The message of the ProgrammingError that each use raises, or "" while the cursor can be used.
+    _refusal = "Base Cursor.__init__ not called."
+    # SQLite is computing rows of the open statement, so the caller is one of its user functions.
+    _is_stepping = False
+
+    def __init__(self, connection: BaseConnection, /) -> None:
+        if not isinstance(connection, BaseConnection):
+            raise TypeError(f"a cursor needs a connection of geraft.db, not {type(connection).__name__}")
+        self._connection = connection
+        self._rows = deque()
+        self._refusal = ""
+
+    @property
+    def connection(self) -> Any:
+        return self._connection
+
+    @property
+    def description(self) -> Description | None:
+        return self._description
+
+    @property
+    def rowcount(self) -> int:
+        return self._rowcount
+
+    @property
+    def lastrowid(self) -> int | None:
+        return self._lastrowid
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Self:
+        """Run one statement. A statement that writes has ended on return, also with RETURNING."""
+        connection = self._check_usable()
+        self._clear()
+        try:
+            self._refusal = _RECURSIVE_USE
+            statement = parse_statement(sql)
+            step = partial(self._start, statement, adapt_parameters(parameters))
+            if statement.is_dml and connection._needs_implicit_begin():
+                self._begin_and_run(statement, step)
+            else:
+                connection._run(step, statement.keyword)
+        except BaseException as error:
+            self._clear()
+            if isinstance(error, apsw.Error):
+                raise translate_error(error) from error.__cause__
+            raise
+        finally:
+            self._refusal = ""
+        return self
+
+    def executemany(self, sql: str, parameter_sets: Iterable[Any], /) -> Self:
+        """Run one statement that writes, once for each set of parameters. Rows that it returns are discarded."""
+        connection = self._check_usable()
+        self._clear()
+        try:
+            self._refusal = _RECURSIVE_USE
+            statement = parse_statement(sql)
+            changes = 0
+            is_first = True
+            for parameters in parameter_sets:
+                connection._check_usable()
+                step = partial(self._write, statement, adapt_parameters(parameters))
+                if is_first and statement.is_dml and connection._needs_implicit_begin():
+                    changes += self._begin_and_run(statement, step)
+                else:
+                    changes += connection._run(step, statement.keyword) or 0
+                is_first = False
+            if is_first and statement.is_dml and connection._needs_implicit_begin():
+                connection._begin()
+            self._rowcount = changes if statement.is_dml else -1
+        except apsw.Error as error:
+            raise translate_error(error) from error.__cause__
+        finally:
+            self._refusal = ""
+        return self
+
+    def executescript(self, script: str, /) -> Self:
+        """Run the statements of a script. With legacy transaction control, commit an open transaction first."""
+        if not isinstance(script, str):
+            raise TypeError(f"executescript() argument must be str, not {type(script).__name__}")
+        if "\0" in script:
+            raise ValueError("embedded null character")
+        script.encode()  # This rejects surrogates before the first statement runs.
+        connection = self._check_usable()
+        self._clear()
+        try:
+            self._refusal = _RECURSIVE_USE
+            connection._commit_implicitly()
+            for statement in split_script(script):
+                connection._run_to_end(statement)
+        finally:
+            self._refusal = ""
+        return self
+
+    def fetchone(self) -> Any:
+        rows = self._take(1)
+        return rows[0] if rows else None
+
+    def fetchmany(self, size: int | None = None) -> list[Any]:
+        size = index(self.arraysize if size is None else size)
+        return self._take(size if size > 0 else _ALL_ROWS)
+
+    def fetchall(self) -> list[Any]:
+        return self._take(_ALL_ROWS)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        rows = self._take(1)
+        if not rows:
+            raise StopIteration
+        return rows[0]
+
+    def close(self) -> None:
+        if self._refusal == _CLOSED:
+            self._connection._check_usable()
+            return
+        self._check_usable()
+        self._refusal = _CLOSED
+        self._discard_rows()
+
+    def setinputsizes(self, sizes: object, /) -> None:
+        """Do nothing. The DB-API requires this method."""
+
+    def setoutputsize(self, size: object, column: object = None, /) -> None:
+        """Do nothing. The DB-API requires this method."""
+
+    def __reduce__(self) -> Any:
+        raise TypeError(f"cannot pickle '{type(self).__name__}' object")
+
+    def _check_usable(self) -> BaseConnection:
+        if self._refusal:
+            raise sqlite3.ProgrammingError(self._refusal)
+        connection = self._connection
+        connection._check_usable()
+        return connection
+
+    # Starting a statement
+
+    def _begin_and_run(self, statement: Statement, step: Callable[[], Any]) -> Any:
+        """Open a transaction for the statement, unless it cannot be prepared."""
+        connection = self._connection
+        connection._begin()
+        connection._has_started_statement = False
+        try:
+            return connection._run(step, statement.keyword)
+        except apsw.SQLError:
+            # `sqlite3` prepares before BEGIN. Here that order would cost each transaction another call of `_run`.
+            if not connection._has_started_statement:
+                connection.rollback()
+            raise
+
+    def _start(self, statement: Statement, bindings: Any) -> None:
+        """Run the statement and fetch its first batch. After an error, this can be called again."""
+        connection = self._connection
+        db = connection._db
+        rows = self._rows
+        if rows or self._open_statement is not None:
+            self._clear()
+        columns: RawColumns = ()
+        raw = db.cursor()
+        try:
+            if statement.is_query:
+                if connection._trace is not None:
+                    raw.exec_trace = connection._on_statement_start
+                raw.execute(statement.sql, bindings)
+            else:
+                columns = connection._start_statement(raw, statement, bindings)
+            first = next(raw, None)
+            if first is not None:
+                # Only now is the description certain: SQLite prepares a statement again after a schema change.
+                columns = raw.get_description()
+                rows.append(first)
+                if not raw.is_readonly:
+                    rows.extend(raw)
+                elif self._read_ahead(raw, rows):
+                    self._open_statement = raw
+                    connection._open_cursors.add(self)
+            elif statement.is_query:
+                columns = _describe_without_running(raw, statement, bindings)
+        except BaseException as error:
+            raw.close(True)
+            if isinstance(error, UnicodeDecodeError):
+                raise _row_error(error) from None
+            raise
+        if columns:
+            described = describe_columns(columns, connection._detect_types)
+            self._description = described.description
+            if described.types:
+                self._converters = described.find_converters()
+        if statement.is_dml:
+            self._rowcount = db.changes()
+        self._lastrowid = db.last_insert_rowid()
+
+    def _write(self, statement: Statement, bindings: Any) -> int:
+        """Run the statement for `executemany`. Return the number of changed rows."""
+        connection = self._connection
+        raw = connection._db.cursor()
+        try:
+            columns = connection._start_statement(raw, statement, bindings, must_write=True)
+            deque(raw, 0)
+        finally:
+            raw.close(True)
+        if columns:
+            self._description = describe_columns(columns, connection._detect_types).description
+        return connection._db.changes()
+
+    # Fetching
+
+    def _take(self, count: int) -> list[Any]:
+        """Return the next `count` rows, or fewer at the end of the result."""
+        connection = self._check_usable()
+        rows = self._rows
+        try:
+            self._refusal = _RECURSIVE_USE
+            while len(rows) < count and (self._open_statement is not None or self._spilled is not None):
+                if self._spilled is None:
+                    connection._fetch(partial(self._fetch_batch, count - len(rows)))
+                elif batch := self._spilled.read():
+                    rows.extend(batch)
+                else:
+                    self._spilled = None
+            if len(rows) > count:
+                taken = [rows.popleft()] if count == 1 else [rows.popleft() for _ in range(count)]
+            elif self._error is not None and len(rows) < count:
+                # A short list would look like the end of the result.
+                raise copy_error(self._error)
+            else:
+                taken = list(rows)
+                rows.clear()
+            if taken:
+                if self._converters or connection.text_factory is not str:
+                    converters = self._converters or []
+                    taken = [convert_row(row, converters, connection.text_factory) for row in taken]
+                if self.row_factory is not None:
+                    taken = self._apply_row_factory(self.row_factory, taken)
+            return taken
+        except BaseException as error:
+            self._fail()
+            if isinstance(error, apsw.Error):
+                raise translate_error(error) from error.__cause__
+            raise
+        finally:
+            self._refusal = ""
+
+    def _apply_row_factory(self, factory: Callable[..., Any], rows: list[RawRow]) -> list[Any]:
+        is_row_class = isinstance(factory, type) and issubclass(factory, sqlite3.Row)
+        cursor = standard_cursor(self._description) if is_row_class else self
+        return [factory(cursor, row) for row in rows]
+
+    def _fetch_batch(self, wanted: int) -> None:
+        raw = self._open_statement
+        if raw is None:  # `_fetch` has drained or aborted this cursor.
+            return
+        is_open = False
+        try:
+            self._is_stepping = True
+            is_open = self._read_ahead(raw, self._rows, wanted)
+        except BaseException:
+            self._fail()
+            raise
+        finally:
+            self._is_stepping = False
+            if not is_open or self._error is not None:
+                self._close_statement()
+
+    def _read_ahead(self, raw: apsw.Cursor, rows: deque[RawRow] | list[RawRow], wanted: int = 0) -> bool:
+        """Append the `wanted` rows and one batch. Return whether the statement is still open."""
+        try:
+            if wanted:
+                rows.extend(islice(raw, wanted))
+            size = 0
+            for count, row in enumerate(raw, 1):
+                rows.append(row)
+                size += sum(map(length_hint, row))
+                if count == BATCH_ROWS or size >= BATCH_BYTES:
+                    return True
+        except _ROW_ERRORS as error:
+            self._error = _row_error(error)
+            raw.close(True)
+        return False
+
+    # Ending a statement
+
+    def _drain(self) -> None:
+        """Move the remaining rows of the open statement to a buffer, and close the statement."""
+        raw = self._open_statement
+        if raw is None or self._is_stepping:
+            return
+        try:
+            self._is_stepping = True
+            spilled = SpilledRows(self._connection._spill_directory)
+            is_open = True
+            while is_open and self._error is None:
+                batch: list[RawRow] = []
+                try:
+                    is_open = self._read_ahead(raw, batch)
+                except apsw.Error as error:
+                    self._error = translate_error(error)
+                spilled.write(batch)
+            self._spilled = spilled
+        except BaseException:
+            self._error = sqlite3.OperationalError(_INTERRUPTED)
+            raise
+        finally:
+            self._is_stepping = False
+            self._close_statement()
+
+    def _abort(self, error: Exception) -> None:
+        """Close the open statement. The cursor raises the error after the rows that it has fetched."""
+        self._error = copy_error(error)
+        if not self._is_stepping:
+            self._close_statement()
+
+    def _fail(self) -> None:
+        """End the result after an exception, which may have lost rows. Each further fetch raises an error."""
+        error = self._error or sqlite3.OperationalError(_INTERRUPTED)
+        self._error = error
+        self._rows.clear()
+        self._spilled = None
+        self._close_statement()
+
+    def _close_statement(self) -> None:
+        raw = self._open_statement
+        if raw is not None:
+            self._connection._open_cursors.discard(self)
+            self._open_statement = None
+            raw.close(True)
+
+    def _discard_rows(self) -> None:
+        if self._open_statement is not None:
+            self._close_statement()
+        self._rows.clear()
+        self._spilled = self._error = None
+
+    def _clear(self) -> None:
+        self._discard_rows()
+        self._description = self._converters = None
+        self._rowcount = -1
+
+
+def _row_error(error: Exception) -> Exception:
+    if isinstance(error, apsw.Error):
+        return translate_error(error)
+    return sqlite3.OperationalError(f"Could not decode to UTF-8: {error}. Select the column with CAST(... AS BLOB).")
+
+
+def _describe_without_running(raw: apsw.Cursor, statement: Statement, bindings: Any) -> RawColumns:
+    """Return the columns of a query. APSW reports none once a statement has ended."""
+    columns: RawColumns = ()
+
+    def describe(cursor: apsw.Cursor, sql: str, values: object) -> bool:
+        nonlocal columns
+        columns = cursor.get_description()
+        return False
+
+    raw.exec_trace = describe
+    try:
+        raw.execute(statement.sql, bindings)
+    except apsw.ExecTraceAbort:
+        raw.close(True)
+    return columns
