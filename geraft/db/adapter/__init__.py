@@ -9,6 +9,7 @@ row.py          Row, and support for `sqlite3.Row`
 spill.py        buffer for the remaining rows of a statement that was closed early
 callbacks.py    wrappers for user-defined functions, collations and handlers
 backup.py       copies a database to another connection
+turns.py        lets threads and greenlets share a connection
 errors.py       translates APSW's exceptions
 """
 

@@ -15,6 +15,7 @@ import apsw
 
 from geraft.db.adapter.errors import call_translating
 from geraft.db.adapter.statements import Statement, parse_statement
+from geraft.db.adapter.turns import in_turn
 from geraft.db.adapter.values import RawColumns
 from geraft.threads.native import native_ident
 
@@ -36,6 +37,8 @@ class BaseConnection:
     # The directory for temporary files. None is the system's.
     _spill_directory: str | os.PathLike[str] | None = None
     _is_closed = True
+    # The greenlet that uses the connection, then those that wait for it. `__init__` replaces this list.
+    _turns: list[object] = []  # noqa: RUF012
     # The only native thread that may use the connection, or None for any.
     _thread_id: int | None = None
 
@@ -65,6 +68,7 @@ class BaseConnection:
         self._open_cursors: WeakSet[Any] = WeakSet()
         self._trace: Callable[[apsw.Cursor], None] | None = None
         self._has_started_statement = False
+        self._turns = []
         self._db = call_translating(apsw.Connection, path, vfs=vfs, statementcachesize=cache_size)
         self._db.set_busy_timeout(timeout_ms)
         self._is_closed = False
@@ -108,6 +112,7 @@ class BaseConnection:
 
     # Closing and running statements
 
+    @in_turn
     def close(self) -> None:
         """Close the connection. An open transaction is rolled back."""
         self._check_thread()
@@ -163,8 +168,10 @@ class BaseConnection:
         raw.execute(statement.sql, bindings)
         return columns
 
+    @in_turn
     def _run_to_end(self, statement: Statement) -> None:
         """Run a statement without parameters, and discard its rows."""
+        self._check_open()
 
         def step() -> None:
             raw = self._db.cursor()
@@ -183,6 +190,7 @@ class BaseConnection:
     # Transactions
 
     @property
+    @in_turn
     def in_transaction(self) -> bool:
         self._check_open()
         return self._is_in_transaction()
@@ -204,6 +212,7 @@ class BaseConnection:
         return self._autocommit
 
     @autocommit.setter
+    @in_turn
     def autocommit(self, mode: bool | int) -> None:
         self._check_usable()
         self._autocommit = _check_autocommit(mode)
@@ -233,6 +242,7 @@ class BaseConnection:
             raise
         return False
 
+    @in_turn
     def _end_transaction(self, sql: str) -> None:
         self._check_usable()
         if self._autocommit is True:

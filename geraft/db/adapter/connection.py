@@ -19,7 +19,10 @@ from geraft.db.adapter.backup import copy_from_file, copy_to_file
 from geraft.db.adapter.base import BaseConnection
 from geraft.db.adapter.callbacks import Callback
 from geraft.db.adapter.cursor import Cursor
-from geraft.db.adapter.errors import call_translating, translate_error
+from geraft.db.adapter.errors import call_translating
+from geraft.db.adapter.turns import in_turn
+
+_LONGEST_FUNCTION_NAME = 255
 
 
 class SqliteConnection(BaseConnection):
@@ -59,14 +62,17 @@ class SqliteConnection(BaseConnection):
     def create_function(self, name: str, narg: int, func: Callback | None, *, deterministic: bool = False) -> None:
         function = None if func is None else callbacks.wrap_function(func)
         flags = apsw.SQLITE_DETERMINISTIC if deterministic else 0
+        self._check_signature(name, narg)
         self._define(self._db.create_scalar_function, name, function, narg, flags=flags)
 
     def create_aggregate(self, name: str, n_arg: int, aggregate_class: Callback | None) -> None:
         factory = None if aggregate_class is None else partial(callbacks.Aggregate, aggregate_class)
+        self._check_signature(name, n_arg)
         self._define(self._db.create_aggregate_function, name, factory, n_arg)
 
     def create_window_function(self, name: str, num_params: int, aggregate_class: Callback | None, /) -> None:
         factory = None if aggregate_class is None else partial(callbacks.Aggregate, aggregate_class)
+        self._check_signature(name, num_params)
         self._define(self._db.create_window_function, name, factory, num_params)
 
     def create_collation(self, name: str, callback: Callback | None, /) -> None:
@@ -74,21 +80,27 @@ class SqliteConnection(BaseConnection):
             raise TypeError("parameter must be callable")
         self._define(self._db.create_collation, name, None if callback is None else callbacks.wrap_collation(callback))
 
+    def _check_signature(self, name: str, argument_count: int) -> None:
+        # SQLite reports these mistakes as misuse, after which APSW 3.50 corrupts memory.
+        limit = self.getlimit(apsw.SQLITE_LIMIT_FUNCTION_ARG)
+        if not -1 <= index(argument_count) <= limit:
+            raise sqlite3.OperationalError(
+                f"Error creating function: the number of arguments must be -1 to {limit}, not {argument_count}"
+            )
+        if len(str.encode(name)) > _LONGEST_FUNCTION_NAME:
+            raise sqlite3.OperationalError(f"Error creating function: its name exceeds {_LONGEST_FUNCTION_NAME} bytes")
+
+    @in_turn
     def _define(self, create: Callable[..., None], name: str, *arguments: Any, **options: Any) -> None:
         self._check_usable()
-        try:
-            create(name, *arguments, **options)
-        except apsw.MisuseError:
-            raise sqlite3.OperationalError(
-                f"Error creating function {name!r}: invalid name or argument count"
-            ) from None
-        except apsw.Error as error:
-            raise translate_error(error) from None
+        call_translating(create, name, *arguments, **options)
 
+    @in_turn
     def set_authorizer(self, authorizer_callback: Callback | None) -> None:
         self._check_usable()
         self._db.authorizer = None if authorizer_callback is None else callbacks.wrap_authorizer(authorizer_callback)
 
+    @in_turn
     def set_progress_handler(self, progress_handler: Callback | None, n: int) -> None:
         self._check_usable()
         if progress_handler is None or index(n) < 1:
@@ -103,6 +115,7 @@ class SqliteConnection(BaseConnection):
     # Settings and state
 
     @property
+    @in_turn
     def total_changes(self) -> int:
         self._check_open()
         return self._db.total_changes()
@@ -115,6 +128,7 @@ class SqliteConnection(BaseConnection):
     def getlimit(self, category: int, /) -> int:
         return self.setlimit(category, -1)
 
+    @in_turn
     def setlimit(self, category: int, limit: int, /) -> int:
         self._check_usable()
         previous = self._db.limit(category, limit)
@@ -128,6 +142,7 @@ class SqliteConnection(BaseConnection):
     def setconfig(self, op: int, enable: bool = True, /) -> None:
         self._configure(op, int(bool(enable)))
 
+    @in_turn
     def _configure(self, op: int, value: int) -> bool:
         self._check_usable()
         if not apsw.SQLITE_DBCONFIG_ENABLE_FKEY <= index(op) <= apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA:
@@ -142,6 +157,7 @@ class SqliteConnection(BaseConnection):
         lines: Iterator[str] = sqlite3.dump._iterdump(self, **options)  # type: ignore[attr-defined]
         return lines
 
+    @in_turn
     def serialize(self, *, name: str = "main") -> bytes:
         self._check_usable()
 
@@ -152,6 +168,7 @@ class SqliteConnection(BaseConnection):
 
         return call_translating(self._run, step, "") or b""
 
+    @in_turn
     def backup(
         self,
         target: SqliteConnection | sqlite3.Connection,
@@ -180,10 +197,15 @@ class SqliteConnection(BaseConnection):
                 with closing(sqlite3.connect(path)) as copy:
                     copy.backup(target, pages=pages, progress=progress, sleep=sleep)
                 return
-            target._check_usable()
-            page_count = call_translating(target._run, partial(copy_from_file, path, target._db), "")
+            page_count = target._replace_with_file(path)
         if progress is not None:
             progress(apsw.SQLITE_DONE, 0, page_count)
+
+    @in_turn
+    def _replace_with_file(self, path: str) -> int:
+        self._check_usable()
+        page_count: int = call_translating(self._run, partial(copy_from_file, path, self._db), "")
+        return page_count
 
     # Not supported
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
 from operator import index, length_hint
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 import apsw
 
@@ -18,6 +18,7 @@ from geraft.db.adapter.errors import copy_error, translate_error
 from geraft.db.adapter.row import standard_cursor
 from geraft.db.adapter.spill import SpilledRows
 from geraft.db.adapter.statements import Statement, parse_statement, split_script
+from geraft.db.adapter.turns import in_turn
 from geraft.db.adapter.values import (
     Converters,
     Description,
@@ -27,6 +28,8 @@ from geraft.db.adapter.values import (
     convert_row,
     describe_columns,
 )
+
+T = TypeVar("T")
 
 # A batch ends with the row that reaches one of these limits. Text counts by characters.
 BATCH_ROWS = 128
@@ -52,6 +55,7 @@ class Cursor:
 
     _connection: BaseConnection
     _rows: deque[RawRow]
+    _turns: list[object] = []  # noqa: RUF012
     _open_statement: apsw.Cursor | None = None
     _spilled: SpilledRows | None = None
     _error: Exception | None = None
@@ -68,6 +72,7 @@ class Cursor:
         if not isinstance(connection, BaseConnection):
             raise TypeError(f"a cursor needs a connection of geraft.db, not {type(connection).__name__}")
         self._connection = connection
+        self._turns = connection._turns
         self._rows = deque()
         self._refusal = ""
 
@@ -87,6 +92,7 @@ class Cursor:
     def lastrowid(self) -> int | None:
         return self._lastrowid
 
+    @in_turn
     def execute(self, sql: str, parameters: Any = (), /) -> Self:
         """Run one statement. A statement that writes has ended on return, also with RETURNING."""
         connection = self._check_usable()
@@ -110,7 +116,7 @@ class Cursor:
 
     def executemany(self, sql: str, parameter_sets: Iterable[Any], /) -> Self:
         """Run one statement that writes, once for each set of parameters. Rows that it returns are discarded."""
-        connection = self._check_usable()
+        self._check_usable()
         self._clear()
         try:
             self._refusal = _RECURSIVE_USE
@@ -118,15 +124,10 @@ class Cursor:
             changes = 0
             is_first = True
             for parameters in parameter_sets:
-                connection._check_usable()
-                step = partial(self._write, statement, adapt_parameters(parameters))
-                if is_first and statement.is_dml and connection._needs_implicit_begin():
-                    changes += self._begin_and_run(statement, step)
-                else:
-                    changes += connection._run(step, statement.keyword) or 0
+                changes += self._run_one_of_many(statement, adapt_parameters(parameters), is_first)
                 is_first = False
-            if is_first and statement.is_dml and connection._needs_implicit_begin():
-                connection._begin()
+            if is_first and statement.is_dml:
+                self._begin_without_statement()
             self._rowcount = changes if statement.is_dml else -1
         except apsw.Error as error:
             raise translate_error(error) from error.__cause__
@@ -134,6 +135,7 @@ class Cursor:
             self._refusal = ""
         return self
 
+    @in_turn
     def executescript(self, script: str, /) -> Self:
         """Run the statements of a script. With legacy transaction control, commit an open transaction first."""
         if not isinstance(script, str):
@@ -198,7 +200,21 @@ class Cursor:
 
     # Starting a statement
 
-    def _begin_and_run(self, statement: Statement, step: Callable[[], Any]) -> Any:
+    @in_turn
+    def _run_one_of_many(self, statement: Statement, bindings: Any, is_first: bool) -> int:
+        connection = self._connection
+        connection._check_open()
+        step = partial(self._write, statement, bindings)
+        if is_first and statement.is_dml and connection._needs_implicit_begin():
+            return self._begin_and_run(statement, step)
+        return connection._run(step, statement.keyword) or 0
+
+    @in_turn
+    def _begin_without_statement(self) -> None:
+        if self._connection._needs_implicit_begin():
+            self._connection._begin()
+
+    def _begin_and_run(self, statement: Statement, step: Callable[[], T]) -> T:
         """Open a transaction for the statement, unless it cannot be prepared."""
         connection = self._connection
         connection._begin()
@@ -251,7 +267,8 @@ class Cursor:
                 self._converters = described.find_converters()
         if statement.is_dml:
             self._rowcount = db.changes()
-        self._lastrowid = db.last_insert_rowid()
+        if statement.keyword:
+            self._lastrowid = db.last_insert_rowid()
 
     def _write(self, statement: Statement, bindings: Any) -> int:
         """Run the statement for `executemany`. Return the number of changed rows."""
@@ -275,12 +292,7 @@ class Cursor:
         try:
             self._refusal = _RECURSIVE_USE
             while len(rows) < count and (self._open_statement is not None or self._spilled is not None):
-                if self._spilled is None:
-                    connection._fetch(partial(self._fetch_batch, count - len(rows)))
-                elif batch := self._spilled.read():
-                    rows.extend(batch)
-                else:
-                    self._spilled = None
+                self._load_rows(count - len(rows))
             if len(rows) > count:
                 taken = [rows.popleft()] if count == 1 else [rows.popleft() for _ in range(count)]
             elif self._error is not None and len(rows) < count:
@@ -303,6 +315,16 @@ class Cursor:
             raise
         finally:
             self._refusal = ""
+
+    @in_turn
+    def _load_rows(self, wanted: int) -> None:
+        if self._spilled is not None:
+            batch = self._spilled.read()
+            self._rows.extend(batch)
+            if not batch:
+                self._spilled = None
+        elif self._open_statement is not None:
+            self._connection._fetch(partial(self._fetch_batch, wanted))
 
     def _apply_row_factory(self, factory: Callable[..., Any], rows: list[RawRow]) -> list[Any]:
         is_row_class = isinstance(factory, type) and issubclass(factory, sqlite3.Row)
@@ -373,13 +395,13 @@ class Cursor:
         if not self._is_stepping:
             self._close_statement()
 
+    @in_turn
     def _fail(self) -> None:
-        """End the result after an exception, which may have lost rows. Each further fetch raises an error."""
-        error = self._error or sqlite3.OperationalError(_INTERRUPTED)
-        self._error = error
-        self._rows.clear()
+        """End the result before its last row. Each further fetch raises an error."""
+        self._error = self._error or sqlite3.OperationalError(_INTERRUPTED)
         self._spilled = None
         self._close_statement()
+        self._rows.clear()
 
     def _close_statement(self) -> None:
         raw = self._open_statement
@@ -389,10 +411,10 @@ class Cursor:
             raw.close(True)
 
     def _discard_rows(self) -> None:
-        if self._open_statement is not None:
-            self._close_statement()
+        if self._open_statement is not None or self._spilled is not None:
+            self._fail()  # An exception from a signal handler must not leave a part of the result.
         self._rows.clear()
-        self._spilled = self._error = None
+        self._error = None
 
     def _clear(self) -> None:
         self._discard_rows()

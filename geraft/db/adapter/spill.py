@@ -6,35 +6,50 @@ import marshal
 import os
 import tempfile
 import weakref
+from collections import deque
+from typing import IO
 
 from geraft.db.adapter.values import RawRow
 
 MEMORY_BYTES = 1 << 20
-_LENGTH_BYTES = 8
 
 
 class SpilledRows:
     """Batches of rows, in memory up to MEMORY_BYTES and then in an anonymous file. All writes precede all reads."""
 
     def __init__(self, directory: str | os.PathLike[str] | None) -> None:
-        path = None if directory is None else os.fspath(directory)
-        self._file = tempfile.SpooledTemporaryFile(MEMORY_BYTES, dir=path)  # noqa: SIM115
-        self._read_position = 0
-        # A program may drop a cursor without closing it, which must not cause a ResourceWarning.
-        weakref.finalize(self, self._file.close)
+        self._directory = directory
+        self._total_bytes = 0
+        self._in_memory: deque[bytes] = deque()
+        self._file: IO[bytes] | None = None
+        # The offset and the length of each unread batch in the file.
+        self._in_file: deque[tuple[int, int]] = deque()
 
     def write(self, rows: list[RawRow]) -> None:
-        if rows:
-            data = marshal.dumps(rows)
-            self._file.write(len(data).to_bytes(_LENGTH_BYTES) + data)
-            self._file.flush()
+        if not rows:
+            return
+        data = marshal.dumps(rows)
+        self._total_bytes += len(data)
+        if self._total_bytes <= MEMORY_BYTES:
+            self._in_memory.append(data)
+            return
+        if self._file is None:
+            self._file = tempfile.TemporaryFile(dir=self._directory)  # noqa: SIM115
+            # A program may drop a cursor without closing it, which must not cause a ResourceWarning.
+            weakref.finalize(self, self._file.close)
+        self._in_file.append((self._file.tell(), len(data)))
+        self._file.write(data)
+        self._file.flush()
 
     def read(self) -> list[RawRow]:
         """Return the next batch, or an empty list at the end."""
-        self._file.seek(self._read_position)
-        length = int.from_bytes(self._file.read(_LENGTH_BYTES))
-        if not length:
+        if self._in_memory:
+            data = self._in_memory.popleft()
+        elif self._file is not None and self._in_file:
+            offset, length = self._in_file.popleft()
+            self._file.seek(offset)
+            data = self._file.read(length)
+        else:
             return []
-        self._read_position += _LENGTH_BYTES + length
-        rows: list[RawRow] = marshal.loads(self._file.read(length))
+        rows: list[RawRow] = marshal.loads(data)
         return rows
