@@ -436,10 +436,14 @@ def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None
         raise ConfigError(f"to_raft_app takes a SimpleRaftApp, not {app!r}")
     if repository is not None and not isinstance(repository, SnapshotRepository):
         raise ConfigError(f"repository must be a SnapshotRepository, as FileRepository(directory), not {repository!r}")
+    make_adapter = getattr(app, "_geraft_make_adapter", None)
+    if make_adapter is not None:  # Structures have their databases beside them
+        adapter: RaftApp = make_adapter(app, repository)
+        return adapter
     kind = type(app)
     wants_time_or_level = kind.time_passed is not SimpleRaftApp.time_passed
     wants_time_or_level = wants_time_or_level or kind.feature_level_raised is not SimpleRaftApp.feature_level_raised
-    return (_TimedAppAdapter if wants_time_or_level else _SimpleAppAdapter)(app, repository)
+    return (TimedAppAdapter if wants_time_or_level else _SimpleAppAdapter)(app, repository)
 
 
 class _SimpleAppAdapter(RaftApp):
@@ -512,9 +516,14 @@ class _SimpleAppAdapter(RaftApp):
         prepare: Callable[[], bool] | None = getattr(self.app, "_geraft_prepare_snapshot", None)
         return prepare is None or prepare()
 
-    def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
+    def begin_chunks(self, snapshot_index: int) -> Callable[[], Iterable[bytes]]:
+        """Copy the app's state, and return a function that makes the chunks of its snapshot."""
         make = self._copies.pop(snapshot_index, None) or _begin_snapshot(self.app)
-        return lambda: self.repository.save(snapshot_index, _chunks_of(make()))
+        return lambda: _chunks_of(make())
+
+    def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
+        make = self.begin_chunks(snapshot_index)
+        return lambda: self.repository.save(snapshot_index, make())
 
     def install_snapshot(self, snapshot_index: int | None) -> None:
         if snapshot_index is not None:
@@ -547,7 +556,7 @@ class _SimpleAppAdapter(RaftApp):
         return self.repository.indexes()
 
 
-class _TimedAppAdapter(_SimpleAppAdapter):
+class TimedAppAdapter(_SimpleAppAdapter):
     """For an app with log time or feature levels. Other apps are spared these calls at each write."""
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:

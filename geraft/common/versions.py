@@ -64,6 +64,7 @@ FEATURE_LEVELS = (
             "the cluster has a random identity, which backups keep",
             "the worker that has waited longest gets the next message, a released message uses no attempt, and result,"
             " acknowledgement and next take share an entry",
+            "databases of geraft.db live beside the structures",
         ),
         3,
         3,

@@ -1,4 +1,72 @@
-"""A replicated SQLite database with the interface of the standard `sqlite3` module.
+"""Replicated SQLite databases with the interface of the standard sqlite3 module (docs/database.md).
 
-adapter/   the interface of `sqlite3` over APSW
+    store = geraft.open("n1", Structures, members={...})
+    connection = geraft.db.connect(store)
+
+SQL runs in the caller's process, and the pages that a transaction has changed go through the log. geraft.pages is the
+side of the nodes.
+
+connection  Connection: transactions, and what happens after an exception
+link        the calls to the cluster: the newest version, the write lease, the commit
+keeper      the thread that renews leases and ends idle transactions
+vfs         the file on which the caller's SQLite works
+spill       the pages and the journal of a transaction, in memory or on disk
+errors      the errors beside those of SQLite
+adapter/    the interface of sqlite3 over APSW
 """
+
+from __future__ import annotations
+
+import sqlite3.dbapi2
+from typing import Any
+
+try:
+    import apsw
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError("geraft.db needs APSW: install geraft with the extra `db`", name="apsw") from error
+
+from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, Cursor, Row
+from geraft.db.connection import Connection
+from geraft.db.errors import ClusterError, CommitUnknown, Locked, TransactionAborted, Unavailable
+from geraft.pages.requests import begin_request, end_request
+
+__all__ = [
+    "LEGACY_TRANSACTION_CONTROL",
+    "ClusterError",
+    "CommitUnknown",
+    "Connection",
+    "Cursor",
+    "Locked",
+    "Row",
+    "TransactionAborted",
+    "Unavailable",
+    "begin_request",
+    "connect",
+    "end_request",
+]
+
+sqlite_version = apsw.sqlite_lib_version()
+sqlite_version_info = tuple(map(int, sqlite_version.split(".")))
+
+
+def connect(store: Any, name: str = "default", *, factory: type[Connection] = Connection, **options: Any) -> Connection:
+    """Open a connection to the database of this name, which is empty at first. Sends no message.
+
+    store: the result of geraft.open(directory, Structures), or its node.
+    name: 1 to 64 ASCII letters, digits, _ or -.
+    timeout: seconds for which a writer waits for the write lease; 30 by default.
+    consistency: "linearizable" (default) reads see every commit that was answered before. "stale" reads ask no other
+    process, and see what this machine has, including the commits of this process.
+    idle_seconds: a transaction without a statement for this long is ended; 60 by default, None for no limit.
+    detect_types, isolation_level, check_same_thread, cached_statements, autocommit, factory: as in sqlite3.connect.
+
+    Raises ConfigError. Statements raise the errors of sqlite3, and those of geraft.db.errors.
+    """
+    return factory(store, name, **options)
+
+
+def __getattr__(name: str) -> Any:
+    """The exceptions, constants and other functions are those of sqlite3."""
+    if name.startswith("_") or not hasattr(sqlite3.dbapi2, name):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(sqlite3.dbapi2, name)

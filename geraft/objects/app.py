@@ -42,7 +42,7 @@ from geraft.objects.calls import (
     read_call,
     seal_method,
 )
-from geraft.objects.context import QUERY, TIME
+from geraft.objects.context import QUERY, TIME, Context
 from geraft.objects.default_hash import hash_attributes
 from geraft.objects.methods import Method
 from geraft.objects.omitted import OmittedEntries, explain, way_out
@@ -151,6 +151,7 @@ class ObjectApp(SimpleRaftApp):
             self.state_hash_version = getattr(kind, "state_hash_version", 1)
             self.state_hash = self._hash_state  # type: ignore[method-assign]  # else this app has none
         self._geraft_default_hash = self._hash_attributes if self._state_hash is None else None
+        self._geraft_make_adapter = kind._geraft_make_adapter
         self._user_code = UserCode(make, state)
         self._geraft_has_user_code = bool(self._user_code.unrecorded)
         self._geraft_lacked_a_method = False
@@ -196,6 +197,12 @@ class ObjectApp(SimpleRaftApp):
         self._context = state.context
         self._context.follow_log()
         self._half_changed = False
+
+    @property
+    def context(self) -> Context:
+        """Log time and feature level of the last applied entry."""
+        context: Context = self._context
+        return context
 
     # Commands and queries
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from inspect import getattr_static
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Self, cast
@@ -68,6 +68,8 @@ class ReplicatedObject:
     _geraft_name: ClassVar[str] = ""
     _geraft_methods: ClassVar[Mapping[str, Method[..., Any]]] = {}
     """The commands and queries by attribute."""
+    _geraft_make_adapter: ClassVar[Callable[..., Any] | None] = None
+    """Creates the RaftApp for to_raft_app, from the ObjectApp and the repository; None for the usual one."""
 
     def __init_subclass__(cls, *, name: str = "", **others: Any) -> None:
         super().__init_subclass__(**others)

@@ -9,5 +9,6 @@ seeded_dict.py       a dict that no choice of keys makes slow
 background_work.py   pauses of long work beside the writes
 costly_commands.py   commands that the leader applies first, because they may exhaust the nodes
 unknown_commands.py  handling of commands that the app does not know
+app_files.py         what a node asks of an app that keeps files across restarts
 user_class.py        what a node asks of an app whose class a user may edit
 """

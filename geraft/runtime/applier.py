@@ -18,6 +18,7 @@ from geraft.common.logs import Logger
 from geraft.core.entries import COMMAND_KINDS, EntryBatch, EntryId, EntryKind, EntryTime, StateCheck, StateHash
 from geraft.core.snapshots import Snapshot
 from geraft.errors import AnswerLost, GeraftError, OutcomeUnknown, Refused, StorageCorrupt
+from geraft.replicated.app_files import AppWithFiles
 from geraft.replicated.applied_time import due_in_us
 from geraft.replicated.costly_commands import CostlyCommand
 from geraft.replicated.sessions import SessionTable
@@ -353,6 +354,8 @@ class Applier(WorkerThread):
         self.recent.wake()
         if self._disk is not None:
             self._disk.close()
+        if isinstance(self._app, AppWithFiles):
+            self._app._geraft_close_files()
 
     def resume_from_app_disk(self, state: StoredState) -> bool:
         """Resume from the state on the app's own disk; False if there is none that this log continues.

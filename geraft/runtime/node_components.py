@@ -18,6 +18,7 @@ from geraft.core.entries import NO_TIME
 from geraft.core.founding import Wait
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
+from geraft.replicated.app_files import AppWithFiles
 from geraft.replicated.user_class import user_class_app
 from geraft.runtime.admin_requests import AdminRequestHandler
 from geraft.runtime.applier import Applier
@@ -28,7 +29,7 @@ from geraft.runtime.effect_handlers import CommitHandler, PeerHandler
 from geraft.runtime.feed_retention import FeedLogRetention
 from geraft.runtime.feeds import AppliedLog
 from geraft.runtime.key_authorizer import KeyAuthorizer
-from geraft.runtime.log_io import LogReader, LogWriter
+from geraft.runtime.log_io import LogReader, LogWriter, read_log
 from geraft.runtime.loop_events import LoopEvents
 from geraft.runtime.measurements import Timings, TraceSpans
 from geraft.runtime.node_loop import NodeLoop
@@ -152,6 +153,8 @@ class NodeComponents:
 
         Returns the newest snapshot that is not newer than the restored state. Raises ClassEdited.
         """
+        if isinstance(self.app, AppWithFiles):
+            self.app._geraft_open_files(partial(self._read_command, state))
         if self.applier.resume_from_app_disk(state):
             snapshot = self.snapshot_manager.keep(state)
         else:
@@ -162,6 +165,13 @@ class NodeComponents:
             assert state.identity is not None
             self._edited_index = self.user_class._geraft_check_code(directory, state.identity.store_id, index)
         return snapshot
+
+    def _read_command(self, state: StoredState, index: int) -> bytes:
+        """Return the command of an entry in the store; b"" if the store has no such entry."""
+        if not state.base.index < index <= state.last_entry.index:
+            return b""
+        batch = read_log(self.storage, index, index, 1)[0]
+        return batch.commands[index - batch.first_index]
 
     # The core and the node loop
 

@@ -11,6 +11,7 @@ import gevent
 
 from geraft.client.retry import retry_until
 from geraft.errors import LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown
+from geraft.pages.requests import ask_again
 from geraft.structures.block_exit import BlockExit, BlockExitCall, pending, pending_exit
 from geraft.structures.claim_state import ClaimCommands, claim_topic
 from geraft.structures.handle import StructureHandle, call_store, checked_seconds
@@ -169,6 +170,7 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
 
         deadline: None for no limit; 0 to not wait for other holders.
         """
+        ask_again()
         block = pending_exit(self)
         claim = b""
         while True:

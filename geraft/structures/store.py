@@ -60,6 +60,12 @@ class Structures(
     log contains.
     """
 
+    @staticmethod
+    def _geraft_make_adapter(app: Any, repository: Any) -> Any:
+        from geraft.pages.app import DatabasesApp  # here, as plain objects and clients do not need it
+
+        return DatabasesApp(app, repository)
+
     @on_caller
     def dict(self, name: str) -> Dict[Any, Any]:
         """Return the dict of this name. For type checkers: accounts: Dict[str, int] = store.dict("accounts")."""

@@ -1,0 +1,352 @@
+"""Connection: a connection of SQLite whose transactions are committed through the log."""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from collections.abc import Callable
+from typing import Any, Literal, TypeVar
+
+import apsw
+from gevent import getcurrent
+
+from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, SqliteConnection
+from geraft.db.errors import ClusterError, CommitUnknown, Locked, TransactionAborted, Unavailable
+from geraft.db.keeper import Lease
+from geraft.db.link import DatabaseLink, Progress
+from geraft.db.spill import WrittenPages
+from geraft.db.vfs import VFS_NAME, CannotStart, DatabaseFile, Need
+from geraft.errors import ConfigError, StorageError
+from geraft.pages.commands import check_name
+from geraft.threads.native import fork_generation, monotonic
+from geraft.threads.signal_handlers import passed_signal_handler
+from geraft.threads.waiters import Waiter
+
+T = TypeVar("T")
+
+WRITING_KEYWORDS = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "CREATE", "DROP", "ALTER", "BEGIN IMMEDIATE"})
+"""Statements that take the lease without asking for the newest version first. Others take it when SQLite needs it."""
+STATEMENT_ERRORS = (apsw.Error, sqlite3.Error, OverflowError, UnicodeError)
+"""Errors after which SQLite has left the transaction in a state that the program expects."""
+FATAL_ERRORS = (apsw.IOError, apsw.FullError, apsw.NoMemError)
+"""Exceptions to that: SQLite may roll the transaction back after them."""
+TURN_SECONDS = 0.001
+"""Pause of a caller while another thread or greenlet runs a statement on the same connection."""
+SECONDS_MAX = 1e9
+
+Failure = tuple[type[ClusterError], str]
+"""Class and message of the error that statements raise until the program rolls back."""
+INTERRUPTED: Failure = TransactionAborted, "an exception interrupted the transaction, and nothing was committed"
+COMMIT_INTERRUPTED: Failure = CommitUnknown, "an exception interrupted the commit, which may have happened"
+FORKED: Failure = TransactionAborted, "the transaction belongs to the parent of this forked process"
+
+
+class Connection(SqliteConnection):
+    """A connection to a replicated database, with the interface of sqlite3.Connection. See geraft.db.connect.
+
+    SQLite commits into pages that only this connection sees. The statement that ends a transaction then sends them to
+    the cluster, and returns once a majority has them.
+    """
+
+    _on_progress: Progress | None = None
+    """Called while the pages of a large transaction are sent."""
+
+    def __init__(
+        self,
+        store: Any,
+        name: str = "default",
+        *,
+        timeout: float = 30.0,
+        detect_types: int = 0,
+        isolation_level: str | None = "",
+        check_same_thread: bool = True,
+        cached_statements: int = 128,
+        autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
+        consistency: Literal["linearizable", "stale"] = "linearizable",
+        idle_seconds: float | None = 60.0,
+    ) -> None:
+        if consistency not in ("linearizable", "stale"):
+            raise ConfigError(f'consistency must be "linearizable" or "stale", not {consistency!r}')
+        if not _is_seconds(timeout):
+            raise ConfigError(f"timeout must be a number of seconds, 0 or more, not {timeout!r}")
+        if idle_seconds is not None and not (_is_seconds(idle_seconds) and idle_seconds):
+            raise ConfigError(f"idle_seconds must be a positive number, or None for no limit, not {idle_seconds!r}")
+        self._link = DatabaseLink.of(store, check_name(name))
+        self._file = DatabaseFile(self._link.directory, name)
+        self._spill_directory = self._file.spill_directory
+        self._timeout_seconds = min(timeout, SECONDS_MAX)
+        self._idle_seconds = idle_seconds
+        self._is_stale = consistency == "stale"
+        self._lease: Lease | None = None
+        self._failure: Failure | None = None
+        self._is_abandoned = False
+        """Whether SQLite still has a transaction, pages or a schema that the cluster does not have."""
+        self._is_committing = False
+        """Whether the present statement has begun to send its transaction."""
+        self._user: object = None
+        """The greenlet that runs a statement, or the keeper."""
+        self._watch: object = None
+        self._used_at = 0.0
+        super().__init__(
+            self._file.path,
+            vfs=VFS_NAME,
+            timeout=self._timeout_seconds,
+            detect_types=detect_types,
+            isolation_level=isolation_level,
+            check_same_thread=check_same_thread,
+            cached_statements=cached_statements,
+            autocommit=autocommit,
+        )
+
+    def __repr__(self) -> str:
+        return f"<geraft.db.Connection to {self._link.name!r} of node {self._link.node.id}>"
+
+    # What the adapter calls
+
+    def _is_in_transaction(self) -> bool:
+        return self._failure is not None or (not self._is_abandoned and self._db.in_transaction)
+
+    def _run(self, step: Callable[[], T], keyword: str) -> T:
+        return self._guard(self._run_statement, step, keyword)
+
+    def _fetch(self, step: Callable[[], T]) -> T:
+        return self._guard(lambda step, _: step(), step, "")
+
+    def _close(self) -> None:
+        self._follow_fork()
+        lease, self._lease = self._lease, None
+        self._file.is_discarded = True
+        self._db.close()
+        if lease is not None:
+            self._link.release(lease)
+
+    # Exceptions
+
+    def _guard(self, run: Callable[[Callable[[], T], str], T], step: Callable[[], T], keyword: str) -> T:
+        """Run a step of one caller at a time. After an unexpected exception, nothing of the transaction is committed.
+
+        A signal handler may raise at any call. So the state changes by plain assignments, and _clean_up does the rest,
+        at the latest before the next statement.
+        """
+        self._follow_fork()
+        caller = getcurrent()
+        if self._user is caller:
+            return self._run_nested(step, keyword)
+        while self._user is not None:  # the other caller's waits end
+            Waiter().wait(TURN_SECONDS)
+        was_abandoned = self._is_abandoned
+        was_in_transaction = not was_abandoned and self._db.in_transaction
+        self._user, self._is_committing = caller, False
+        try:
+            if was_abandoned:
+                self._clean_up()
+                was_abandoned = False
+            result = run(step, keyword)
+            self._note_use()
+            return result
+        except BaseException as error:
+            earlier, self._is_abandoned = self._failure, True
+            if was_in_transaction and keyword != "ROLLBACK":
+                self._failure = COMMIT_INTERRUPTED if self._is_committing else INTERRUPTED
+            if was_abandoned:
+                raise
+            if _is_statement_error(error) and (self._lease is None or self._db.in_transaction):
+                self._failure, self._is_abandoned = earlier, False
+                self._note_use()
+                raise
+            translated = _translate(error)
+            if was_in_transaction and isinstance(translated, ClusterError):
+                kind = CommitUnknown if isinstance(translated, CommitUnknown) else TransactionAborted
+                self._failure = kind, f"the transaction has failed ({translated})"
+            self._clean_up()
+            if translated is error:
+                raise
+            raise translated from error
+        finally:
+            self._user = None
+
+    def _clean_up(self) -> None:
+        """Make SQLite forget an abandoned transaction. May be repeated after an exception."""
+        file = self._file
+        lease, self._lease = self._lease, None
+        file.is_discarded = True
+        self._abort_cursors(TransactionAborted("the transaction of this result has ended: execute the statement again"))
+        if self._db.in_transaction:
+            self._db.execute("ROLLBACK")
+        file.end()
+        self._forget_schema()
+        file.is_discarded = self._is_abandoned = False
+        if lease is not None:
+            self._link.release(lease)
+
+    def _forget_schema(self) -> None:
+        """Drop SQLite's caches: another transaction may get the same change counter and schema cookie."""
+        self._file.cached_token = None
+        self._db.execute("PRAGMA writable_schema = RESET")
+        self._file.was_replaced = False
+
+    def _follow_fork(self) -> None:
+        if self._link.generation != fork_generation():
+            self._lease = self._user = self._watch = None  # they are the parent's
+            if self._file.head is not None or self._file.written is not None:
+                if self._db.in_transaction:
+                    self._failure = FORKED
+                self._is_abandoned = True
+            self._link = DatabaseLink.of(self._link.node, self._link.name)
+
+    # Idle transactions
+
+    def _note_use(self) -> None:
+        if self._file.head is not None and self._db.in_transaction:
+            self._used_at = monotonic()
+            if self._watch is None and self._idle_seconds is not None:
+                self._watch = self._link.keeper.watch(self)
+        elif self._watch is not None:
+            watch, self._watch = self._watch, None
+            self._link.keeper.unwatch(watch)
+
+    def _end_if_idle(self) -> bool:
+        """On the keeper's thread, which does not call SQLite: the owner of the connection cleans up."""
+        if self._is_closed:
+            return True
+        is_idle = self._idle_seconds is not None and monotonic() - self._idle_seconds > self._used_at
+        if not is_idle or self._user is not None or self._watch is None:
+            return False
+        self._user = self._link.keeper
+        try:
+            if self._file.head is not None:
+                self._failure = TransactionAborted, f"the transaction was ended after {self._idle_seconds:g} s idle"
+                self._is_abandoned, self._lease = True, None
+                with contextlib.suppress(StorageError):
+                    self._file.end()
+            watch, self._watch = self._watch, None
+            self._link.keeper.unwatch(watch)
+        finally:
+            self._user = None
+        return True
+
+    # Statements
+
+    def _run_statement(self, step: Callable[[], T], keyword: str) -> T:
+        if self._failure is not None:
+            if keyword != "ROLLBACK":  # else the rest of the program's transaction would be committed alone
+                kind, message = self._failure
+                raise kind(f"{message}: roll back before the next statement")
+            self._failure = None
+            return None  # type: ignore[return-value]  # the adapter expects that
+        file = self._file
+        if self._open_cursors and not self._db.in_transaction:
+            self._drain_cursors()  # an unfinished query would keep SQLite at its version
+        if file.head is None:
+            file.least_version = None
+            if keyword == "BEGIN IMMEDIATE":
+                self._acquire_lease()
+            elif keyword == "SELECT":
+                file.least_version = self._link.least_version(is_stale=self._is_stale)
+        try:
+            result = self._start(step, keyword)
+        except Exception as error:
+            if _is_statement_error(error):
+                self._finish()  # INSERT OR FAIL commits and raises
+            raise
+        self._finish()
+        return result
+
+    def _start(self, step: Callable[[], T], keyword: str) -> T:
+        """Call the step until it has all that it needs of the cluster."""
+        file = self._file
+        while True:
+            file.need = None
+            try:
+                return step()
+            except (CannotStart, apsw.SQLError):
+                if file.need is None:
+                    raise
+            need: Need | None = file.need
+            if need is Need.LEASE or (need is Need.NEWEST_VERSION and keyword in WRITING_KEYWORDS):
+                self._acquire_lease()
+            elif need is Need.NEWEST_VERSION:
+                file.least_version = self._link.least_version(is_stale=self._is_stale)
+            else:
+                self._begin_reading()
+                file.release_version()
+
+    def _run_nested(self, step: Callable[[], T], keyword: str) -> T:
+        """Run a statement of a user's function, within the version and the lease of the statement that calls it."""
+        try:
+            if keyword not in ("COMMIT", "END", "RELEASE", "ROLLBACK"):
+                return step()
+        except CannotStart:
+            self._file.need = None
+        raise sqlite3.OperationalError(
+            "a function that SQL calls can't end the transaction, and can write only after BEGIN IMMEDIATE"
+        )
+
+    def _begin_reading(self) -> None:
+        self._link.begin_reading(self._file)
+        if self._file.was_replaced:
+            self._forget_schema()
+
+    def _acquire_lease(self) -> None:
+        """Wait for the write lease, and begin to write on the newest version."""
+        link, file = self._link, self._file
+        read_version = file.head.version if file.head is not None else None
+        if read_version is not None and link.seen_version > read_version:
+            raise _outdated()
+        link.check_writable()
+        lease = self._lease = Lease(link.name)
+        try:
+            link.keeper.keep(lease, self)
+            granted = link.acquire(lease, self._timeout_seconds)
+            if read_version is None:
+                self._begin_reading()
+            elif granted.version != read_version:
+                raise _outdated()
+        except sqlite3.Error as error:
+            self._lease = None
+            if isinstance(error, Locked):  # after other errors the cluster may not answer, so the keeper does it
+                link.release(lease)
+            raise
+        file.written = WrittenPages(file.spill_directory)
+
+    def _finish(self) -> None:
+        """If a transaction with the lease has ended, send what SQLite has committed, and pass the lease on."""
+        lease, file = self._lease, self._file
+        if lease is None or self._db.in_transaction:
+            return
+        if self._open_cursors:
+            self._drain_cursors()
+        if has_commit := file.has_commit():
+            self._is_committing = True
+            self._link.commit(lease, file, self._timeout_seconds, self._on_progress)
+            if file.cached_token is not None:
+                file.cached_token = lease.token
+        self._lease = None
+        file.end()
+        if not has_commit:
+            self._link.release(lease)
+
+
+def _is_statement_error(error: BaseException) -> bool:
+    return isinstance(error, STATEMENT_ERRORS) and not isinstance(error, FATAL_ERRORS)
+
+
+def _outdated() -> Locked:
+    return Locked(
+        "database is locked: another transaction has committed since this one began to read. Roll back and begin again,"
+        " or use BEGIN IMMEDIATE, which waits for its turn",
+        is_outdated=True,
+    )
+
+
+def _translate(error: BaseException) -> BaseException:
+    """Return the error of sqlite3 for one of the page store or of a temporary file, and others unchanged."""
+    if isinstance(error, sqlite3.Error) or passed_signal_handler(error):
+        return error
+    if isinstance(error, StorageError | OSError):
+        return Unavailable(f"the database is not available: {error}")
+    return error
+
+
+def _is_seconds(seconds: object) -> bool:
+    return isinstance(seconds, int | float) and not isinstance(seconds, bool) and seconds >= 0

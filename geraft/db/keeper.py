@@ -1,0 +1,111 @@
+"""Keeper: the thread that renews the write leases of a process, and ends its idle transactions."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import weakref
+from collections.abc import Callable
+from typing import Protocol
+
+from geraft.errors import GeraftError
+from geraft.pages.commands import LEASE_SECONDS, TOKEN_BYTES, Kind, encode_request
+from geraft.threads.native import monotonic, native_lock, start_native_thread
+from geraft.threads.waiters import Waiter
+
+RENEW_SECONDS = LEASE_SECONDS / 4
+TICK_SECONDS = 0.1
+LINGER_SECONDS = 2.0
+"""The thread ends after this time without a transaction."""
+
+
+class Lease:
+    """A transaction's place in the queue for the write lease."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.token = secrets.token_bytes(TOKEN_BYTES)
+        self.renewed_at = monotonic()
+
+
+class Owner(Protocol):
+    """What the keeper uses of a connection."""
+
+    _lease: Lease | None
+    """The only record that a lease is in use. Wherever an exception strikes, it is either renewed or released."""
+
+    def _end_if_idle(self) -> bool:
+        """End a transaction that has been idle for too long; return whether none is open. Never waits."""
+
+
+class Keeper:
+    """For one process and one cluster. Any thread. It keeps no connection alive.
+
+    send: writes commands, and waits for them at most for the given seconds.
+    """
+
+    def __init__(self, send: Callable[[list[bytes], float], object]) -> None:
+        self._send = send
+        self._leases: dict[Lease, weakref.ref[Owner]] = {}
+        self._transactions: dict[object, weakref.ref[Owner]] = {}
+        self._running = native_lock()
+        """Held by the thread."""
+        self._is_started = False
+
+    def keep(self, lease: Lease, owner: Owner) -> None:
+        """Renew the lease while the owner refers to it, and then release it."""
+        self._leases[lease] = weakref.ref(owner)
+        self._start()
+
+    def forget(self, lease: Lease) -> None:
+        """Note that the cluster has ended the lease."""
+        self._leases.pop(lease, None)
+
+    def watch(self, owner: Owner) -> object:
+        """End the owner's transaction when it is idle for too long. Returns the key for `unwatch`."""
+        key = object()
+        self._transactions[key] = weakref.ref(owner)
+        self._start()
+        return key
+
+    def unwatch(self, key: object) -> None:
+        self._transactions.pop(key, None)
+
+    def _start(self) -> None:
+        if not self._is_started:  # set by the thread, so that an exception here does not prevent the next start
+            start_native_thread(self._run, name="geraft database leases")
+
+    def _run(self) -> None:
+        while (self._leases or self._transactions) and self._running.acquire(False):
+            try:
+                self._is_started = True
+                needed_at = monotonic()
+                while monotonic() < needed_at + LINGER_SECONDS:
+                    Waiter().wait(TICK_SECONDS)
+                    if self._leases or self._transactions:
+                        self._tick()
+                        needed_at = monotonic()
+            finally:
+                self._is_started = False
+                self._running.release()
+
+    def _tick(self) -> None:
+        for key, reference in self._transactions.copy().items():
+            if _has_ended(reference):
+                self.unwatch(key)
+        commands, now = [], monotonic()
+        for lease, reference in self._leases.copy().items():
+            if getattr(reference(), "_lease", None) is not lease:
+                if self._leases.pop(lease, None) is not None:
+                    commands.append(encode_request(Kind.RELEASE, lease.name, lease.token))
+            elif now >= lease.renewed_at + RENEW_SECONDS:
+                lease.renewed_at = now
+                commands.append(encode_request(Kind.RENEW, lease.name, lease.token))
+        if commands:
+            with contextlib.suppress(GeraftError):  # a lease that is not released expires
+                self._send(commands, RENEW_SECONDS)
+
+
+def _has_ended(reference: weakref.ref[Owner]) -> bool:
+    owner = reference()
+    return owner is None or owner._end_if_idle()

@@ -1,0 +1,284 @@
+"""DatabaseLink: the calls of a process to the cluster for one database."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sqlite3
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any
+
+from geraft.db.errors import CommitUnknown, Locked, TransactionAborted, Unavailable
+from geraft.db.keeper import Keeper, Lease
+from geraft.db.vfs import DatabaseFile
+from geraft.errors import (
+    AnswerLost,
+    CommandTooLarge,
+    ConfigError,
+    GeraftError,
+    NothingHappened,
+    OutcomeUnknown,
+    ReadFailed,
+    ReadTimeout,
+    StorageError,
+)
+from geraft.node.opened_node import OpenedNode
+from geraft.node.raft_node import RaftNode
+from geraft.objects.replicated import ReplicatedObject
+from geraft.objects.versions import why_level_too_low
+from geraft.pages.commands import (
+    COMMIT_HEAD,
+    DATABASES_LEVEL,
+    DESCRIPTION_BYTES_MAX,
+    NO_TOKEN,
+    Kind,
+    Place,
+    Reply,
+    encode_request,
+    turn_topic,
+)
+from geraft.pages.deltas import PAGE_BYTES, encode_difference, encode_whole
+from geraft.pages.file import databases_path, find_stores
+from geraft.pages.requests import asked_in_request
+from geraft.structures.store import Structures
+from geraft.threads.native import fork_generation, fork_lock, monotonic
+from geraft.threads.waiters import Waiter
+from geraft.watches.notifications import wait_for
+
+CALL_SECONDS = 10.0
+"""Time limit of a call without pages. It outlasts an election, a takeover, and the commit of a large transaction."""
+COMMIT_SECONDS = 30.0
+"""Time limit of a call with pages."""
+RELEASE_SECONDS = 1.0
+CATCH_UP_SECONDS = 1.0
+"""How long a reader waits for the node of this machine before it asks the cluster for the version again."""
+POLL_SECONDS = 0.005
+REQUEST_SECONDS = 1.0
+"""A long request asks for the newest version again after this time, as its node may be cut off."""
+PAGES_PER_COMMAND = 256
+
+Progress = Callable[[int, int], object]
+"""Gets the bytes of a large transaction that the cluster has, and their total."""
+
+
+class DatabaseLink:
+    """Shared by all connections of one process to one database. Any thread. Raises the errors of geraft.db.errors."""
+
+    def __init__(self, node: OpenedNode | RaftNode, name: str) -> None:
+        self.node, self.name = node, name
+        self.directory = _directory_of(node)
+        self.generation = fork_generation()
+        self.keeper = Keeper(node.apply_many)
+        self._session = node.session()
+        self._structures = Structures.over(node)
+        self._seen = 0, 0, 0
+        """Generation, version and entry index of the newest version that this process has learnt of."""
+        self._feature_level = 0
+        self._pages_per_command = PAGES_PER_COMMAND
+        self._description = f"{os.uname().nodename[:80]}:{os.getpid()}".encode(errors="replace")[:DESCRIPTION_BYTES_MAX]
+
+    @classmethod
+    def of(cls, store: Any, name: str) -> DatabaseLink:
+        """Return the link of this process. store: Structures or their node. Raises ConfigError."""
+        node = store.node if isinstance(store, ReplicatedObject) else store
+        if not isinstance(node, OpenedNode | RaftNode):
+            node = getattr(node, "_node", node)  # within the wrapper of geraft.web.Visits
+        if not isinstance(node, OpenedNode | RaftNode):
+            raise ConfigError(
+                f"a database is read on a node of this machine: pass the result of geraft.open(directory, Structures),"
+                f" not a {type(store).__name__}"
+            )
+        if isinstance(store, ReplicatedObject) and not isinstance(store, Structures):
+            raise ConfigError(f"databases live beside Structures: derive {type(store).__name__} from that class")
+        links: dict[str, DatabaseLink] = vars(node).setdefault("_database_links", {})
+        link = links.get(name)
+        if link is None or link.generation != fork_generation():
+            made = cls(node, name)
+            with fork_lock():
+                link = links.get(name)
+                if link is None or link.generation != fork_generation():
+                    link = links[name] = made
+        return link
+
+    # Reading
+
+    @property
+    def seen_version(self) -> int:
+        return self._seen[1]
+
+    def least_version(self, *, is_stale: bool) -> int:
+        """Return the version that a read has to see: it includes every commit answered before, unless is_stale."""
+        asked = asked_in_request.get()
+        if is_stale and (self._feature_level or self._has_file()):
+            return self.seen_version
+        now = monotonic()
+        if asked is None or now > asked.get(self, -REQUEST_SECONDS) + REQUEST_SECONDS:
+            with _translating_errors():
+                self._query()
+            if asked is not None:
+                asked[self] = now
+        return self.seen_version
+
+    def _has_file(self) -> bool:
+        return any(found.name == self.name for found in find_stores(self.directory))
+
+    def _query(self, token: bytes = NO_TOKEN, seconds: float = CALL_SECONDS, **options: Any) -> Reply:
+        try:
+            answer = self.node.read(encode_request(Kind.QUERY, self.name, token), timeout_seconds=seconds, **options)
+            return self._take(answer)
+        except (ReadFailed, ValueError) as error:
+            raise sqlite3.NotSupportedError(
+                f"the cluster has no databases, which need the app Structures and release 0.3.0 on all nodes: {error}"
+            ) from None
+
+    def _take(self, answer: bytes) -> Reply:
+        reply = Reply.decode(answer)
+        seen = reply.generation, reply.version, reply.entry_index
+        if seen > self._seen:
+            self._seen = seen
+        if reply.feature_level > self._feature_level:
+            self._feature_level = reply.feature_level
+        return reply
+
+    def begin_reading(self, file: DatabaseFile) -> None:
+        """Begin to read the newest version that this process has learnt of, once the node of this machine has it."""
+        deadline = monotonic() + CALL_SECONDS
+        generation, version, entry_index = self._seen
+        attempts = 0
+        while not file.begin(version):
+            if monotonic() > deadline:
+                raise Unavailable(f"the node of this machine has not reached version {version} of the database in time")
+            if attempts:  # another node has answered, or the cluster was restored and has lower versions
+                Waiter().wait(min(POLL_SECONDS * attempts, CATCH_UP_SECONDS / 4))
+                with _translating_errors():
+                    self._query()
+                if self._seen[0] > generation:
+                    generation, version, entry_index = self._seen
+            attempts += 1
+            with _translating_errors(), contextlib.suppress(ReadTimeout):
+                self._query(seconds=CATCH_UP_SECONDS, consistency="stale", min_index=entry_index)
+        file.least_version = version
+
+    # Writing
+
+    def _write(self, kind: Kind, lease: Lease, body: bytes = b"", seconds: float = CALL_SECONDS) -> Reply:
+        return self._take(self._session.apply(encode_request(kind, self.name, lease.token, body), seconds))
+
+    def acquire(self, lease: Lease, timeout_seconds: float) -> Reply:
+        """Wait in the queue until the lease is granted."""
+        deadline = monotonic() + timeout_seconds
+
+        def look() -> Reply | None:
+            reply = self._query(lease.token)
+            if reply.place is Place.ABSENT:  # the process was stopped for longer than a lease
+                reply = self._write(Kind.ACQUIRE, lease, self._description)
+            return reply if reply.place is Place.HOLDER else None
+
+        with _translating_errors():
+            reply: Reply | None = self._write(Kind.ACQUIRE, lease, self._description)
+            if reply is not None and reply.place is not Place.HOLDER:
+                topic = turn_topic(self.name, lease.token)
+                reply = wait_for(look, topic, deadline, self._structures, answered=False) if timeout_seconds else None
+        if reply is None:
+            raise Locked(f"database is locked: other transactions held the write lease for {timeout_seconds:g} s")
+        return reply
+
+    def check_writable(self) -> None:
+        """Raise NotSupportedError unless the cluster applies the commands: another app might take them for its own."""
+        if self._feature_level < DATABASES_LEVEL:
+            with _translating_errors():
+                self._query()
+        if self._feature_level < DATABASES_LEVEL:
+            reason = why_level_too_low(DATABASES_LEVEL, self._feature_level)
+            raise sqlite3.NotSupportedError(f"the database was not written: {reason}")
+
+    def release(self, lease: Lease) -> None:
+        """Pass the lease on. If that fails, the keeper tries again."""
+        with contextlib.suppress(GeraftError):
+            self._write(Kind.RELEASE, lease, seconds=RELEASE_SECONDS)
+            self.keeper.forget(lease)
+
+    def commit(self, lease: Lease, file: DatabaseFile, timeout_seconds: float, on_progress: Progress | None) -> None:
+        """Make the pages of the file the next version, durably on a majority, and end the lease."""
+        base, written = file.head, file.written
+        assert base is not None and written is not None, "the transaction holds the lease"
+        count = written.count()
+        deltas = b""
+        if is_small := count <= self._pages_per_command:
+            deltas = b"".join(
+                encode_difference(number, file.committed_page(number), page) for number, page in written.items()
+            )
+        file.release_version()  # else the page store's WAL would grow by all staged pages
+
+        def send(staged_count: int, deltas: bytes) -> Reply:
+            body = COMMIT_HEAD.pack(base.version, base.token, file.page_count, staged_count) + deltas
+            try:
+                return self._write(Kind.COMMIT, lease, body, COMMIT_SECONDS)
+            except (OutcomeUnknown, AnswerLost) as error:
+                raise CommitUnknown(f"it is not known whether the transaction is committed: {error}") from error
+
+        with _translating_errors():
+            reply = None
+            if is_small:
+                with contextlib.suppress(CommandTooLarge):
+                    reply = send(0, deltas)
+            if reply is None:
+                if self.acquire(lease, timeout_seconds).version != base.version:  # it may have expired meanwhile
+                    raise _lease_lost()
+                self._stage(lease, written.items(), count, on_progress)
+                reply = send(count, b"")
+        self.keeper.forget(lease)
+        if not reply.is_accepted:
+            raise _lease_lost()
+
+    def _stage(
+        self, lease: Lease, pages: Iterator[tuple[int, bytes]], count: int, on_progress: Progress | None
+    ) -> None:
+        waiting: list[bytes] = []
+        sent_count = 0
+        while sent_count < count:
+            limit = self._pages_per_command
+            waiting += (encode_whole(*page) for page in islice(pages, max(limit - len(waiting), 0)))
+            try:
+                reply = self._write(Kind.STAGE, lease, b"".join(waiting[:limit]), COMMIT_SECONDS)
+            except CommandTooLarge:
+                if limit == 1:
+                    raise
+                self._pages_per_command = limit // 2
+                continue
+            if not reply.is_accepted:
+                raise _lease_lost()
+            sent_count += min(limit, len(waiting))
+            del waiting[:limit]
+            if on_progress is not None:
+                on_progress(sent_count * PAGE_BYTES, count * PAGE_BYTES)
+
+
+def _lease_lost() -> TransactionAborted:
+    return TransactionAborted(
+        "the transaction was not committed: its process did not renew the write lease in time, and another one got it"
+    )
+
+
+@contextlib.contextmanager
+def _translating_errors() -> Iterator[None]:
+    """Raise errors of sqlite3 for those of calls that commit nothing, whatever their own outcome is."""
+    try:
+        yield
+    except GeraftError as error:
+        if isinstance(error, sqlite3.Error):
+            raise
+        if isinstance(error, NothingHappened | OutcomeUnknown | AnswerLost | StorageError):
+            raise Unavailable(f"the database is not available: {error}") from error
+        raise sqlite3.OperationalError(str(error)) from error
+
+
+def _directory_of(node: OpenedNode | RaftNode) -> str:
+    """Return the directory of the node's page stores. Raises ConfigError."""
+    if isinstance(node, OpenedNode):
+        return databases_path(node._storage.snapshots_path)
+    directory: str | None = getattr(node._runtime.parts.app, "databases_directory", None)
+    if directory is None:
+        raise ConfigError("databases live beside Structures, and this node runs another app")
+    return directory

@@ -1,0 +1,116 @@
+"""What a transaction writes before its commit: in memory while it is small, and then in a file without a name."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterator
+
+from geraft.files import write_all
+from geraft.pages.deltas import PAGE_BYTES
+from geraft.threads.native import fork_generation
+
+MEMORY_BYTES_MAX = 4 * 1024 * 1024
+
+
+class SpillFile:
+    """A temporary file. A forked child shares it with its parent, and so may not write to it."""
+
+    def __init__(self, directory: str) -> None:
+        self._file = tempfile.TemporaryFile(buffering=0, dir=directory)  # noqa: SIM115  # closed in __del__
+        self._generation = fork_generation()
+
+    def read(self, size_bytes: int, offset: int) -> bytes:
+        return os.pread(self._file.fileno(), size_bytes, offset)
+
+    def write(self, data: bytes, offset: int) -> None:
+        if self._generation != fork_generation():
+            raise OSError("the transaction belongs to the parent process")
+        write_all(self._file.fileno(), [data], offset)
+
+    def __del__(self) -> None:
+        if hasattr(self, "_file"):
+            self._file.close()
+
+
+class WrittenPages:
+    """The pages that a transaction has written, by number. directory: for the temporary file."""
+
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
+        self._recent: dict[int, bytes] = {}
+        self._file: SpillFile | None = None
+        self._is_in_file = bytearray()
+        """One byte for each page number, 1 if the file has the page."""
+
+    def get(self, number: int) -> bytes | None:
+        page = self._recent.get(number)
+        if page is None and self._file is not None and self._is_in_file[number : number + 1] == b"\1":
+            return self._file.read(PAGE_BYTES, number * PAGE_BYTES)
+        return page
+
+    def put(self, number: int, page: bytes) -> None:
+        self._recent[number] = page
+        if len(self._recent) * PAGE_BYTES > MEMORY_BYTES_MAX:
+            self._spill()
+
+    def truncate(self, page_count: int) -> None:
+        """Forget the pages with higher numbers."""
+        self._recent = {number: page for number, page in self._recent.items() if number <= page_count}
+        del self._is_in_file[page_count + 1 :]
+
+    def count(self) -> int:
+        if self._file is None:
+            return len(self._recent)
+        self._spill()
+        return self._is_in_file.count(1)
+
+    def items(self) -> Iterator[tuple[int, bytes]]:
+        """Yield the pages by ascending number."""
+        if self._file is None:
+            yield from sorted(self._recent.items())
+            return
+        self._spill()
+        number = 0
+        while (number := self._is_in_file.find(1, number + 1)) > 0:
+            yield number, self._file.read(PAGE_BYTES, number * PAGE_BYTES)
+
+    def _spill(self) -> None:
+        self._file = self._file or SpillFile(self._directory)
+        self._is_in_file += bytes(max(max(self._recent, default=0) + 1 - len(self._is_in_file), 0))
+        for number, page in sorted(self._recent.items()):
+            self._file.write(page, number * PAGE_BYTES)
+            self._is_in_file[number] = 1
+        self._recent = {}
+
+
+class SpilledBytes:
+    """The content of a rollback journal. directory: for the temporary file."""
+
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
+        self._memory = bytearray()
+        self._file: SpillFile | None = None
+        self.size_bytes = 0
+        """Lower it to truncate the content."""
+
+    def read(self, size_bytes: int, offset: int) -> bytes:
+        size_bytes = max(min(size_bytes, self.size_bytes - offset), 0)
+        if self._file is not None:
+            return self._file.read(size_bytes, offset)
+        return bytes(self._memory[offset : offset + size_bytes])
+
+    def write(self, data: bytes, offset: int) -> None:
+        if offset > self.size_bytes:  # SQLite aligns the headers in its journal
+            data, offset = bytes(offset - self.size_bytes) + data, self.size_bytes
+        end = offset + len(data)
+        if self._file is None and end > MEMORY_BYTES_MAX:
+            file = SpillFile(self._directory)
+            file.write(bytes(self._memory), 0)
+            self._file, self._memory = file, bytearray()
+        if self._file is not None:
+            self._file.write(data, offset)
+        else:
+            self._memory[offset:end] = data
+        if end > self.size_bytes:
+            self.size_bytes = end

@@ -1,0 +1,316 @@
+"""DatabasesApp: the state machine of a node whose app is Structures, with the databases of geraft.db beside them."""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import Callable, Iterable
+from functools import partial
+from hashlib import blake2b
+from typing import TYPE_CHECKING
+
+from geraft.app import LogTime, MakeSnapshot
+from geraft.errors import ReadFailed, Refused, SnapshotFailed
+from geraft.names import printable
+from geraft.pages.commands import (
+    COMMIT_HEAD,
+    DATABASES_LEVEL,
+    DESCRIPTION_BYTES_MAX,
+    LEASE_SECONDS,
+    MARK,
+    Kind,
+    Reply,
+    Request,
+    decode_request,
+    turn_topic,
+)
+from geraft.pages.deltas import PAGE_BYTES, Delta, decode_deltas
+from geraft.pages.directory import PageStores, ReadEntry
+from geraft.pages.file import databases_path
+from geraft.pages.reader import PageReader
+from geraft.pages.snapshots import decode_snapshot, encode_snapshot, encode_state
+from geraft.pages.state import Database, Head, Writer
+from geraft.runtime.status import DatabaseStatus
+from geraft.simple import SnapshotRepository, TimedAppAdapter
+from geraft.threads.native import native_lock
+from geraft.watches.notifications import notify
+
+if TYPE_CHECKING:
+    from geraft.objects.app import ObjectApp
+
+DATABASES_MAX = 100
+"""Each database keeps three files open on every node."""
+WRITERS_MAX = 100_000
+
+
+class DatabasesApp(TimedAppAdapter):
+    """Applies the commands of databases, and passes all others to the structures. to_raft_app creates it.
+
+    What a command does depends on the replicated state alone, never on the content of pages. A command changes the page
+    store before that state, so an error of the disk leaves the state as it was, and the entry can be retried.
+    """
+
+    app: ObjectApp
+
+    def __init__(self, app: ObjectApp, repository: SnapshotRepository | None) -> None:
+        super().__init__(app, repository)
+        self._hash_structures = self.state_hash
+        self.state_hash = self._hash_state  # type: ignore[method-assign]  # the base class has set that of the app
+        self._files = PageStores()
+        self._read_entry: ReadEntry | None = None
+        self._databases: dict[str, Database] = {}
+        self._due = math.inf
+        """No writer loses its place before this log time."""
+        self._lock = native_lock()
+        """Held while the applier changes the state and while other threads read it; never across a wait."""
+
+    # The files
+
+    def keep_beside(self, path: str) -> None:
+        super().keep_beside(path)
+        self._files = PageStores(path and databases_path(path))
+
+    @property
+    def databases_directory(self) -> str:
+        """The directory of the page stores. Any thread."""
+        return self._files.path
+
+    def _geraft_open_files(self, read_entry: ReadEntry) -> None:
+        self._read_entry = read_entry
+
+    def _geraft_close_files(self) -> None:
+        self._files.close()
+
+    def _is_ahead(self, name: str) -> bool:
+        """Return whether the page store has commits that the node has yet to apply again after its start."""
+        store = self._files.stores.get(name)
+        return store is not None and store.head.version > self._databases.get(name, Database()).head.version
+
+    def _is_any_ahead(self) -> bool:
+        return any(map(self._is_ahead, self._files.stores))
+
+    # Commands and the query
+
+    def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
+        if not request.startswith(MARK) or self.app.context.feature_level < DATABASES_LEVEL:
+            return TimedAppAdapter.process_write(self, request, entry_index)
+        try:
+            decoded = decode_request(request)
+            apply = self._prepare(decoded, request, entry_index)
+        except ValueError as error:
+            raise Refused(f"this is no command of a database: {error}") from None
+        is_accepted = bool(apply())
+        return self._reply(decoded, is_accepted=is_accepted), MakeSnapshot.NONE
+
+    def _prepare(self, decoded: Request, request: bytes, entry_index: int) -> Callable[[], bool | None]:
+        """Decode the body of a command, and return the function that applies it. Raises ValueError."""
+        kind, name, token, at = decoded
+        if kind is Kind.ACQUIRE and len(request) - at <= DESCRIPTION_BYTES_MAX:
+            return partial(self._acquire, name, token, request[at:])
+        if kind is Kind.RENEW and len(request) == at:
+            return partial(self._renew, name, token)
+        if kind is Kind.RELEASE and len(request) == at:
+            return partial(self._remove_writers, name, [token])
+        if kind is Kind.STAGE and len(request) > at:
+            return partial(self._stage, name, token, decode_deltas(request, at))
+        if kind is Kind.COMMIT and len(request) - at >= COMMIT_HEAD.size:
+            version, base_token, page_count, staged_count = COMMIT_HEAD.unpack_from(request, at)
+            deltas = decode_deltas(request, at + COMMIT_HEAD.size)
+            if not page_count or (deltas and (staged_count or deltas[-1].number > page_count)):
+                raise ValueError("its pages do not fit its counts")
+            head = Head(version + 1, token, entry_index, page_count)
+            return partial(self._commit, name, head, base_token, deltas, staged_count)
+        raise ValueError("its body does not fit its kind")
+
+    def process_read(self, request: bytes) -> bytes:
+        if not request.startswith(MARK):
+            return self.app.process_read(request)
+        try:
+            return self._reply(decode_request(request), is_accepted=False)
+        except ValueError as error:
+            raise ReadFailed(f"this is no query of a database: {error}") from None
+
+    def _reply(self, request: Request, *, is_accepted: bool) -> bytes:
+        context = self.app.context
+        with self._lock:
+            database = self._databases.get(request.name) or Database()
+            head, place = database.head, database.place_of(request.token)
+        level, generation = context.feature_level, context.generation
+        return Reply(level, generation, head.version, head.entry_index, place, is_accepted).encode()
+
+    def _geraft_databases(self) -> list[DatabaseStatus]:
+        """Return the status of each database, by name. Any thread."""
+        found = []
+        with self._lock:
+            for name, database in sorted(self._databases.items()):
+                head, holder = database.head, database.holder
+                described = b"" if holder is None else database.writers[holder].description
+                status = DatabaseStatus(
+                    name=name,
+                    size_bytes=head.page_count * PAGE_BYTES,
+                    commits=head.version,
+                    waiting_writers=max(len(database.writers) - 1, 0),
+                    holder=printable(described.decode(errors="replace")),
+                )
+                found.append(status)
+        return found
+
+    # The write lease
+
+    def _acquire(self, name: str, token: bytes, description: bytes) -> None:
+        database = self._databases.get(name) or Database()
+        if name not in self._databases and len(self._databases) >= DATABASES_MAX:
+            raise Refused(f"a cluster may have {DATABASES_MAX} databases, so {name!r} was not created")
+        if token not in database.writers and len(database.writers) >= WRITERS_MAX:
+            raise Refused(f"{WRITERS_MAX} transactions wait for the database {name!r} already")
+        until = self.app.context.elapsed_seconds + LEASE_SECONDS
+        self._due = min(self._due, until)
+        with self._lock:
+            self._databases[name] = database
+            database.writers[token] = Writer(description, until)
+
+    def _renew(self, name: str, token: bytes) -> None:
+        database = self._databases.get(name)
+        if database is not None and token in database.writers:
+            self._acquire(name, token, database.writers[token].description)
+
+    def _remove_writers(self, name: str, tokens: list[bytes]) -> None:
+        """Take writers out of the queue, and pass the lease on if its holder is among them."""
+        database = self._databases.get(name)
+        if database is None:
+            return
+        holder = database.holder
+        if holder in tokens and database.staged_count:
+            if not self._is_ahead(name):
+                self._files.get(name).drop_staged()
+            database.staged_count = database.staged_last = 0
+        with self._lock:
+            for token in tokens:
+                database.writers.pop(token, None)
+            if not database.writers and not database.head.version:
+                del self._databases[name]
+        if name not in self._databases and not self._is_ahead(name):
+            self._files.remove(name)
+        if database.holder not in (holder, None):
+            notify(turn_topic(name, database.holder))
+
+    def time_passed(self, time: LogTime, entry_index: int) -> None:
+        if time.elapsed_seconds >= self._due:  # first, as a retry must not call the structures twice
+            for name, database in list(self._databases.items()):
+                expired = [token for token, writer in database.writers.items() if writer.until <= time.elapsed_seconds]
+                self._remove_writers(name, expired)
+                for token in expired:
+                    notify(turn_topic(name, token))
+            self._update_due()
+        self.app.time_passed(time, entry_index)
+
+    def _update_due(self) -> None:
+        times = (writer.until for database in self._databases.values() for writer in database.writers.values())
+        self._due = min(times, default=math.inf)
+
+    def next_deadline(self) -> float | None:
+        deadline = self.app.next_deadline()
+        if self._due == math.inf or not any(database.writers for database in self._databases.values()):
+            return deadline
+        return self._due if deadline is None else min(deadline, self._due)
+
+    # Pages
+
+    def _stage(self, name: str, token: bytes, deltas: list[Delta]) -> bool:
+        database = self._databases.get(name)
+        if database is None or database.holder != token or deltas[0].number <= database.staged_last:
+            return False
+        if not self._is_ahead(name):
+            self._files.get(name).stage(deltas)
+        database.staged_count += len(deltas)
+        database.staged_last = deltas[-1].number
+        self._renew(name, token)
+        return True
+
+    def _commit(self, name: str, head: Head, base_token: bytes, deltas: list[Delta], staged_count: int) -> bool:
+        """Make the next version if the transaction may commit. Its lease ends in any case."""
+        database = self._databases.get(name)
+        if database is None:
+            return False
+        is_accepted = database.may_commit(head.token, head.version - 1, base_token, staged_count)
+        is_accepted = is_accepted and database.staged_last <= head.page_count
+        if is_accepted:
+            store = self._files.get(name)
+            if store.head.version < head.version:
+                store.commit(head, deltas, staged_count)
+            elif store.head != head and not store.head.follows(head):
+                raise store.mark_damaged("it has commits that the log does not have")
+            database.staged_count = database.staged_last = 0
+            database.head = head
+        self._remove_writers(name, [head.token])
+        return is_accepted
+
+    # The hash of the state
+
+    def _hash_state(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
+        """Hash structures, leases and pages. A cluster without databases has the hash of its structures."""
+        if not self._databases:
+            return self._hash_structures(entry_index, anew)
+        if self._is_any_ahead():
+            return None
+        state = encode_state(self._databases)
+        sums = [store.checksum for _, store in sorted(self._files.stores.items())]
+        structures = self._hash_structures(entry_index, anew)
+        if structures is None:
+            return None
+        readers = self._begin_reading() if anew else {}
+
+        def complete() -> bytes:
+            try:
+                of_structures = structures() if callable(structures) else structures
+                of_pages = [reader.sum_checksums() for reader in readers.values()] if anew else sums
+            finally:
+                _close_all(readers.values())
+            return blake2b(of_structures + state + struct.pack(f">{len(of_pages)}Q", *of_pages)).digest()
+
+        return complete if anew or callable(structures) else complete()
+
+    # Snapshots
+
+    def _begin_reading(self) -> dict[str, PageReader]:
+        """Return a reader of the present version of each page store, by name."""
+        readers = {name: PageReader(store.path) for name, store in sorted(self._files.stores.items())}
+        for reader in readers.values():
+            reader.begin()
+        return readers
+
+    def _geraft_prepare_snapshot(self) -> bool:
+        return not self._is_any_ahead() and super()._geraft_prepare_snapshot()
+
+    def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
+        if not self._databases:
+            return super().copy_snapshot(snapshot_index)
+        if self._is_any_ahead():
+            raise SnapshotFailed("the node has not applied all commits of its databases again since its start")
+        state, readers = encode_state(self._databases), self._begin_reading()
+        make_structures = self.begin_chunks(snapshot_index)
+
+        def store() -> None:
+            try:
+                self.repository.save(snapshot_index, encode_snapshot(state, make_structures(), readers))
+            finally:
+                _close_all(readers.values())
+
+        return store
+
+    def install_snapshot(self, snapshot_index: int | None) -> None:
+        snapshot = decode_snapshot(() if snapshot_index is None else self.open_snapshot(snapshot_index))
+        if snapshot_index is None:
+            super().install_snapshot(None)
+        else:  # first, as the structures reject the snapshot of another class before a file is changed
+            self.app.restore(snapshot.structures)
+        self._files.install(snapshot, snapshot_index or 0, self._read_entry)
+        self._read_entry = None
+        with self._lock:
+            self._databases = snapshot.databases
+        self._update_due()
+
+
+def _close_all(readers: Iterable[PageReader]) -> None:
+    for reader in readers:
+        reader.close()

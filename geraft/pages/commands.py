@@ -1,0 +1,120 @@
+"""The bytes of the commands, the query and the reply of databases.
+
+A request is MARK, its kind, the length of the database's name, the name, the writer's token and a body. No call of a
+replicated object begins with MARK, as MessagePack does not use its first byte.
+
+kind     body
+QUERY    none; the only read
+ACQUIRE  a description of the writer, in UTF-8
+RENEW    none
+RELEASE  none
+STAGE    pages (deltas.py) of a transaction that is too large for one command
+COMMIT   COMMIT_HEAD, and the pages of a transaction that has staged none
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from enum import IntEnum
+from typing import NamedTuple
+
+from geraft.errors import ConfigError
+
+MARK = b"\xc1db"
+DATABASES_LEVEL = 3
+"""The feature level from which nodes apply these commands."""
+LEASE_SECONDS = 4.0
+"""Log time after its last command for which a writer keeps its place in the queue."""
+TOKEN_BYTES = 16
+NO_TOKEN = bytes(TOKEN_BYTES)
+DESCRIPTION_BYTES_MAX = 100
+NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
+COMMIT_HEAD = struct.Struct(f">Q{TOKEN_BYTES}sII")
+"""Version and token of the commit from which the pages were made, the new number of pages, and the staged pages."""
+REPLY = struct.Struct(f">{len(MARK)}sIQQQB?")
+
+
+class Kind(IntEnum):
+    QUERY = 0
+    ACQUIRE = 1
+    RENEW = 2
+    RELEASE = 3
+    STAGE = 4
+    COMMIT = 5
+
+
+class Place(IntEnum):
+    """Where a writer stands in the queue for the write lease."""
+
+    ABSENT = 0
+    WAITING = 1
+    HOLDER = 2
+
+
+class Request(NamedTuple):
+    """A decoded request. token: random, and used for one transaction. body_at: the offset of the body."""
+
+    kind: Kind
+    name: str
+    token: bytes
+    body_at: int
+
+
+class Reply(NamedTuple):
+    """The state of a database after a request.
+
+    generation: as in LogTime. entry_index: of the commit that made this version. is_accepted: whether the pages of the
+    request were taken.
+    """
+
+    feature_level: int
+    generation: int
+    version: int
+    entry_index: int
+    place: Place
+    is_accepted: bool
+
+    def encode(self) -> bytes:
+        return REPLY.pack(MARK, *self)
+
+    @classmethod
+    def decode(cls, encoded: bytes) -> Reply:
+        """Raises ValueError for the answer of another app."""
+        if len(encoded) != REPLY.size or not encoded.startswith(MARK):
+            raise ValueError("the answer is none of a database")
+        _, level, generation, version, entry_index, place, is_accepted = REPLY.unpack(encoded)
+        return cls(level, generation, version, entry_index, Place(place), is_accepted)
+
+
+def check_name(name: str) -> str:
+    """Return the name. Raises ConfigError unless a database may have it."""
+    if not isinstance(name, str) or not NAME.fullmatch(name):
+        raise ConfigError(f"the name of a database must be 1 to 64 ASCII letters, digits, _ or -, not {name!r}")
+    return name
+
+
+def is_database_request(request: bytes) -> bool:
+    """Return whether a command or a read is for a database, and not for the structures."""
+    return request.startswith(MARK)
+
+
+def encode_request(kind: Kind, name: str, token: bytes = NO_TOKEN, body: bytes = b"") -> bytes:
+    return b"".join((MARK, bytes((kind, len(name))), name.encode(), token, body))
+
+
+def decode_request(request: bytes) -> Request:
+    """Raises ValueError, with the same message on every node."""
+    name_at = len(MARK) + 2
+    if len(request) < name_at or request[name_at - 2] >= len(Kind):
+        raise ValueError("its kind is unknown")
+    token_at = name_at + request[name_at - 1]
+    name, token = request[name_at:token_at].decode("latin-1"), request[token_at : token_at + TOKEN_BYTES]
+    if len(token) != TOKEN_BYTES or not NAME.fullmatch(name):
+        raise ValueError("its name or token is invalid")
+    return Request(Kind(request[name_at - 2]), name, token, token_at + TOKEN_BYTES)
+
+
+def turn_topic(name: str, token: bytes) -> tuple[str, str, bytes]:
+    """Return the topic that wakes a waiting writer when it gets the lease or loses its place."""
+    return "database turn", name, token

@@ -1,0 +1,72 @@
+"""The bytes of changed pages in a command.
+
+Each page is its number (32 bits), a mask (64 bits) and one block of 64 bytes for each bit of the mask, lowest first.
+The other blocks are those of the committed page, or zeros if there is none. A small transaction changes few blocks,
+and no library decides whether a command is valid.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import NamedTuple
+
+PAGE_BYTES = 4096
+BLOCK_BYTES = 64
+GROUP_BYTES = 512
+"""Pages are compared in pieces of this size first."""
+EMPTY_PAGE = bytes(PAGE_BYTES)
+WHOLE = 2**64 - 1
+"""The mask of a page that replaces the committed one."""
+HEAD = struct.Struct(">IQ")
+
+
+class Delta(NamedTuple):
+    """The change of one page. number: from 1, as in SQLite."""
+
+    number: int
+    mask: int
+    blocks: bytes
+
+    def apply_to(self, page: bytes) -> bytes:
+        """Return the changed page."""
+        changed, mask = bytearray(page), self.mask
+        for start in range(0, len(self.blocks), BLOCK_BYTES):
+            lowest = mask & -mask
+            at = (lowest.bit_length() - 1) * BLOCK_BYTES
+            changed[at : at + BLOCK_BYTES] = self.blocks[start : start + BLOCK_BYTES]
+            mask ^= lowest
+        return bytes(changed)
+
+
+def encode_whole(number: int, page: bytes) -> bytes:
+    """Encode a page without reference to the committed one."""
+    return HEAD.pack(number, WHOLE) + page
+
+
+def encode_difference(number: int, old: bytes, new: bytes) -> bytes:
+    """Encode the blocks in which the page differs from the committed one; b"" if there are none."""
+    mask, blocks = 0, []
+    for group in range(0, PAGE_BYTES, GROUP_BYTES):
+        if not old.startswith(new[group : group + GROUP_BYTES], group):
+            for at in range(group, group + GROUP_BYTES, BLOCK_BYTES):
+                block = new[at : at + BLOCK_BYTES]
+                if not old.startswith(block, at):
+                    mask |= 1 << at // BLOCK_BYTES
+                    blocks.append(block)
+    return HEAD.pack(number, mask) + b"".join(blocks) if mask else b""
+
+
+def decode_deltas(encoded: bytes, at: int = 0) -> list[Delta]:
+    """Decode the pages from this offset on. Raises ValueError unless they are complete and their numbers ascend."""
+    deltas, last = [], 0
+    while at < len(encoded):
+        if at + HEAD.size > len(encoded):
+            raise ValueError("the head of a page is incomplete")
+        number, mask = HEAD.unpack_from(encoded, at)
+        start = at + HEAD.size
+        at = start + mask.bit_count() * BLOCK_BYTES
+        if number <= last or not mask or at > len(encoded):
+            raise ValueError(f"page {number} is empty, incomplete or out of order")
+        deltas.append(Delta(number, mask, encoded[start:at]))
+        last = number
+    return deltas

@@ -1,0 +1,135 @@
+"""PageStores: the files of all databases of a node, at its start and when it installs a snapshot.
+
+Structures restart from a snapshot, and apply the log after it again. A page store is kept if it belongs to that
+history, so it may be ahead of the replicated state for a while. The commits that it has already are then skipped.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import tempfile
+from collections.abc import Callable, Iterator
+
+from geraft.common.logs import Logger
+from geraft.errors import StorageError, StorageFailed
+from geraft.files import wait_for_disk
+from geraft.pages.commands import Kind, encode_request
+from geraft.pages.file import find_stores, remove_store, store_path
+from geraft.pages.snapshots import Snapshot
+from geraft.pages.state import Head
+from geraft.pages.store import UNFINISHED, NewPageStore, PageStore
+from geraft.threads.native import native_lock
+
+log = Logger(__name__)
+
+ReadEntry = Callable[[int], bytes]
+"""Returns the command of the log's entry at an index, with the head of its session; b"" if there is none."""
+
+
+class PageStores:
+    """For the applier's thread. path: the directory; "" for a temporary one. All methods raise StorageError."""
+
+    def __init__(self, path: str = "") -> None:
+        self._path = path
+        self._temporary: tempfile.TemporaryDirectory[str] | None = None
+        self._making = native_lock()
+        self._last_number = 0
+        self.stores: dict[str, PageStore] = {}
+
+    @property
+    def path(self) -> str:
+        """The directory, which exists from the first commit on. Any thread."""
+        with self._making:
+            if not self._path:
+                self._temporary = tempfile.TemporaryDirectory(prefix="geraft-db-")
+                self._path = os.path.join(self._temporary.name, "databases")
+        return self._path
+
+    def get(self, name: str) -> PageStore:
+        """Return the store of a database, and create an empty one if it has none."""
+        if name not in self.stores:
+            with self._errors(), contextlib.ExitStack() as stack:
+                self.stores[name] = self._begin(name, Head(), stack).finish()
+        return self.stores[name]
+
+    def remove(self, name: str) -> None:
+        """Delete the store of a database whose first transaction did not commit."""
+        if name in self.stores:
+            with contextlib.suppress(OSError):  # the next start deletes what is left
+                self.stores.pop(name).retire()
+
+    def install(self, snapshot: Snapshot, index: int, read_entry: ReadEntry | None) -> None:
+        """Give each database the pages of the snapshot, whose last entry has this index.
+
+        read_entry: at the start of a node, which keeps the files that have this version or a later one of its log.
+        With None all files are rebuilt, as they may be the reason for which the node needs a snapshot.
+        """
+        with self._errors(), contextlib.ExitStack() as stack:
+            if not self.stores and self._path:
+                self._open_all()
+            kept = {
+                name: store
+                for name, store in self.stores.items()
+                if read_entry is not None and _is_of_history(name, store.head, snapshot, index, read_entry)
+            }
+            for store in kept.values():
+                store.drop_staged()
+            built, restaged = {}, {}
+            for name, database in snapshot.databases.items():
+                if name not in kept:
+                    if database.head.version or database.staged_count:
+                        built[name] = self._begin(name, database.head, stack)
+                elif kept[name].head == database.head and database.staged_count:
+                    restaged[name] = kept[name]
+            for name, is_staged, deltas in snapshot.pages if built or restaged else ():
+                if name in built:
+                    built[name].add("staged" if is_staged else "pages", [(one.number, one.blocks) for one in deltas])
+                elif name in restaged and is_staged:
+                    restaged[name].stage(deltas)
+            replaced = [store for name, store in self.stores.items() if name not in kept]
+            self.stores = kept | {name: new.finish() for name, new in built.items()}
+            for store in replaced:
+                store.retire()
+
+    def close(self) -> None:
+        for store in self.stores.values():
+            wait_for_disk(store.close)
+        self.stores = {}
+        if self._temporary is not None:
+            self._temporary.cleanup()
+
+    def _open_all(self) -> None:
+        """Open the newest file of each database, and delete all others."""
+        for name, number, path in find_stores(self.path):
+            self._last_number = max(self._last_number, number)
+            if name in self.stores:
+                self.stores.pop(name).retire()
+            try:
+                self.stores[name] = PageStore(path)
+            except StorageError as error:
+                log.warning("the database %s is rebuilt from snapshot and log: %s", name, error)
+                wait_for_disk(remove_store, path)
+        for file in os.listdir(self.path) if os.path.isdir(self.path) else ():
+            if file.endswith(f".pages{UNFINISHED}"):
+                wait_for_disk(remove_store, os.path.join(self.path, file))
+
+    def _begin(self, name: str, head: Head, stack: contextlib.ExitStack) -> NewPageStore:
+        self._last_number += 1
+        new = NewPageStore(store_path(self.path, name, self._last_number), head)
+        stack.callback(new.discard)
+        return new
+
+    @contextlib.contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise StorageFailed(f"{self.path} can't be used: {error}", path=self.path) from error
+
+
+def _is_of_history(name: str, head: Head, snapshot: Snapshot, index: int, read_entry: ReadEntry) -> bool:
+    """Return whether a version is that of the snapshot, or was made by an entry that follows it in the log."""
+    if head.entry_index > index:
+        return encode_request(Kind.COMMIT, name, head.token) in read_entry(head.entry_index)
+    return name in snapshot.databases and head == snapshot.databases[name].head

@@ -1,0 +1,185 @@
+"""The files of page stores: their names, their format, and the connections to them.
+
+A page store is an SQLite file in WAL mode, so each reader sees one version while the applier writes the next. Every
+process opens it with the standard sqlite3 module only: two SQLite libraries in one process break each other's locks.
+It is derived from snapshots and log, and can always be rebuilt from them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import sqlite3
+import weakref
+from collections.abc import Callable
+from typing import Any, NamedTuple
+from urllib.parse import quote
+from zlib import crc32
+
+from geraft.common.forks import never_free
+from geraft.errors import StorageCorrupt, StorageError, StorageFailed
+from geraft.files import make_private, unpatched, wait_for_disk
+
+FORMAT = 1
+SCHEMA = """
+CREATE TABLE head (version, token, entry_index, page_count, checksum, is_retired);
+CREATE TABLE pages (number INTEGER PRIMARY KEY, slot, checksum);
+CREATE TABLE staged (number INTEGER PRIMARY KEY, slot, checksum);
+CREATE TABLE slots (slot INTEGER PRIMARY KEY, data);
+"""
+"""`head` has one row, whose checksum is the sum of those in `pages`. A page without a row consists of zeros. The data
+is kept in slots, so that the commit of staged pages moves none of it. is_retired: readers have to find a newer file.
+"""
+FILE_NAME = re.compile(r"((?:[a-z0-9_-]|\+[a-z])+)\.(\d+)\.pages")
+DAMAGED = "-damaged"
+"""Suffix of an empty file that marks a page store for the next start of the node, which rebuilds it."""
+SUFFIXES = ("", "-wal", "-shm", "-journal", DAMAGED)
+BUSY_SECONDS = 5.0
+"""How long SQLite waits while another process recovers the WAL."""
+FORK_SECONDS = 10.0
+"""How long a fork waits for a thread that uses a connection."""
+
+
+def databases_path(snapshots_path: str) -> str:
+    """Return the directory of the page stores that belong to the log with this directory of snapshots."""
+    return snapshots_path.removesuffix("snapshots") + "databases"
+
+
+def store_path(directory: str, name: str, number: int) -> str:
+    """Return the path of a page store. Capitals are spelt with a plus, as some file systems ignore the case."""
+    return os.path.join(directory, re.sub("[A-Z]", lambda found: f"+{found[0].lower()}", name) + f".{number}.pages")
+
+
+class FoundStore(NamedTuple):
+    """The file of a database. number: rises with each rebuild, as readers may still have the earlier file open."""
+
+    name: str
+    number: int
+    path: str
+
+
+def find_stores(directory: str) -> list[FoundStore]:
+    """Return the page stores, by name and ascending number. Raises OSError."""
+    try:
+        matches = [found for file in os.listdir(directory) if (found := FILE_NAME.fullmatch(file))]
+    except FileNotFoundError:
+        return []
+    return sorted(
+        FoundStore(re.sub(r"\+(.)", lambda plus: plus[1].upper(), one[1]), int(one[2]), os.path.join(directory, one[0]))
+        for one in matches
+    )
+
+
+def remove_store(path: str) -> None:
+    for suffix in SUFFIXES:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(path + suffix)
+
+
+def checksum_of(number: int, page: bytes) -> int:
+    return crc32(page, number)
+
+
+class StoreFile:
+    """A connection to a page store. Each use holds `lock`, and switches to no other greenlet.
+
+    A forked child closes the connections of its parent. Otherwise its SQLite would rely on the parent's file locks,
+    also for new connections, and a checkpoint could overwrite the pages that it reads.
+    """
+
+    def __init__(self, path: str, *, is_writable: bool) -> None:
+        """Raises StorageError."""
+        self.path = path
+        self.lock = unpatched("_thread", "RLock")()
+        self.is_open = False
+        with self.lock:
+            key = id(self)
+            _files[key] = weakref.ref(self, lambda _, forget=_files.pop: forget(key, None))  # type: ignore[misc]
+            try:
+                self.connection = sqlite3.connect(
+                    f"file:{quote(os.fsencode(path))}?mode={'rw' if is_writable else 'ro'}",
+                    uri=True,
+                    timeout=BUSY_SECONDS,
+                    isolation_level=None,
+                    check_same_thread=False,
+                )
+            except sqlite3.Error as error:
+                raise self.explain(error) from error
+            self.is_open = True
+
+    def close(self) -> None:
+        with self.lock:
+            if self.is_open:
+                self.is_open = False
+                self.connection.close()
+
+    __del__ = close
+
+    def call(self, run: Callable[..., Any], *arguments: Any) -> Any:
+        """Run a function that uses the connection, while other greenlets go on. Raises StorageError."""
+
+        def locked() -> Any:
+            with self.lock:
+                return run(*arguments)
+
+        try:
+            return wait_for_disk(locked)
+        except sqlite3.Error as error:
+            raise self.explain(error) from error
+
+    def explain(self, error: sqlite3.Error) -> StorageError:
+        """Return the error of geraft for one of SQLite."""
+        if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+            return self.mark_damaged(str(error))
+        return StorageFailed(f"{self.path} can't be used: {error}", path=self.path)
+
+    def mark_damaged(self, reason: str) -> StorageCorrupt:
+        """Have the next start of the node rebuild the file, and return the error that says so."""
+        with contextlib.suppress(OSError):
+            make_private(self.path + DAMAGED)
+        return StorageCorrupt(
+            f"{self.path} is damaged ({reason}): restart the node, which rebuilds the file from its snapshot and log",
+            path=self.path,
+        )
+
+    def verified(self, number: int, page: Any, checksum: int) -> bytes:
+        """Return the page. Raises StorageCorrupt, so that no transaction carries a damaged page to other nodes."""
+        if type(page) is not bytes or checksum_of(number, page) != checksum:
+            raise self.mark_damaged(f"page {number} has the wrong checksum")
+        return page
+
+
+_files: dict[int, weakref.ref[StoreFile]] = {}
+_locked_for_fork: dict[int, list[StoreFile]] = {}
+"""By the thread that forks."""
+
+
+def _all_files() -> list[StoreFile]:
+    return [file for reference in _files.copy().values() if (file := reference()) is not None]
+
+
+def _before_fork() -> None:
+    locked = _locked_for_fork[unpatched("_thread", "get_ident")()] = []
+    locked.extend(file for file in _all_files() if file.lock.acquire(True, FORK_SECONDS))
+
+
+def _after_fork() -> None:
+    for file in _locked_for_fork.pop(unpatched("_thread", "get_ident")(), ()):
+        file.lock.release()
+
+
+def _after_fork_in_child() -> None:
+    _after_fork()
+    _locked_for_fork.clear()
+    for file in _all_files():
+        is_idle = file.lock.acquire(False)
+        file.lock = unpatched("_thread", "RLock")()
+        if is_idle:
+            file.close()
+        else:  # a thread that does not exist here is inside SQLite
+            file.is_open = False
+            never_free(getattr(file, "connection", None))
+
+
+os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_after_fork_in_child)

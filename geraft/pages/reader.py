@@ -1,0 +1,100 @@
+"""PageReader: reads one version of a database from its page store, in any process of the machine."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections.abc import Iterator
+from typing import Any, Literal
+
+from geraft.errors import StorageFailed
+from geraft.files import wait_for_disk
+from geraft.pages.deltas import EMPTY_PAGE
+from geraft.pages.file import StoreFile, checksum_of
+from geraft.pages.state import Head
+
+PAGES_AT_ONCE = 64
+READ_HEAD = "SELECT version, token, entry_index, page_count, checksum, is_retired FROM head"
+READ_PAGE = "SELECT data, checksum FROM pages LEFT JOIN slots USING (slot) WHERE number = ?"
+
+Pages = list[tuple[int, bytes]]
+"""Pages with their numbers."""
+
+
+class PageReader(StoreFile):
+    """Between `begin` and `end` it sees the same version, whatever is committed. All methods raise StorageError."""
+
+    def __init__(self, path: str) -> None:
+        self._inode = _inode_of(path)
+        super().__init__(path, is_writable=False)
+        self._checksum = 0
+
+    def is_deleted(self) -> bool:
+        """Return whether the path no longer leads to this file."""
+        return _inode_of(self.path) != self._inode
+
+    def _query(self, sql: str, *parameters: int) -> list[Any]:
+        try:
+            with self.lock:
+                return self.connection.execute(sql, parameters).fetchall()
+        except sqlite3.Error as error:
+            raise self.explain(error) from error
+
+    def begin(self) -> Head | None:
+        """Begin to read the newest version, and return it; None if the node no longer writes this file."""
+        self.end()  # an exception may have prevented the last call
+        self._query("BEGIN")
+        rows = self._query(READ_HEAD)
+        if len(rows) != 1:
+            raise self.mark_damaged("it has no head")
+        *head, self._checksum, is_retired = rows[0]
+        return None if is_retired else Head(*head)
+
+    def end(self) -> None:
+        """Release the version. Until then the WAL of the file grows with each commit."""
+        with self.lock:
+            if self.is_open and self.connection.in_transaction:
+                self._query("ROLLBACK")
+
+    def page(self, number: int) -> bytes:
+        rows = self._query(READ_PAGE, number)
+        return self.verified(number, *rows[0]) if rows else EMPTY_PAGE
+
+    def all_pages(self) -> Iterator[Pages]:
+        """Yield the pages that have a row, some at a time. Damage may be detected only after the last one."""
+        total = 0
+        for rows in self._rows("pages"):
+            total += sum(checksum for _, _, checksum in rows)
+            yield [(row[0], self.verified(*row)) for row in rows]
+        if total != self._checksum:
+            raise self.mark_damaged("pages are missing")
+
+    def staged_pages(self, count: int) -> Iterator[Pages]:
+        """Yield the staged pages, as all_pages. count: how many there have to be."""
+        for rows in self._rows("staged"):
+            count -= len(rows)
+            yield [(row[0], self.verified(*row)) for row in rows]
+        if count:
+            raise StorageFailed(f"{self.path} does not have the staged pages of this entry", path=self.path)
+
+    def sum_checksums(self) -> int:
+        """Compute the sum of the checksums from the pages as they are on the disk, also from damaged ones."""
+        pages = (row for rows in self._rows("pages") for row in rows)
+        return sum(checksum_of(number, page) for number, page, _ in pages if type(page) is bytes)
+
+    def _rows(self, table: Literal["pages", "staged"]) -> Iterator[list[Any]]:
+        sql = (
+            f"SELECT number, data, checksum FROM {table} LEFT JOIN slots USING (slot)"
+            " WHERE number > ? ORDER BY number LIMIT ?"
+        )
+        last = 0
+        while rows := wait_for_disk(self._query, sql, last, PAGES_AT_ONCE):
+            last = rows[-1][0]
+            yield rows
+
+
+def _inode_of(path: str) -> int:
+    try:
+        return os.stat(path).st_ino
+    except OSError:
+        return 0

@@ -1,0 +1,69 @@
+"""Database: the replicated state of one database, without its pages."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from geraft.pages.commands import NO_TOKEN, Place
+
+
+class Head(NamedTuple):
+    """One version of a database. version: the number of commits. token, entry_index: of the last one."""
+
+    version: int = 0
+    token: bytes = NO_TOKEN
+    entry_index: int = 0
+    page_count: int = 0
+
+    def follows(self, other: Head) -> bool:
+        """Return whether this may be a later version of the same history."""
+        return self.version > other.version and self.entry_index > other.entry_index
+
+
+class Writer(NamedTuple):
+    """A transaction in the queue. until: the log time at which it loses its place."""
+
+    description: bytes
+    until: float
+
+
+@dataclass
+class Database:
+    """The newest version, and the writers that want to make the next one."""
+
+    head: Head = field(default_factory=Head)
+    writers: dict[bytes, Writer] = field(default_factory=dict)
+    """By token, in the order of arrival. The first one holds the write lease."""
+    staged_count: int = 0
+    """The number of pages that the holder has sent ahead of its commit."""
+    staged_last: int = 0
+    """The highest number among these pages."""
+
+    @property
+    def holder(self) -> bytes | None:
+        return next(iter(self.writers), None)
+
+    def place_of(self, token: bytes) -> Place:
+        if token not in self.writers:
+            return Place.ABSENT
+        return Place.HOLDER if token == self.holder else Place.WAITING
+
+    def may_commit(self, token: bytes, base_version: int, base_token: bytes, staged_count: int) -> bool:
+        """Return whether the pages of a transaction may become the next version.
+
+        Pages apply only to the version from which they were made. This alone makes transactions serializable; the lease
+        turns conflicts into waiting. The token of the base excludes a version of the same number in a lost history.
+        """
+        is_current = (base_version, base_token) == (self.head.version, self.head.token)
+        return is_current and self.holder in (token, None) and staged_count == self.staged_count
+
+    def to_record(self) -> list[Any]:
+        """Return the state as plain values, for snapshots and hashes."""
+        writers = [[token, *writer] for token, writer in self.writers.items()]
+        return [list(self.head), writers, self.staged_count, self.staged_last]
+
+    @classmethod
+    def from_record(cls, record: list[Any]) -> Database:
+        head, writers, staged_count, staged_last = record
+        return cls(Head(*head), {token: Writer(*rest) for token, *rest in writers}, staged_count, staged_last)

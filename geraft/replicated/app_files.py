@@ -1,0 +1,20 @@
+"""AppWithFiles: what a node asks of an app that keeps a part of its state in files across restarts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol, runtime_checkable
+
+
+@runtime_checkable
+class AppWithFiles(Protocol):
+    """Implemented by pages.app.DatabasesApp. The node calls the methods on the applier's thread."""
+
+    def _geraft_open_files(self, read_entry: Callable[[int], bytes]) -> None:
+        """Prepare the first install_snapshot, which may keep the files that belong to this log.
+
+        read_entry: returns the command of the log's entry at an index; b"" if the log has no such entry.
+        """
+
+    def _geraft_close_files(self) -> None:
+        """Close the files. Called when the node stops."""
