@@ -256,13 +256,12 @@ class Connection(SqliteConnection):
         """Call the step until it has all that it needs of the cluster."""
         file = self._file
         while True:
-            file.need = None
+            file.take_need()
             try:
                 return step()
-            except (CannotStart, apsw.SQLError):
-                if file.need is None:
+            except (CannotStart, apsw.SQLError):  # SQLite reports an unknown table if it can't check its schema
+                if (need := file.take_need()) is None:
                     raise
-            need: Need | None = file.need
             if need is Need.LEASE or (need is Need.NEWEST_VERSION and keyword in WRITING_KEYWORDS):
                 self._acquire_lease()
             elif need is Need.NEWEST_VERSION:
@@ -277,7 +276,7 @@ class Connection(SqliteConnection):
             if keyword not in ("COMMIT", "END", "RELEASE", "ROLLBACK"):
                 return step()
         except CannotStart:
-            self._file.need = None
+            self._file.take_need()
         raise sqlite3.OperationalError(
             "a function that SQL calls can't end the transaction, and can write only after BEGIN IMMEDIATE"
         )

@@ -39,7 +39,7 @@ from geraft.pages.commands import (
     turn_topic,
 )
 from geraft.pages.deltas import PAGE_BYTES, encode_difference, encode_whole
-from geraft.pages.file import databases_path, find_stores
+from geraft.pages.file import databases_path
 from geraft.pages.requests import asked_in_request
 from geraft.structures.store import Structures
 from geraft.threads.native import fork_generation, fork_lock, monotonic
@@ -109,19 +109,15 @@ class DatabaseLink:
 
     def least_version(self, *, is_stale: bool) -> int:
         """Return the version that a read has to see: it includes every commit answered before, unless is_stale."""
-        asked = asked_in_request.get()
-        if is_stale and (self._feature_level or self._has_file()):
-            return self.seen_version
-        now = monotonic()
+        if is_stale:  # a node without any commit may be new or rebuilding its file: then begin_reading asks
+            return max(self.seen_version, 1)
+        asked, now = asked_in_request.get(), monotonic()
         if asked is None or now > asked.get(self, -REQUEST_SECONDS) + REQUEST_SECONDS:
             with _translating_errors():
                 self._query()
             if asked is not None:
                 asked[self] = now
         return self.seen_version
-
-    def _has_file(self) -> bool:
-        return any(found.name == self.name for found in find_stores(self.directory))
 
     def _query(self, token: bytes = NO_TOKEN, seconds: float = CALL_SECONDS, **options: Any) -> Reply:
         try:
@@ -144,6 +140,9 @@ class DatabaseLink:
     def begin_reading(self, file: DatabaseFile) -> None:
         """Begin to read the newest version that this process has learnt of, once the node of this machine has it."""
         deadline = monotonic() + CALL_SECONDS
+        if not self.seen_version:
+            with _translating_errors():
+                self._query()
         generation, version, entry_index = self._seen
         attempts = 0
         while not file.begin(version):

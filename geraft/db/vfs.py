@@ -73,7 +73,7 @@ class DatabaseFile(_VirtualFile):
         """The pages of the transaction; None unless it holds the write lease."""
         self.least_version: int | None = None
         """The version that the present statement has to see; None if the cluster has not been asked."""
-        self.need: Need | None = None
+        self._need: Need | None = None
         self.cached_token: bytes | None = None
         """The commit whose pages SQLite has in its cache; None if the cache is invalid."""
         self.was_replaced = False
@@ -89,7 +89,7 @@ class DatabaseFile(_VirtualFile):
         """Begin to read the newest version of the page store; False if that is older. Raises StorageError."""
         reader = self._reader
         head = reader.begin() if reader is not None and reader.is_open else None
-        if head is None or head.version < least_version:
+        if head is None:
             head = self._begin_in_newest_file()
         if head is None or head.version < least_version:
             self.end()
@@ -98,22 +98,20 @@ class DatabaseFile(_VirtualFile):
         return True
 
     def _begin_in_newest_file(self) -> Head | None:
-        found = [one.path for one in find_stores(self._directory) if one.name == self._name]
         earlier = self._reader
-        if earlier is not None and earlier.is_open and found[-1:] == [earlier.path] and not earlier.is_deleted():
-            return earlier.begin()
-        self._reader, self.was_replaced = None, self.was_replaced or earlier is not None
         if earlier is not None:
+            self._reader, self.was_replaced = None, True
             earlier.close()
+        found = [one.path for one in find_stores(self._directory) if one.name == self._name]
         if not found:
             return Head()
         try:
             self._reader = PageReader(found[-1])
-            return self._reader.begin()
         except StorageFailed:
             if os.path.exists(found[-1]):
                 raise
             return None  # the node has just replaced it
+        return self._reader.begin()
 
     def release_version(self) -> None:
         """Let the node overwrite the version that was being read. The written pages stay."""
@@ -137,8 +135,13 @@ class DatabaseFile(_VirtualFile):
             raise apsw.IOError("the transaction has ended")
         return EMPTY_PAGE if self._reader is None or number > self.head.page_count else self._reader.page(number)
 
+    def take_need(self) -> Need | None:
+        """Return what a statement has lacked since the last call."""
+        need, self._need = self._need, None
+        return need
+
     def _refuse(self, need: Need) -> CannotStart:
-        self.need = need
+        self._need = need
         return CannotStart()
 
     # For SQLite

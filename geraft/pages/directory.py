@@ -7,6 +7,7 @@ history, so it may be ahead of the replicated state for a while. The commits tha
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
 import tempfile
 from collections.abc import Callable, Iterator
@@ -18,7 +19,7 @@ from geraft.pages.commands import Kind, encode_request
 from geraft.pages.file import find_stores, remove_store, store_path
 from geraft.pages.snapshots import Snapshot
 from geraft.pages.state import Head
-from geraft.pages.store import UNFINISHED, NewPageStore, PageStore
+from geraft.pages.store import NewPageStore, PageStore
 from geraft.threads.native import native_lock
 
 log = Logger(__name__)
@@ -57,7 +58,7 @@ class PageStores:
         """Delete the store of a database whose first transaction did not commit."""
         if name in self.stores:
             with contextlib.suppress(OSError):  # the next start deletes what is left
-                self.stores.pop(name).retire()
+                self.stores.pop(name).remove()
 
     def install(self, snapshot: Snapshot, index: int, read_entry: ReadEntry | None) -> None:
         """Give each database the pages of the snapshot, whose last entry has this index.
@@ -90,7 +91,7 @@ class PageStores:
             replaced = [store for name, store in self.stores.items() if name not in kept]
             self.stores = kept | {name: new.finish() for name, new in built.items()}
             for store in replaced:
-                store.retire()
+                store.remove()
 
     def close(self) -> None:
         for store in self.stores.values():
@@ -104,15 +105,16 @@ class PageStores:
         for name, number, path in find_stores(self.path):
             self._last_number = max(self._last_number, number)
             if name in self.stores:
-                self.stores.pop(name).retire()
+                self.stores.pop(name).remove()
             try:
                 self.stores[name] = PageStore(path)
             except StorageError as error:
                 log.warning("the database %s is rebuilt from snapshot and log: %s", name, error)
                 wait_for_disk(remove_store, path)
-        for file in os.listdir(self.path) if os.path.isdir(self.path) else ():
-            if file.endswith(f".pages{UNFINISHED}"):
-                wait_for_disk(remove_store, os.path.join(self.path, file))
+        in_use = {store.path + suffix for store in self.stores.values() for suffix in ("-wal", "-shm")}
+        for path in glob.glob(os.path.join(glob.escape(self.path), "*.pages-*")):
+            if path not in in_use:  # left by a crash, or by a reader of a deleted file
+                wait_for_disk(os.unlink, path)
 
     def _begin(self, name: str, head: Head, stack: contextlib.ExitStack) -> NewPageStore:
         self._last_number += 1

@@ -7,14 +7,14 @@ import sqlite3
 from collections.abc import Iterator
 from typing import Any, Literal
 
-from geraft.errors import StorageFailed
+from geraft.errors import StorageError, StorageFailed
 from geraft.files import wait_for_disk
 from geraft.pages.deltas import EMPTY_PAGE
 from geraft.pages.file import StoreFile, checksum_of
 from geraft.pages.state import Head
 
 PAGES_AT_ONCE = 64
-READ_HEAD = "SELECT version, token, entry_index, page_count, checksum, is_retired FROM head"
+READ_HEAD = "SELECT version, token, entry_index, page_count, checksum FROM head"
 READ_PAGE = "SELECT data, checksum FROM pages LEFT JOIN slots USING (slot) WHERE number = ?"
 
 Pages = list[tuple[int, bytes]]
@@ -29,10 +29,6 @@ class PageReader(StoreFile):
         super().__init__(path, is_writable=False)
         self._checksum = 0
 
-    def is_deleted(self) -> bool:
-        """Return whether the path no longer leads to this file."""
-        return _inode_of(self.path) != self._inode
-
     def _query(self, sql: str, *parameters: int) -> list[Any]:
         try:
             with self.lock:
@@ -41,14 +37,24 @@ class PageReader(StoreFile):
             raise self.explain(error) from error
 
     def begin(self) -> Head | None:
-        """Begin to read the newest version, and return it; None if the node no longer writes this file."""
+        """Begin to read the newest version, and return it; None if the node has deleted this file."""
         self.end()  # an exception may have prevented the last call
-        self._query("BEGIN")
-        rows = self._query(READ_HEAD)
+        try:
+            self._query("BEGIN")
+            rows = self._query(READ_HEAD)
+        except StorageError:
+            if not self._is_replaced():
+                raise
+            return None
+        if self._is_replaced():  # checked last, as the node deletes the WAL with the file
+            return None
         if len(rows) != 1:
             raise self.mark_damaged("it has no head")
-        *head, self._checksum, is_retired = rows[0]
-        return None if is_retired else Head(*head)
+        *head, self._checksum = rows[0]
+        return Head(*head)
+
+    def _is_replaced(self) -> bool:
+        return _inode_of(self.path) != self._inode or not self._inode
 
     def end(self) -> None:
         """Release the version. Until then the WAL of the file grows with each commit."""

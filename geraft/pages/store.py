@@ -6,13 +6,12 @@ failure it has an earlier version, and the log has the rest.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import sqlite3
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal
 
-from geraft.errors import StorageError, StorageFailed
+from geraft.errors import StorageFailed
 from geraft.files import make_directory, make_private, sync, wait_for_disk
 from geraft.pages.deltas import EMPTY_PAGE, WHOLE, Delta
 from geraft.pages.file import DAMAGED, FORMAT, SCHEMA, StoreFile, checksum_of, remove_store
@@ -51,17 +50,14 @@ class PageStore(StoreFile):
             raise StorageFailed(f"the file system of {self.path} does not support SQLite's WAL mode", path=self.path)
         for setting in ("synchronous = NORMAL", "secure_delete = OFF", f"journal_size_limit = {WAL_BYTES_KEPT}"):
             execute(f"PRAGMA {setting}").fetchall()
-        if self._read_head():
-            raise StorageFailed(f"{self.path} was about to be replaced", path=self.path)
+        self._read_head()
 
-    def _read_head(self) -> bool:
-        """Update `head` and `checksum`; return whether the file is retired."""
+    def _read_head(self) -> None:
         rows = self.connection.execute(READ_HEAD).fetchall()
         if len(rows) != 1:
             raise self.mark_damaged("it has no head")
-        *head, self.checksum, is_retired = rows[0]
+        *head, self.checksum = rows[0]
         self.head = Head(*head)
-        return bool(is_retired)
 
     def _write(self, change: Callable[..., Any], *arguments: Any) -> Any:
         def transaction() -> Any:
@@ -144,10 +140,8 @@ class PageStore(StoreFile):
         self.connection.execute(f"DELETE FROM slots WHERE slot IN (SELECT slot FROM {table} WHERE {where})", parameters)
         return self.connection.execute(f"DELETE FROM {table} WHERE {where}", parameters).rowcount
 
-    def retire(self) -> None:
-        """Make readers look for a newer file, and delete this one."""
-        with contextlib.suppress(StorageError):  # readers also look for one when this one falls behind
-            self._write(self.connection.execute, "UPDATE head SET is_retired = 1")
+    def remove(self) -> None:
+        """Delete the file. Readers finish their transactions in it, and then look for a newer one. Raises OSError."""
         wait_for_disk(self.close)
         wait_for_disk(remove_store, self.path)
 
@@ -181,7 +175,7 @@ class NewPageStore(StoreFile):
     def finish(self) -> PageStore:
         """Give the file its name, durably, and open it."""
         execute = self.connection.execute
-        self.call(execute, "INSERT INTO head VALUES (?, ?, ?, ?, ?, 0)", (*self._head, self._checksum))
+        self.call(execute, "INSERT INTO head VALUES (?, ?, ?, ?, ?)", (*self._head, self._checksum))
         self.call(lambda: execute("PRAGMA journal_mode = WAL").fetchall())
         self.close()
         sync(self.path)
