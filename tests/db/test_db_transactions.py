@@ -1,0 +1,333 @@
+"""Transactions of geraft.db on one node: isolation, the write lease, and what happens to abandoned ones."""
+
+from __future__ import annotations
+
+import gc
+import os
+import sqlite3
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import geraft
+import geraft.db
+from geraft import Config, MemoryStorage, RaftNode, to_raft_app
+from geraft.db import Connection, Locked, TransactionAborted, Unavailable, keeper, link
+from geraft.errors import ConfigError
+from geraft.kv import KeyValueApp
+from geraft.objects.app import ObjectApp
+from geraft.pages.commands import Kind, encode_request
+from geraft.structures import Structures
+from geraft.testing.cluster import wait_until
+from geraft.web import answer_to
+
+Connect = Callable[..., Connection]
+MEMBERS = {"n1": "127.0.0.1:0"}
+ROWS = "WITH RECURSIVE rows(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM rows WHERE i < {})"
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    with geraft.open(tmp_path_factory.mktemp("db") / "n1", Structures, id="n1", members=MEMBERS) as opened:
+        yield opened
+
+
+@pytest.fixture
+def name() -> str:
+    return f"Test-{os.urandom(4).hex()}"
+
+
+@pytest.fixture
+def connect(store: Any, name: str) -> Iterator[Connect]:
+    """Returns connections in autocommit mode to a new database, whose table t has the row (1, 0)."""
+    made: list[Connection] = []
+
+    def connect(**options: Any) -> Connection:
+        made.append(geraft.db.connect(store, name, **{"isolation_level": None, "check_same_thread": False, **options}))
+        return made[-1]
+
+    connect().executescript("CREATE TABLE t (id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 0)")
+    yield connect
+    for connection in made:
+        connection.close()
+
+
+def rows(connection: Connection, sql: str = "SELECT * FROM t") -> list[Any]:
+    return connection.execute(sql).fetchall()
+
+
+def status(store: Any, name: str) -> Any:
+    return next(one for one in store.node.status().databases if one.name == name)
+
+
+def lose_lease(store: Any, connection: Connection) -> None:
+    """End the lease as its expiry does, without the wait."""
+    store.node.apply(encode_request(Kind.RELEASE, connection._lease.name, connection._lease.token))
+
+
+def test_other_connections_see_a_transaction_from_its_commit_on(connect: Connect) -> None:
+    writer, reader = connect(), connect()
+    writer.executescript("BEGIN; UPDATE t SET v = 1; SAVEPOINT a; DELETE FROM t; CREATE TABLE u (x); ROLLBACK TO a")
+    assert (rows(writer), rows(reader)) == ([(1, 1)], [(1, 0)])
+    writer.commit()
+    assert (rows(reader), rows(reader, "SELECT name FROM sqlite_master")) == ([(1, 1)], [("t",)])
+
+
+def test_rollback_and_reading_under_the_lease_commit_nothing(store: Any, name: str, connect: Connect) -> None:
+    before = status(store, name)
+    connect().executescript("BEGIN; DELETE FROM t; ROLLBACK; BEGIN IMMEDIATE; SELECT * FROM t; COMMIT")
+    assert status(store, name) == before
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "WITH new AS (SELECT 2) INSERT INTO t SELECT *, 0 FROM new",
+        "PRAGMA user_version = 7",
+        "SAVEPOINT a; DELETE FROM t; RELEASE a",
+        "VACUUM",
+        "ANALYZE",
+    ],
+)
+def test_every_kind_of_write_is_committed(store: Any, name: str, connect: Connect, sql: str) -> None:
+    commits = status(store, name).commits
+    connect().executescript(sql)
+    assert status(store, name).commits == commits + 1
+
+
+def test_statement_that_commits_and_raises_is_committed(connect: Connect) -> None:
+    with pytest.raises(sqlite3.IntegrityError):
+        connect().execute("INSERT OR FAIL INTO t VALUES (2, 0), (1, 0)")
+    assert rows(connect()) == [(1, 0), (2, 0)]
+
+
+def test_commit_that_violates_a_deferred_key_leaves_the_transaction_open(connect: Connect) -> None:
+    connection = connect()
+    connection.executescript(
+        "PRAGMA foreign_keys = ON; CREATE TABLE u (t REFERENCES t DEFERRABLE INITIALLY DEFERRED);"
+        " BEGIN; INSERT INTO u VALUES (2)"
+    )
+    with pytest.raises(sqlite3.IntegrityError):
+        connection.commit()
+    connection.execute("INSERT INTO t VALUES (2, 0)")
+    connection.commit()
+    assert rows(connect(), "SELECT * FROM u") == [(2,)]
+
+
+def test_connection_sees_the_new_table_of_another_one(connect: Connect) -> None:
+    first, second = connect(), connect()
+    rows(first)
+    second.execute("CREATE TABLE u AS SELECT 5")
+    first.execute("INSERT INTO u VALUES (6)")
+    second.execute("CREATE TABLE w (x)")
+    assert (rows(second, "SELECT * FROM u"), len(rows(first, "PRAGMA table_info(w)"))) == ([(5,), (6,)], 1)
+
+
+def test_deferred_transaction_that_has_read_an_outdated_version_cannot_write(connect: Connect) -> None:
+    late = connect()
+    late.execute("BEGIN")
+    rows(late)
+    connect().execute("UPDATE t SET v = 1")
+    assert rows(late) == [(1, 0)]
+    with pytest.raises(Locked) as raised:
+        late.execute("UPDATE t SET v = 2")
+    assert (raised.value.is_outdated, rows(connect())) == (True, [(1, 1)])
+
+
+@pytest.mark.slow
+def test_writers_get_the_lease_in_the_order_of_arrival(store: Any, name: str, connect: Connect) -> None:
+    holder = connect()
+    holder.execute("BEGIN IMMEDIATE")
+    threads = []
+    for number in range(1, 6):
+        threads.append(threading.Thread(target=connect().execute, args=("UPDATE t SET v = v || ?", (number,))))
+        threads[-1].start()
+        wait_until("the writer waits", lambda: status(store, name).waiting_writers == len(threads))
+    assert status(store, name).holder.endswith(f":{os.getpid()}")
+    holder.commit()
+    for thread in threads:
+        thread.join()
+    assert rows(holder) == [(1, "012345")]
+
+
+def test_writer_gives_up_at_its_timeout_and_leaves_the_queue(store: Any, name: str, connect: Connect) -> None:
+    connect().execute("BEGIN IMMEDIATE")
+    with pytest.raises(Locked, match="database is locked") as raised:
+        connect(timeout=0.05).execute("DELETE FROM t")
+    assert (raised.value.is_outdated, answer_to(raised.value).status) == (False, 503)
+    assert status(store, name).waiting_writers == 0
+
+
+def test_open_result_neither_hides_commits_nor_loses_rows(connect: Connect) -> None:
+    first, second = connect(), connect()
+    first.execute(f"{ROWS.format(1000)} INSERT INTO t SELECT NULL, 0 FROM rows")
+    result = first.execute("SELECT v FROM t")
+    result.fetchone()
+    for connection in (second, first, second, first):
+        connection.execute("UPDATE t SET v = v + 1")
+    assert (rows(second, "SELECT DISTINCT v FROM t"), result.fetchall()) == ([(4,)], [(0,)] * 1000)
+
+
+def test_refused_commit_leaves_no_page_and_no_schema_behind(store: Any, connect: Connect) -> None:
+    loser = connect()
+    loser.executescript("BEGIN; UPDATE t SET v = 1; CREATE TABLE lost (x)")
+    lose_lease(store, loser)
+    connect().executescript("BEGIN; UPDATE t SET v = 2; CREATE TABLE kept (y); COMMIT")
+    for _ in range(2):  # a second attempt must not look like a success
+        with pytest.raises(TransactionAborted):
+            loser.commit()
+    loser.rollback()
+    assert (rows(loser), rows(loser, "SELECT y FROM kept")) == ([(1, 2)], [])
+    with pytest.raises(sqlite3.OperationalError, match="no such table"):
+        rows(loser, "SELECT * FROM lost")
+
+
+def test_idle_transaction_is_ended_and_refuses_statements_until_rollback(connect: Connect) -> None:
+    idle = connect(idle_seconds=0.05)
+    idle.executescript("BEGIN; UPDATE t SET v = 1")
+    connect().execute("INSERT INTO t VALUES (2, 0)")
+    for sql in ("INSERT INTO t VALUES (3, 0)", "COMMIT"):
+        with pytest.raises(TransactionAborted, match="idle"):
+            idle.execute(sql)
+    idle.rollback()
+    assert rows(idle) == [(1, 0), (2, 0)]
+
+
+@pytest.mark.slow
+def test_lease_is_renewed_while_the_transaction_is_open(store: Any, name: str, connect: Connect) -> None:
+    holder = connect()
+    holder.executescript("BEGIN; UPDATE t SET v = 1")
+    with pytest.raises(Locked):
+        connect(timeout=keeper.LEASE_SECONDS + 0.5).execute("UPDATE t SET v = 2")
+    holder.commit()
+
+
+def test_dropped_connection_passes_the_lease_on(store: Any, name: str, connect: Connect) -> None:
+    gc.disable()
+    try:
+        geraft.db.connect(store, name).execute("DELETE FROM t")
+        connect(timeout=keeper.LEASE_SECONDS * 0.75).execute("UPDATE t SET v = 1")
+    finally:
+        gc.enable()
+    assert rows(connect()) == [(1, 1)]
+
+
+def test_temporary_and_attached_tables_stay_local(store: Any, name: str, connect: Connect, tmp_path: Path) -> None:
+    connection = connect(timeout=0)
+    connection.execute("ATTACH ? AS other", (str(tmp_path / "other.db"),))
+    connection.executescript("CREATE TEMP TABLE own (x); CREATE TABLE other.beside (x)")
+    connection.executescript("BEGIN; INSERT INTO beside VALUES (1); UPDATE t SET v = 1; COMMIT")
+    connect().execute("BEGIN IMMEDIATE")
+    connection.execute("INSERT INTO own VALUES (1)")
+    assert (rows(connection, "SELECT * FROM own, beside"), rows(connect())) == ([(1, 1)], [(1, 1)])
+
+
+def test_settings_on_which_replication_depends_do_not_change(connect: Connect) -> None:
+    connection = connect()
+    connection.executescript("PRAGMA Locking_Mode = EXCLUSIVE; PRAGMA main.journal_mode = OFF; PRAGMA page_size = 512")
+    connection.executescript("VACUUM; BEGIN; DELETE FROM t; ROLLBACK")
+    connect().execute("UPDATE t SET v = 1")
+    assert (rows(connection), rows(connection, "PRAGMA page_size")) == ([(1, 1)], [(4096,)])
+
+
+def test_function_cannot_commit_the_transaction_that_calls_it(connect: Connect) -> None:
+    connection = connect()
+    connection.create_function("finish", 0, connection.commit)
+    connection.executescript("BEGIN; UPDATE t SET v = 1")
+    with pytest.raises(sqlite3.OperationalError):
+        connection.execute("SELECT finish()")
+    connection.commit()
+    assert rows(connect()) == [(1, 1)]
+
+
+def test_only_the_first_read_of_a_request_asks_until_it_takes_a_lock(
+    store: Any, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connection, asked = connect(), []
+    query = connection._link._query
+    monkeypatch.setattr(connection._link, "_query", lambda: asked.append(query()))
+    monkeypatch.setattr(link, "REQUEST_SECONDS", 600.0)
+
+    def count_questions(reading: Connection) -> int:
+        asked.clear()
+        assert rows(reading) == rows(reading)
+        return len(asked)
+
+    assert (count_questions(connection), count_questions(connect(consistency="stale"))) == (2, 0)
+    geraft.db.begin_request()
+    try:
+        assert (count_questions(connection), count_questions(connect())) == (1, 0)
+        with store.lock("a lock"):
+            assert count_questions(connection) == 1
+    finally:
+        geraft.db.end_request()
+
+
+@pytest.mark.slow
+def test_large_transaction_needs_little_memory(tmp_path: Path) -> None:
+    program = f"""
+import sys, tracemalloc, geraft, geraft.db
+from geraft.structures import Structures
+connection = geraft.db.connect(geraft.open(sys.argv[1], Structures, id="n1", role="attach"), isolation_level=None)
+tracemalloc.start()
+connection.execute("CREATE TABLE t AS {ROWS.format(10_000)} SELECT i, zeroblob(3000) AS b FROM rows")
+connection.executescript("BEGIN; UPDATE t SET b = randomblob(3000); SAVEPOINT a; DELETE FROM t; ROLLBACK TO a; END")
+print(tracemalloc.get_traced_memory()[1])
+"""
+    with geraft.open(tmp_path, Structures, id="n1", members=MEMBERS) as store:
+        peak_bytes = int(subprocess.check_output([sys.executable, "-c", program, tmp_path], timeout=120))
+        with closing(geraft.db.connect(store)) as connection:
+            assert rows(connection, "SELECT count(DISTINCT b) FROM t") == [(10_000,)]
+            assert rows(connection, "PRAGMA integrity_check") == [("ok",)]
+    assert peak_bytes < 20_000_000  # pages and journal have 40 MB each
+
+
+def test_transaction_fits_itself_to_the_size_limit_of_commands() -> None:
+    app, config = to_raft_app(ObjectApp(Structures)), Config(command_bytes_max=20_000)
+    with RaftNode(app, MemoryStorage(), id="n1", bootstrap=MEMBERS, config=config) as node:
+        with closing(geraft.db.connect(node)) as connection:
+            connection.execute("CREATE TABLE t AS SELECT randomblob(100000) AS b")
+        with closing(geraft.db.connect(Structures.over(node))) as connection:
+            assert rows(connection, "SELECT length(b) FROM t") == [(100_000,)]
+        directory = app.databases_directory
+    assert not os.path.exists(directory)
+
+
+def test_stopped_node_makes_statements_fail_with_an_error_of_sqlite3(tmp_path: Path) -> None:
+    with geraft.open(tmp_path, Structures, id="n1", members=MEMBERS) as store:
+        connection = geraft.db.connect(store)
+        connection.executescript("CREATE TABLE t (x); BEGIN; INSERT INTO t VALUES (1)")
+    with pytest.raises(Unavailable):
+        connection.commit()
+    connection.rollback()
+    with pytest.raises(Unavailable):
+        rows(connection)
+    connection.close()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        *({"name": name} for name in ("", "../x", "x\n")),
+        *({"timeout": -1}, {"timeout": float("nan")}, {"idle_seconds": 0}, {"consistency": "lease"}),
+    ],
+    ids=str,
+)
+def test_invalid_arguments_are_rejected(store: Any, options: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError):
+        geraft.db.connect(store, **options)
+
+
+def test_nothing_is_written_to_another_app(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="pass the result of"):
+        geraft.db.connect(str(tmp_path))
+    with geraft.open(tmp_path, KeyValueApp, id="n1", members=MEMBERS) as node:
+        with closing(geraft.db.connect(node)) as connection, pytest.raises(sqlite3.NotSupportedError):
+            connection.execute("CREATE TABLE t (x)")
+        assert list(node.feed(after=0, timeout_seconds=0.05)) == []
