@@ -16,7 +16,7 @@ SIDE_BY_SIDE := -n 4 --dist loadfile --no-loadscope-reorder --max-worker-restart
 
 .DEFAULT_GOAL := help
 .PHONY: help demo page test tests test-fast test-rest test-long test-pythons prove fuzz lint types fix proto bench \
-	bench-peers docs release clean
+	bench-peers bench-models docs release clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -81,6 +81,9 @@ bench: $(VENV)/runtime ## Writes and reads per second, compared with the parts w
 
 bench-peers: $(VENV)/peers ## geraft beside etcd, ZooKeeper, PySyncObj and Redis, called from Python: some 15 minutes (ARGS="--only redis": two)
 	$(BIN)/python benchmarks/peers.py $(ARGS)
+
+bench-models: $(VENV)/peers ## Django's ORM on geraft, beside PostgreSQL and plain SQLite: some two minutes
+	$(BIN)/python benchmarks/models.py $(ARGS)
 
 docs: $(VENV)/docs ## The pages of docs/ and the reference as HTML, in build/docs
 	$(BIN)/sphinx-build -q -W --keep-going -j auto -c docs -d build/doctrees . build/docs

@@ -249,13 +249,13 @@ KINDS: dict[str, Callable[..., None]] = {
 }
 
 
-def main() -> None:
+def main(kinds: dict[str, Callable[..., None]]) -> None:
     caller, kind, arguments = sys.argv[1:]
     if caller == "gevent":
-        gevent.spawn(KINDS[kind], *json.loads(arguments)).get()
+        gevent.spawn(kinds[kind], *json.loads(arguments)).get()
     else:
-        KINDS[kind](*json.loads(arguments))
+        kinds[kind](*json.loads(arguments))
 
 
 if __name__ == "__main__":
-    main()
+    main(KINDS)

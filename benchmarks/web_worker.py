@@ -72,10 +72,11 @@ ROWS = (
 
 
 class Process:
-    """A process of web_processes.py."""
+    """A process of web_processes.py or model_processes.py."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
+        self.pid = process.pid
 
     def answer(self) -> Any:
         """Block until the process prints its next line, and return the value."""
@@ -85,8 +86,11 @@ class Process:
             raise SystemExit(f"this process has ended: {self._process.args!r}")
         return json.loads(line)
 
-    def ask(self, *question: object) -> Any:
+    def send(self, *question: object) -> None:
         print(json.dumps(question), file=self._process.stdin, flush=True)
+
+    def ask(self, *question: object) -> Any:
+        self.send(*question)
         return self.answer()
 
 
@@ -98,10 +102,9 @@ class Processes(contextlib.ExitStack):
         self.callback(process.kill)
         return process
 
-    def start(self, caller: str, kind: str, *arguments: object) -> Process:
-        """Start a process of web_processes.py, and block until it is ready."""
-        script = str(Path(__file__).with_name("web_processes.py"))
-        command = [sys.executable, script, caller, kind, json.dumps(arguments)]
+    def start(self, caller: str, kind: str, *arguments: object, script: str = "web_processes.py") -> Process:
+        """Start a process of the script, and block until it is ready."""
+        command = [sys.executable, str(Path(__file__).with_name(script)), caller, kind, json.dumps(arguments)]
         process = Process(self.run(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
         process.answer()
         return process

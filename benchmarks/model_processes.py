@@ -1,0 +1,205 @@
+"""The processes of models.py and large_database.py: Django with models. They are run like those of web_processes.py."""
+
+from __future__ import annotations
+
+from web_processes import WAIT_SECONDS, main, median_ms, serve, timed  # first, as it may patch the process
+
+# isort: split
+
+import random
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import pairwise
+from threading import Event
+from typing import Any
+
+import django
+from django.conf import settings
+from django.core.signals import request_finished, request_started
+from django.db import OperationalError, connection, models, transaction
+
+from geraft.errors import NothingHappened
+
+ACCOUNTS = 1000
+OPENING_CENTS = 10_000
+BRANCHES = 10
+PROBE_SECONDS = 0.02
+"""Pause between two writes that measure how long writes wait."""
+
+
+def set_up_django(database: dict[str, Any], site: dict[str, Any] | None) -> None:
+    """database: the entry of DATABASES. site: the setting GERAFT, if the database is geraft's."""
+    options = {} if site is None else {"INSTALLED_APPS": ["geraft_django"], "GERAFT": site}
+    settings.configure(SECRET_KEY="k" * 50, DATABASES={"default": database}, **options)
+    django.setup()
+
+
+def make_model(name: str, /, **fields: Any) -> Any:
+    """Return a model with the table bench_NAME."""
+    meta = type("Meta", (), {"app_label": "bench"})
+    key = models.BigAutoField(primary_key=True)
+    return type(name, (models.Model,), {"__module__": __name__, "Meta": meta, "id": key, **fields})
+
+
+class Bank:
+    """The work of models.py, which is the same code for every database."""
+
+    def __init__(self) -> None:
+        self.Branch = make_model("Branch", city=models.CharField(max_length=50))
+        self.Account = make_model(
+            "Account",
+            branch=models.ForeignKey(self.Branch, models.CASCADE),
+            owner=models.CharField(max_length=50, unique=True),
+            opened=models.DateTimeField(auto_now_add=True),
+            cents=models.BigIntegerField(),
+        )
+        self.Transfer = make_model(
+            "Transfer",
+            source=models.ForeignKey(self.Account, models.CASCADE, related_name="+"),
+            target=models.ForeignKey(self.Account, models.CASCADE, related_name="+"),
+            cents=models.BigIntegerField(),
+        )
+
+    def create(self) -> None:
+        with connection.schema_editor() as editor:
+            for model in (self.Branch, self.Account, self.Transfer):
+                editor.create_model(model)
+        branches = [self.Branch.objects.create(city=f"city {number}") for number in range(BRANCHES)]
+        self.Account.objects.bulk_create(
+            self.Account(branch=branches[number % BRANCHES], owner=f"owner {number + 1}", cents=OPENING_CENTS)
+            for number in range(ACCOUNTS)
+        )
+        connection.cursor().execute("ANALYZE")
+
+    def request(self) -> None:
+        """Make ten reads between the signals that Django's handlers send."""
+        request_started.send(sender=None)
+        accounts = self.Account.objects
+        for _ in range(2):
+            number = random.randint(1, ACCOUNTS - 10)
+            assert accounts.get(pk=number).owner == f"owner {number}"
+            assert accounts.get(owner=f"owner {number + 1}").pk == number + 1
+            assert accounts.select_related("branch").get(pk=number + 2).branch.city
+            assert len(accounts.filter(pk__gte=number).order_by("pk")[:10]) == 10
+            assert accounts.filter(branch=number % BRANCHES + 1).count() == ACCOUNTS // BRANCHES
+        request_finished.send(sender=None)
+
+    def time_requests(self, max_age_seconds: int | None, seconds: float) -> float:
+        """Return the median milliseconds of a request with this CONN_MAX_AGE."""
+        connection.close()
+        connection.settings_dict["CONN_MAX_AGE"] = max_age_seconds
+        return median_ms(timed(self.request), seconds)
+
+    def transfer(self) -> None:
+        """Move money between two random accounts.
+
+        PostgreSQL locks both rows, in the order of their keys to avoid deadlocks. Django leaves FOR UPDATE out for
+        SQLite and geraft, where the transaction begins with the lock of the whole database.
+        """
+        keys, cents = random.sample(range(1, ACCOUNTS + 1), 2), random.randint(1, 100)
+        with transaction.atomic():
+            found = {one.pk: one for one in self.Account.objects.select_for_update().filter(pk__in=keys).order_by("pk")}
+            source, target = found[keys[0]], found[keys[1]]
+            source.cents -= cents
+            target.cents += cents
+            source.save(update_fields=["cents"])
+            target.save(update_fields=["cents"])
+            self.Transfer.objects.create(source=source, target=target, cents=cents)
+
+    def time_transfers(self, seconds: float) -> dict[str, float]:
+        """Transfer for this long. The times are those of the machine's monotonic clock, which all processes share."""
+        connection.ensure_connection()
+        times = [time.monotonic()]
+        while times[-1] < times[0] + seconds:
+            self.transfer()
+            times.append(time.monotonic())
+        waits = [end - start for start, end in pairwise(times)]
+        return {"count": len(waits), "began": times[0], "ended": times[-1], "longest": max(waits)}
+
+    def audit(self) -> tuple[int, int]:
+        """Return the number of recorded transfers, and of accounts whose balance does not follow from them."""
+        expected = dict.fromkeys(range(1, ACCOUNTS + 1), OPENING_CENTS)
+        transfers = list(self.Transfer.objects.values_list("source", "target", "cents"))
+        for source, target, cents in transfers:
+            expected[source] -= cents
+            expected[target] += cents
+        balances = dict(self.Account.objects.values_list("pk", "cents"))
+        return len(transfers), sum(balances.get(key) != cents for key, cents in expected.items())
+
+
+class Shop:
+    """The work of large_database.py, which creates the tables of these models."""
+
+    def __init__(self) -> None:
+        self.Order = make_model("Order", customer=models.IntegerField(db_index=True), note=models.TextField())
+        self.Visit = make_model("Visit")
+        self._stop = Event()
+        self._probes: dict[str, Future[float]] = {}
+
+    def migrate(self) -> None:
+        """Add a column with a default, for which Django copies the table and drops the old one."""
+        field = models.IntegerField(default=7)
+        field.set_attributes_from_name("priority")
+        with connection.schema_editor() as editor:
+            editor.add_field(self.Order, field)
+
+    def query(self, sql: str) -> list[Any]:
+        return list(connection.cursor().execute(sql).fetchone())
+
+    def wait_until_readable(self, seconds: float) -> None:
+        """Block until a linearizable read succeeds. Each attempt waits for the node of this process by itself."""
+        deadline = time.monotonic() + seconds
+        while True:
+            try:
+                self.Order.objects.exists()
+                return
+            except OperationalError as error:
+                if not isinstance(error.__cause__, NothingHappened) or time.monotonic() > deadline:
+                    raise
+            time.sleep(PROBE_SECONDS)  # in case an attempt fails at once
+
+    def start_probes(self, *names: str) -> None:
+        """Begin to write in a loop to a "structure" or the "database", each in its own thread."""
+        from geraft_django import store
+
+        visits = store().dict("visits")
+        writes = {"structure": lambda: visits.update(last=time.time()), "database": self.Visit.objects.create}
+        self._stop.clear()
+        threads = ThreadPoolExecutor()
+        self._probes = {name: threads.submit(self._probe, writes[name]) for name in names}
+        threads.shutdown(wait=False)
+
+    def _probe(self, write: Callable[[], object]) -> float:
+        times = [timed(write)()]
+        while not self._stop.wait(PROBE_SECONDS):
+            times.append(timed(write)())
+        connection.close()
+        return max(times)
+
+    def stop_probes(self) -> dict[str, float]:
+        """Return the seconds of the slowest write of each probe. Raises the error of a write that has failed."""
+        self._stop.set()
+        return {name: probe.result() for name, probe in self._probes.items()}
+
+
+def serve_methods(work: Callable[[], object]) -> Callable[..., None]:
+    def run(database: dict[str, Any], site: dict[str, Any] | None = None) -> None:
+        set_up_django(database, site)
+        worker = work()
+        serve(lambda name, *arguments: getattr(worker, name)(*arguments))
+
+    return run
+
+
+def run_node(database: dict[str, Any], site: dict[str, Any]) -> None:
+    """Run the node of a site, as its first worker does. Answers with the leader's id and the term."""
+    set_up_django(database, site)
+    from geraft_django import store
+
+    node = store().node
+    serve(lambda: (node.wait_for_leader(WAIT_SECONDS), node.status().term))
+
+
+if __name__ == "__main__":
+    main({"node": run_node, "bank": serve_methods(Bank), "shop": serve_methods(Shop)})

@@ -1,0 +1,237 @@
+"""Django's ORM on geraft, on plain SQLite, and on PostgreSQL with a synchronous standby: `make bench-models`.
+
+    python benchmarks/models.py [--rounds 5] [--seconds 1.5] [--processes 8]
+
+geraft has three nodes, each in a process of a Django site; the workers are other processes, attached to a follower, and
+their reads are linearizable. SQLite is one file in WAL mode with `synchronous = FULL` and immediate transactions.
+PostgreSQL has a primary and two standbys on loopback, and a commit waits until one of them has synced it. Its workers
+use psycopg 3 over TCP without TLS, with Django's defaults. All files are below the current directory.
+
+A request makes ten reads between the signals request_started and request_finished: by primary key, by a unique column,
+with a join, of ten rows, and a count, each twice. A transfer is one atomic() that reads two of 1,000 accounts with
+select_for_update(), saves both, and inserts a record. At the end, the records must match the answered transfers in
+number, and every balance must follow from them.
+
+The cells of a row are measured in turns, in an order that is reversed for each round. A figure is the median of the
+rounds; a ratio is the median of the ratios of each round, with minimum and maximum. If PostgreSQL or psycopg is not
+installed, it is left out, with the command that installs it. For root, PostgreSQL runs as the user nobody.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import pwd
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter, defaultdict
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from nodes import IDS
+from web_worker import Process, Processes, free_ports
+
+from geraft.testing.cluster import free_addresses
+
+GERAFT, SQLITE, POSTGRESQL = "geraft", "SQLite", "PostgreSQL"
+GERAFT_DATABASE = {"ENGINE": "geraft_django.db"}
+WAIT_SECONDS = 60.0
+MISSING = "" if all(map(find_spec, ("django", "geraft_django", "apsw"))) else "make .venv/peers"
+"""The command that installs Django, its plugin and APSW; "" if they are installed."""
+
+PERSISTENT = "request with ten reads, ms"
+RECONNECTING = "  with CONN_MAX_AGE = 0, ms"
+ONE = "transfers/s, one process"
+MANY = "transfers/s, several processes"
+LONGEST = "  slowest of these transfers, ms"
+
+Figures = dict[str, dict[str, list[float]]]
+"""The figure of each round, by row and database."""
+
+
+def start_process(processes: Processes, kind: str, *arguments: object) -> Process:
+    return processes.start("thread", kind, *arguments, script="model_processes.py")
+
+
+class Cluster:
+    """Three nodes, each in a process of a Django site. The constructor blocks until they have a leader."""
+
+    def __init__(self, processes: Processes, folder: Path) -> None:
+        self.folder, self.members = folder, dict(zip(IDS, free_addresses(3), strict=True))
+        self.nodes = {id: start_process(processes, "node", GERAFT_DATABASE, self.site(id, "own")) for id in IDS}
+        self.leader, _ = self.nodes[IDS[0]].ask()
+        self.follower = next(id for id in IDS if id != self.leader)
+        self._election = self.nodes[self.leader].ask()
+
+    def site(self, id: str, role: str) -> dict[str, Any]:
+        """Return the setting GERAFT for a process of this member."""
+        directory = str(self.folder / id)
+        return {"DIRECTORY": directory, "MEMBERS": self.members, "ROLE": role, "OPEN_TIMEOUT_SECONDS": WAIT_SECONDS}
+
+    def count_elections(self) -> int:
+        """Return the number of terms that have begun since the start."""
+        return int(self.nodes[self.leader].ask()[1] - self._election[1])
+
+
+def find_postgresql() -> Path | None:
+    """Return the directory of the server's programs, which Debian keeps out of PATH."""
+    found = shutil.which("postgres") or max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=None)
+    return Path(found).resolve().parent if found and find_spec("psycopg") else None
+
+
+def start_postgresql(processes: Processes, folder: Path, programs: Path) -> dict[str, Any]:
+    """Start a primary and two standbys, and return the entry of DATABASES once a commit waits for a standby."""
+    import psycopg
+
+    folder.mkdir()
+    options: dict[str, Any] = {"cwd": folder, "stdout": subprocess.DEVNULL}
+    if os.geteuid() == 0:  # PostgreSQL refuses to run as root
+        user = pwd.getpwnam("nobody")
+        os.chown(folder, user.pw_uid, user.pw_gid)
+        folder.parent.chmod(0o711)
+        options |= {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
+    primary, *standbys = free_ports(3)
+
+    def start(port: int, *settings: str) -> None:
+        command = [str(programs / "postgres"), "-D", str(port), "-p", str(port), "-h", "127.0.0.1", "-k", ""]
+        server = processes.run([*command, "--log_min_messages=panic", *settings], **options)
+        processes.callback(server.wait, WAIT_SECONDS)
+        processes.callback(server.send_signal, signal.SIGQUIT)  # SIGKILL would leave its children and shared memory
+
+    def wait_until(condition: str) -> None:
+        deadline = time.monotonic() + WAIT_SECONDS
+        while time.monotonic() < deadline:
+            with (
+                contextlib.suppress(psycopg.OperationalError),
+                psycopg.connect(host="127.0.0.1", port=primary, user="bench", dbname="postgres") as connection,
+            ):
+                if connection.execute(f"SELECT {condition}").fetchone() == (True,):
+                    return
+            time.sleep(0.1)  # polls until the servers have started
+        raise SystemExit(f"PostgreSQL did not reach this state within {WAIT_SECONDS:g} s: {condition}")
+
+    initdb = [programs / "initdb", "-D", str(primary), "-U", "bench", "-A", "trust", "-E", "UTF8", "--no-locale", "-N"]
+    if subprocess.run(initdb, check=False, **options).returncode:
+        raise SystemExit(f"initdb failed: run this in a directory that PostgreSQL's user can reach, not {Path.cwd()}")
+    start(primary, "--synchronous_standby_names=ANY 1 (*)")
+    wait_until("true")
+    for port in standbys:
+        copy = ["-D", str(port), "-d", f"host=127.0.0.1 port={primary} user=bench", "-R", "-N", "--checkpoint=fast"]
+        subprocess.run([programs / "pg_basebackup", *copy], check=True, **options)
+        start(port)
+    wait_until("count(*) = 2 FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'quorum'")
+    os.sync()  # or the first round would wait for the files of the three servers
+    address = {"HOST": "127.0.0.1", "PORT": primary, "USER": "bench", "NAME": "postgres"}
+    return {"ENGINE": "django.db.backends.postgresql", **address}
+
+
+def sqlite_database(folder: Path) -> dict[str, Any]:
+    pragmas = "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL"
+    options = {"init_command": pragmas, "transaction_mode": "IMMEDIATE", "timeout": WAIT_SECONDS}
+    return {"ENGINE": "django.db.backends.sqlite3", "NAME": str(folder / "db.sqlite3"), "OPTIONS": options}
+
+
+def transfer(workers: list[Process], seconds: float) -> tuple[int, float, float]:
+    """Let the workers transfer at the same time; return the count, the rate, and the milliseconds of the slowest."""
+    for worker in workers:
+        worker.send("time_transfers", seconds)
+    results = [worker.answer() for worker in workers]
+    count = sum(result["count"] for result in results)
+    elapsed = max(result["ended"] for result in results) - min(result["began"] for result in results)
+    return count, count / elapsed, max(result["longest"] for result in results) * 1000
+
+
+def measure_rounds(workers: dict[str, list[Process]], rounds: int, seconds: float) -> Figures:
+    """Measure all rows, and check the balances."""
+    figures: Figures = {row: defaultdict(list) for row in (PERSISTENT, RECONNECTING, ONE, MANY, LONGEST)}
+    answered: Counter[str] = Counter()
+    for name, group in workers.items():
+        group[0].ask("create")
+        answered[name] += transfer(group, seconds / 2)[0]  # opens the connections and fills the caches
+    for number in range(rounds):
+        print(f"round {number + 1} of {rounds}", end="\r", file=sys.stderr, flush=True)
+        names = list(reversed(workers) if number % 2 else workers)
+        for row, max_age_seconds in ((RECONNECTING, 0), (PERSISTENT, None)):
+            for name in names:
+                figures[row][name].append(workers[name][0].ask("time_requests", max_age_seconds, seconds / 2))
+        for row in (ONE, MANY):
+            for name in names:
+                count, rate, longest_ms = transfer(workers[name][: 1 if row == ONE else None], seconds)
+                answered[name] += count
+                figures[row][name].append(rate)
+                if row == MANY:
+                    figures[LONGEST][name].append(longest_ms)
+    for name, group in workers.items():
+        recorded, wrong = group[0].ask("audit")
+        if wrong or recorded != answered[name]:
+            raise SystemExit(f"{name}: {recorded} of {answered[name]} transfers are recorded; {wrong} wrong balances")
+    return figures
+
+
+def measure(rounds: int, seconds: float, process_count: int, postgresql: Path | None) -> Figures:
+    with tempfile.TemporaryDirectory(dir=".", ignore_cleanup_errors=True) as name, Processes() as processes:
+        folder = Path(name).resolve()
+        settings: dict[str, tuple[object, ...]] = {SQLITE: (sqlite_database(folder),)}
+        if postgresql is not None:
+            settings[POSTGRESQL] = (start_postgresql(processes, folder / "postgresql", postgresql),)
+        cluster = Cluster(processes, folder)
+        settings[GERAFT] = GERAFT_DATABASE, cluster.site(cluster.follower, "attach")
+        workers = {
+            database: [start_process(processes, "bank", *arguments) for _ in range(process_count)]
+            for database, arguments in settings.items()
+        }
+        figures = measure_rounds(workers, rounds, seconds)
+        if cluster.count_elections():
+            raise SystemExit("the leader has changed during the measurement: run it again on an idle machine")
+    return figures
+
+
+def print_target(title: str, dividends: list[float], divisors: list[float], least: float) -> None:
+    ratios = [dividend / divisor for dividend, divisor in zip(dividends, divisors, strict=True)]
+    median = statistics.median(ratios)
+    verdict = f"target {least:g}: {'met' if median >= least else 'MISSED'}"
+    print(f"  {title:52}{median:5.2f} ({min(ratios):.2f} to {max(ratios):.2f})  {verdict}")
+
+
+def print_figures(figures: Figures, process_count: int) -> None:
+    names = [name for name in (GERAFT, POSTGRESQL, SQLITE) if name in figures[ONE]]
+    print(f"{'Django, medians':36}" + "".join(f"{name:>12}" for name in names))
+    for row, columns in figures.items():
+        digits = 2 if row in (PERSISTENT, RECONNECTING) else 0
+        cells = "".join(f"{statistics.median(columns[name]):12.{digits}f}" for name in names)
+        print(f"  {row.replace('several', str(process_count)):34}{cells}")
+    print("speed of geraft, median of the rounds (least to most)")
+    if POSTGRESQL in names:
+        for row, title in ((PERSISTENT, "requests"), (RECONNECTING, "requests with CONN_MAX_AGE = 0")):
+            print_target(f"{title}, to PostgreSQL", figures[row][POSTGRESQL], figures[row][GERAFT], 1.5)
+        print_target("transfers of one process, to PostgreSQL", figures[ONE][GERAFT], figures[ONE][POSTGRESQL], 0.5)
+    print_target(f"transfers of {process_count} processes, to one", figures[MANY][GERAFT], figures[ONE][GERAFT], 1)
+    print("each answered transfer is recorded once, and all balances follow from the records")
+
+
+def main() -> None:
+    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    arguments.add_argument("--rounds", type=int, default=5)
+    arguments.add_argument("--seconds", type=float, default=1.5, help="for each cell of transfers; half for requests")
+    arguments.add_argument("--processes", type=int, default=8, help="that transfer at the same time")
+    given = arguments.parse_args()
+    if given.rounds < 1 or not 1 <= given.processes <= 64 or not 0 < given.seconds <= 600:
+        arguments.error("--rounds must be at least 1, --processes 1 to 64, and --seconds above 0 and at most 600")
+    if MISSING:
+        raise SystemExit(f"Django, geraft-django or APSW is missing: {MISSING}")
+    if (postgresql := find_postgresql()) is None:
+        print("PostgreSQL is left out: apt-get install postgresql, and make .venv/peers for psycopg")
+    load_before = os.getloadavg()[0]
+    print_figures(measure(given.rounds, given.seconds, given.processes, postgresql), given.processes)
+    print(f"load average: {load_before:.2f} before, {os.getloadavg()[0]:.2f} after")
+
+
+if __name__ == "__main__":
+    main()
