@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from geraft.errors import ConfigError, NodeStopped
 from geraft.names import checked_members
@@ -17,6 +17,18 @@ if TYPE_CHECKING:
 
 LONE_ADDRESS = "127.0.0.1:7001"
 """Address of the node of a site that names no members, unless another process listens there."""
+
+
+class SiteNode(NamedTuple):
+    """The opened node of a site or its object, and the site's setting CONSISTENCY."""
+
+    node: Any
+    consistency: str = "linearizable"
+
+
+NODE_FINDERS: list[Callable[[str], SiteNode | None]] = []
+"""Functions by which plugins share the nodes of their sites with database URLs. Each gets the real path of a directory,
+or "" for the current site, and opens the node. It returns None if no site of its framework has that directory."""
 
 
 class HiddenText(str):

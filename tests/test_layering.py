@@ -174,6 +174,10 @@ MAY_IMPORT: dict[str, set[str]] = {
         *("simple", "threads.native", "watches.notifications"),
     },
     "db": {"db", "errors", "files", "node", "objects", "pages", "structures", "threads", "watches.notifications"},
+    "db.url_nodes": {
+        *("common.logs", "db", "errors", "files", "names", "node", "opening", "simple", "sites", "storage"),
+        *("structures", "threads", "transport.grpc_mode"),
+    },
     "db.adapter": {"db.adapter", "threads.native"},
     "watches": {"errors", "threads", "watches"},
     "words": {"kv", "names", "objects", "sql"},

@@ -13,6 +13,10 @@ vfs         the file on which the caller's SQLite works
 spill       the pages and the journal of a transaction, in memory or on disk
 errors      the errors beside those of SQLite
 adapter/    the interface of sqlite3 over APSW
+
+dialect         the dialect of SQLAlchemy, which alone uses the next two
+url_nodes       the node that a geraft:// URL names
+repeated_reads  connections that repeat outdated reads instead of failing
 """
 
 from __future__ import annotations

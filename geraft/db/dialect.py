@@ -1,0 +1,209 @@
+"""The dialect of SQLAlchemy for geraft:// URLs (docs/sqlalchemy.md).
+
+Its name stays "sqlite", so that SQLite's options of tables, `@compiles` rules and Alembic's batch operations apply.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sqlite3
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+from urllib.parse import unquote
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import URL, make_url, util
+from sqlalchemy.dialects.sqlite.base import SQLiteCompiler
+from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
+from sqlalchemy.engine.characteristics import ConnectionCharacteristic
+from sqlalchemy.exc import ArgumentError
+from sqlalchemy.pool import Pool, QueuePool
+
+import geraft.db
+from geraft.db.repeated_reads import RepeatingConnection
+from geraft.db.url_nodes import UrlNode
+from geraft.errors import NodeStopped
+
+TAKE_LEASE = "PRAGMA main.incremental_vacuum(1)"
+"""A statement that SQLite counts as a write, although it changes no data."""
+_NEEDS_NO_TRANSACTION = re.compile(r"\s*(?:VACUUM\b|PRAGMA\s+(?:\w+\.)?foreign_keys\s*[=(]\s*['\"]?(\w+))", re.I)
+
+
+def _seconds(text: str) -> float:
+    if not 0 <= float(text) < 1e9:
+        raise ValueError("it must be a number of seconds")
+    return float(text)
+
+
+def _one_of(*choices: str) -> Callable[[Any], str]:
+    def read(text: Any) -> str:
+        if str(text).lower() not in choices:
+            raise ValueError(f"it must be {' or '.join(choices)}")
+        return str(text).lower()
+
+    return read
+
+
+PARAMETERS: dict[str, Callable[[str], Any]] = {
+    "database": str,
+    "timeout": _seconds,
+    "idle_seconds": _seconds,
+    "consistency": _one_of("linearizable", "stale"),
+    "transaction_mode": _one_of("deferred", "immediate"),
+    **dict.fromkeys(("app", "id", "members", "tls"), str),
+}
+"""Functions that convert each parameter of a URL. They raise ValueError."""
+
+
+def _read_parameter(name: str, value: Any) -> Any:
+    if name not in PARAMETERS:
+        raise ArgumentError(f"a geraft:// URL has no parameter {name!r}; it has {', '.join(PARAMETERS)}")
+    if isinstance(value, tuple):
+        raise ArgumentError(f"the URL has the parameter {name} more than once")
+    try:
+        return PARAMETERS[name](value)
+    except ValueError as error:
+        raise ArgumentError(f"{name}={value} is not valid: {error}") from None
+
+
+def _directory_of(url: URL) -> str:
+    """Return the absolute path of the URL, which SQLAlchemy has stripped of its first slash; "" if it has none."""
+    if url.username or url.password or url.port or url.host not in (None, "localhost"):
+        raise ArgumentError(
+            f"{url} must name the directory of this machine's node with three slashes, as in geraft:///srv/shop/n1"
+        )
+    path = url.database or ""
+    if make_url("geraft:///%20").database != " ":  # SQLAlchemy decodes the path only from 2.1 on
+        path = unquote(path)
+    return os.path.normpath(f"/{path.lstrip('/')}") if path else ""
+
+
+class LocalPool(QueuePool):
+    """A QueuePool with higher limits: connections are local, and waiting writers must leave some to readers."""
+
+    def __init__(self, creator: Any, pool_size: int = 10, max_overflow: int = 90, **options: Any) -> None:
+        super().__init__(creator, pool_size, max_overflow, **options)
+
+
+class _Compiler(SQLiteCompiler):
+    locks_rows = False
+    """Whether the statement has with_for_update(), for which SQLite has no clause."""
+
+    def for_update_clause(self, select: Any, **options: Any) -> str:
+        self.locks_rows = True
+        return ""
+
+
+class _TransactionMode(ConnectionCharacteristic):
+    """The execution option transaction_mode, which lasts until the connection returns to the pool."""
+
+    transactional = True
+
+    def set_characteristic(self, dialect: Any, dbapi_conn: Any, value: Any) -> None:
+        dialect._mode_of[dbapi_conn] = _read_parameter("transaction_mode", value)
+
+    def reset_characteristic(self, dialect: Any, dbapi_conn: Any) -> None:
+        dialect._mode_of.pop(dbapi_conn, None)
+
+    def get_characteristic(self, dialect: Any, dbapi_conn: Any) -> Any:
+        return dialect._mode_of.get(dbapi_conn, dialect._mode)
+
+
+class Dialect(SQLiteDialect_pysqlite):
+    """SQLite's dialect over geraft.db, with transactions that include reads, savepoints and DDL."""
+
+    driver = "geraft"
+    supports_statement_cache = True
+    statement_compiler = _Compiler
+    connection_characteristics = util.immutabledict(
+        {**SQLiteDialect_pysqlite.connection_characteristics, "transaction_mode": _TransactionMode()}
+    )
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self._node = UrlNode()
+        self._mode = ""
+        self._mode_of: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+
+    @classmethod
+    def import_dbapi(cls) -> Any:
+        return geraft.db
+
+    @classmethod
+    def get_pool_class(cls, url: URL) -> type[Pool]:
+        return LocalPool
+
+    # Connections
+
+    def create_connect_args(self, url: URL) -> tuple[list[Any], dict[str, Any]]:
+        options = {name: _read_parameter(name, value) for name, value in url.query.items()}
+        self._mode = options.pop("transaction_mode", "")
+        self._node = UrlNode(_directory_of(url), *(options.pop(name, "") for name in UrlNode._fields[1:]))
+        return [], {"name": options.pop("database", "default"), "check_same_thread": False, **options}
+
+    def connect(self, *arguments: Any, **options: Any) -> Any:
+        """Connect to the `store` among the connect_args, or else to the node of the URL."""
+        store = options.pop("store", None)
+        if store is None:
+            store, consistency = self._node.get()
+            options.setdefault("consistency", "stale" if consistency == "stale" else "linearizable")
+        elif callable(store):
+            store = store()
+        return RepeatingConnection(store, **options)
+
+    def stop_node(self) -> None:
+        """Stop using the directory of the URL in this process, unless a Flask site has opened it.
+
+        Another process takes the node over. This also happens at the end of the process.
+        """
+        self._node.stop()
+
+    def is_disconnect(self, e: Any, connection: Any, cursor: Any) -> bool:
+        """A connection outlasts elections and takeovers, but not the stop of the node object that it uses."""
+        return super().is_disconnect(e, connection, cursor) or isinstance(e.__cause__, NodeStopped)
+
+    # Transactions
+
+    def do_begin(self, dbapi_connection: Any) -> None:
+        """Begin at once. The driver would wait for the first INSERT, UPDATE or DELETE, and so lose updates."""
+        connection = dbapi_connection.dbapi_connection
+        if connection.isolation_level is not None and not connection.in_transaction:
+            self._begin(connection)
+
+    def _begin(self, connection: Any) -> None:
+        connection.execute(f"BEGIN {self._mode_of.get(connection) or self._mode or connection.isolation_level}")
+
+    def do_commit(self, dbapi_connection: Any) -> None:
+        try:
+            dbapi_connection.commit()
+        except BaseException:
+            # SQLAlchemy takes the transaction as ended. SQLite keeps it open, and with it the write lease.
+            with suppress(sqlite3.Error):
+                dbapi_connection.rollback()
+            raise
+
+    def do_execute(self, cursor: Any, statement: str, parameters: Any, context: Any = None) -> None:
+        connection = cursor.connection
+        if getattr(getattr(context, "compiled", None), "locks_rows", False) and connection.in_transaction:
+            connection.execute(TAKE_LEASE).close()
+        found = _NEEDS_NO_TRANSACTION.match(statement)
+        if found and getattr(connection, "is_transaction_empty", False):
+            connection.rollback()
+            try:
+                cursor.execute(statement, parameters)
+            finally:
+                self._begin(connection)
+            return
+        turns_keys_off = found and (found[1] or "").lower() in ("0", "off", "no", "false")
+        if turns_keys_off and connection.in_transaction and connection.execute("PRAGMA foreign_keys").fetchall()[0][0]:
+            # The rebuild of a table that usually follows would delete the rows that refer to it.
+            raise sqlite3.OperationalError(
+                "SQLite ignores PRAGMA foreign_keys within a transaction: run it before all other statements, or in a"
+                " migration within op.get_context().autocommit_block()"
+            )
+        cursor.execute(statement, parameters)
+
+    def do_execute_no_params(self, cursor: Any, statement: str, context: Any = None) -> None:
+        self.do_execute(cursor, statement, (), context)

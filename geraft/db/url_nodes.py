@@ -1,0 +1,171 @@
+"""The node that the URL of an engine names, and whether this process may run it (docs/sqlalchemy.md).
+
+A directory does not record the class of its object, and a node of another class skips the commands of the log. So a URL
+runs a node only if it names the class, or if a URL has founded the directory. Otherwise it attaches.
+"""
+
+from __future__ import annotations
+
+import os
+from pkgutil import resolve_name
+from typing import Any, NamedTuple
+
+from geraft import opening
+from geraft.common.logs import Logger
+from geraft.db.errors import Unavailable
+from geraft.errors import ConfigError
+from geraft.files import FILE_MODE
+from geraft.names import check_id
+from geraft.node.opened_node import OpenedNode
+from geraft.simple import SimpleRaftApp
+from geraft.sites import NODE_FINDERS, Site, SiteNode, members_in
+from geraft.storage.identity_file import read_identity
+from geraft.storage.store_lock import is_held
+from geraft.structures import Structures
+from geraft.threads.native import monotonic
+from geraft.threads.per_process import ProcessLocal
+from geraft.transport.grpc_mode import sleep
+
+log = Logger(__name__)
+
+MARKER = "founded-by-url"
+"""Name of an empty file in a directory that a URL has founded, and whose class is therefore Structures."""
+ATTACH_SECONDS = 2.0
+"""How long to wait for some process to run the node, as during a takeover."""
+POLL_SECONDS = 0.05
+
+_opened: dict[str, ProcessLocal[OpenedNode]] = {}
+"""The nodes that URLs have opened, by the real path of their directory."""
+
+
+class UrlNode(NamedTuple):
+    """The node settings of a URL. directory: "" for the node of the web site. The others are URL parameters."""
+
+    directory: str = ""
+    app: str = ""
+    id: str = ""
+    members: str = ""
+    tls: str = ""
+
+    def get(self) -> SiteNode:
+        """Return the node, which is opened once per process. A web site that has the directory opens it.
+
+        Blocks as geraft.open, and raises its errors, ConfigError and Unavailable.
+        """
+        directory = self.directory and os.path.realpath(self.directory)
+        for find in NODE_FINDERS:
+            if (found := find(directory)) is not None:
+                return found
+        if not directory:
+            raise ConfigError(
+                "the URL geraft:// means the node of a Flask site, and this process has none: call Geraft(app), name a"
+                ' directory as in geraft:///srv/shop/n1, or pass connect_args={"store": store}'
+            )
+        return SiteNode(_opened.setdefault(directory, ProcessLocal()).get(self._open))
+
+    def stop(self) -> None:
+        """Stop using the directory in this process, if a URL has opened it. The next `get` opens it again."""
+        opened = _opened.pop(self.directory and os.path.realpath(self.directory), None)
+        if opened is not None and (node := opened.made()) is not None:
+            node.stop()
+
+    def _open(self) -> OpenedNode:
+        listed = self.members or os.environ.get("GERAFT_MEMBERS", "")
+        site = Site(
+            self.directory,
+            self._class(),
+            self.id or os.environ.get("GERAFT_ID", ""),
+            members_in(listed) if listed else None,
+            tls_dir=self.tls or os.environ.get("GERAFT_TLS_DIR", ""),
+            setting_format="the URL parameter id",
+        )
+        names = self._file_names()
+        is_for_cluster = bool(listed or os.environ.get("GERAFT_JOIN"))
+        if not names and not is_for_cluster:
+            return self._found(site)
+        storage = opening.storage_in(self.directory)
+        has_log = os.path.exists(storage.path)
+        if not has_log and MARKER not in names and not os.path.exists(storage.lock_path):
+            if names:
+                raise ConfigError(
+                    f"{self.directory} holds other files and no node: correct the URL, or name an empty directory"
+                )
+            if not (self.app and listed):
+                raise ConfigError(
+                    f"{self.directory} is empty, and a member of a cluster must have the class of the others: start"
+                    " the site first, or name the members and add app=geraft.structures:Structures to the URL"
+                )
+        if not self.app and MARKER not in names:
+            return self._attach(site, storage.lock_path)
+        if site.members or read_identity(storage.path) is None:
+            return _node_of(site.open())
+        # Without a list the stored members apply. A list of this node alone could replace them.
+        options: dict[str, Any] = {"id": site.node_id(), "tls": site.tls_dir or None, "any_port": True}
+        return _node_of(opening.open(self.directory, site.app, **options))
+
+    def _class(self) -> Any:
+        if not self.app:
+            return Structures
+        try:
+            found = resolve_name(self.app)
+        except (ValueError, ImportError, AttributeError) as error:
+            raise ConfigError(f"app={self.app} in the URL must be MODULE:CLASS, and was not found: {error}") from error
+        if not (isinstance(found, type) and issubclass(found, Structures)):
+            raise ConfigError(f"app={self.app} in the URL must name Structures or a subclass, not {found!r}")
+        return found
+
+    def _file_names(self) -> set[str]:
+        try:
+            return set(os.listdir(self.directory)) - {"lost+found"}  # a new volume has this one
+        except FileNotFoundError:
+            raise ConfigError(
+                f"there is no directory {self.directory}: correct the URL, whose path is absolute, or create the"
+                " directory to begin with an empty database"
+            ) from None
+        except OSError as error:
+            raise ConfigError(f"can't open the directory of the URL: {error}") from None
+
+    def _found(self, site: Site) -> OpenedNode:
+        """Found a cluster of one node. The marker comes first, so other processes never see the log without it."""
+        check_id(site.node_id())
+        log.warning("%s is empty, so a new cluster of one node begins there", self.directory)
+        if site.app is Structures:
+            try:
+                os.close(os.open(os.path.join(self.directory, MARKER), os.O_WRONLY | os.O_CREAT, FILE_MODE))
+            except OSError as error:
+                raise ConfigError(f"can't write to the directory of the URL: {error}") from None
+        return _node_of(site.open())
+
+    def _attach(self, site: Site, lock_path: str) -> OpenedNode:
+        deadline = monotonic() + ATTACH_SECONDS
+        while not is_held(lock_path):
+            if monotonic() > deadline:
+                raise Unavailable(
+                    f"no process runs the node of {self.directory}: start the site, or let this process run the node"
+                    " by adding its class to the URL, as in app=geraft.structures:Structures"
+                )
+            sleep(POLL_SECONDS)
+        return opening.open(
+            self.directory, _AnyApp, id=site.node_id(), members=site.members, tls=site.tls_dir or None, role="attach"
+        )
+
+
+class _AnyApp(SimpleRaftApp):
+    """The app of a process that only attaches, and so accepts a node of any class. It never runs."""
+
+    def process_read(self, request: bytes) -> bytes:
+        raise NotImplementedError
+
+    def process_write(self, request: bytes, entry_index: int) -> bytes:
+        raise NotImplementedError
+
+    def snapshot(self) -> bytes:
+        raise NotImplementedError
+
+    def restore(self, snapshot: bytes | None) -> None:
+        raise NotImplementedError
+
+
+def _node_of(store: Any) -> OpenedNode:
+    node: OpenedNode = store.node
+    return node
