@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, cast
 
 from flask import Flask, Response, request
@@ -34,6 +35,7 @@ def answer_errors(app: Flask) -> None:
             told.headers.setdefault(name, value)
         return told
 
+    _unwrap_errors(app)
     if GeraftError in app.error_handler_spec[None][None]:
         return
     app.register_error_handler(GeraftError, answer)
@@ -42,9 +44,37 @@ def answer_errors(app: Flask) -> None:
     def handle(*given: Any) -> Response:
         """Handle errors outside of views, for which Flask calls no handler, such as a session that can't be read or
         saved."""
-        error = given[-1]
+        error = _wrapped_in(given[-1]) or given[-1]
         if isinstance(error, GeraftError) and answer_to(error) is not None:
             return answer(error)  # without after_request, which would save the session again and fail again
         return handle_exception(*given)
 
     app.handle_exception = cast(Any, handle)  # type: ignore[method-assign]
+
+
+def _unwrap_errors(app: Flask) -> None:
+    """Handle an error that SQLAlchemy has wrapped as the error itself, unless the site has a handler for the wrapper.
+
+    A handler for SQLAlchemy's class would need its import, and would replace or hide the site's own.
+    """
+    handle_user_exception: Callable[..., Any] = app.handle_user_exception
+
+    def handle(*given: Any) -> Any:
+        wrapped = _wrapped_in(given[-1])
+        if wrapped is None or _has_handler(app, given[-1]):
+            return handle_user_exception(*given)
+        return handle_user_exception(*given[:-1], wrapped)
+
+    app.handle_user_exception = cast(Any, handle)  # type: ignore[method-assign]
+
+
+def _wrapped_in(error: BaseException) -> GeraftError | None:
+    """Return the error of geraft that SQLAlchemy has wrapped, if it has an HTTP answer."""
+    wrapped = getattr(error, "orig", None)
+    return wrapped if isinstance(wrapped, GeraftError) and answer_to(wrapped) is not None else None
+
+
+def _has_handler(app: Flask, error: BaseException) -> bool:
+    """Whether the request has a handler for the error, other than one for all exceptions."""
+    classes = [one for scope in (*request.blueprints, None) for one in app.error_handler_spec[scope][None]]
+    return any(isinstance(error, one) for one in classes if one is not Exception)

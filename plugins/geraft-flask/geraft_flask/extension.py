@@ -15,6 +15,7 @@ from geraft.structures import Structures
 from geraft.web import SiteNames, Visits
 from geraft_flask.answers import answer_errors
 from geraft_flask.commands import command_for
+from geraft_flask.databases import share_node
 from geraft_flask.own_writes import watch_visits
 from geraft_flask.settings import OWN_WRITES, read_settings
 
@@ -60,6 +61,7 @@ class Geraft(Generic[Object]):
         visits = watch_visits(app, name) if settings.consistency == OWN_WRITES else None
         app.extensions[name] = PerProcess(lambda: self._open(app, visits))
         self._apps.append(app)
+        share_node(app, self._prefix)
         answer_errors(app)
         app.cli.add_command(command_for(app, self._make, self._prefix))
 

@@ -1,0 +1,90 @@
+"""Support for geraft.db in a site: its node for geraft:// URLs, and the bounds of its requests."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
+
+from flask import Flask, current_app, has_app_context
+
+from geraft.errors import ConfigError
+from geraft.pages.requests import begin_request, end_request
+from geraft.sites import NODE_FINDERS, SiteNode
+from geraft_flask.settings import read_settings
+
+if TYPE_CHECKING:
+    from _typeshed.wsgi import StartResponse, WSGIEnvironment
+
+SHARED = "geraft nodes"
+"""Key in app.extensions for the list of the site's SharedNodes."""
+
+
+class SharedNode:
+    """The node of one extension of a site."""
+
+    def __init__(self, app: Flask, prefix: str) -> None:
+        self._app = app
+        self._prefix = prefix
+
+    def is_named_by(self, directory: str) -> bool:
+        if not directory:
+            return self._prefix == "GERAFT"
+        own = read_settings(self._app.config, self._prefix).directory
+        return bool(own) and os.path.realpath(own) == directory
+
+    def open(self) -> SiteNode:
+        store = self._app.extensions[self._prefix.lower()].get()
+        if not hasattr(store.node, "lock_path"):
+            raise ConfigError("a cluster in memory has no databases: let tests use the URL sqlite:// instead")
+        return SiteNode(store, read_settings(self._app.config, self._prefix).consistency)
+
+
+_all: WeakValueDictionary[int, SharedNode] = WeakValueDictionary()
+"""The nodes of all sites of this process, in the order of init_app."""
+
+
+def share_node(app: Flask, prefix: str) -> None:
+    """Let the URLs that name the extension's directory use its node, and mark the requests of the site."""
+    if SHARED not in app.extensions:
+        app.extensions[SHARED] = []
+        _mark_requests(app)
+    shared = SharedNode(app, prefix)
+    app.extensions[SHARED].append(shared)
+    _all[id(shared)] = shared
+
+
+def _mark_requests(app: Flask) -> None:
+    """Let only the first read of a request ask for the newest version. A streamed body is outside of the request."""
+    serve: Callable[[WSGIEnvironment, StartResponse], Iterable[bytes]] = app.wsgi_app
+
+    def marked(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        begin_request()
+        try:
+            return serve(environ, start_response)
+        finally:
+            end_request()
+
+    app.wsgi_app = marked  # type: ignore[method-assign]
+
+
+def _find_node(directory: str) -> SiteNode | None:
+    """See NODE_FINDERS. The current site comes first. A thread without one uses the newest site that fits."""
+    if has_app_context():
+        of_site: list[SharedNode] = current_app.extensions.get(SHARED, [])
+        for shared in of_site:
+            if shared.is_named_by(directory):
+                return shared.open()
+        own = "" if "geraft" in current_app.extensions else read_settings(current_app.config).directory
+        if own and directory in ("", os.path.realpath(own)):
+            raise ConfigError("the database is used before its node is set up: call Geraft(app) or init_app(app) first")
+        if not directory:
+            return None
+    named = [shared for shared in list(_all.values()) if shared.is_named_by(directory)]
+    if len(named) > 1 and not directory:
+        raise ConfigError("this process has several sites: use geraft:// within app.app_context(), or name a directory")
+    return named[-1].open() if named else None
+
+
+NODE_FINDERS.append(_find_node)
