@@ -52,6 +52,13 @@ GAUGES = {
         "Applied entries that the consumer of a feed has not dealt with.",
         ["feed", "of"],
     ),
+    "geraft_database_size_bytes": ("Size of the database.", ["database"]),
+    "geraft_database_commits": ("Write transactions since the database was created.", ["database"]),
+    "geraft_database_waiting_writers": ("Connections that wait for the write lease.", ["database"]),
+    "geraft_database_lease_held": (
+        "1 for the process that holds the write lease; absent while the lease is free.",
+        ["database", "holder"],
+    ),
     "geraft_queue_length": ("What waits in the node, by where.", ["queue"]),
 }
 COUNTERS = {
@@ -272,6 +279,13 @@ def gauges_of(statuses: Iterable[NodeStatus]) -> Iterator[GaugeMetricFamily]:
             if feed.node_id == status.id or (not feed.store_id and status.role == "leader"):
                 whose = "node" if feed.store_id else "cluster"
                 gauges["geraft_feed_lag_entries"].add_metric([*labels, feed.name, whose], feed.lag_entries)
+        for database in status.databases:
+            of_database = [*labels, database.name]
+            gauges["geraft_database_size_bytes"].add_metric(of_database, database.size_bytes)
+            gauges["geraft_database_commits"].add_metric(of_database, database.commits)
+            gauges["geraft_database_waiting_writers"].add_metric(of_database, database.waiting_writers)
+            if database.holder:
+                gauges["geraft_database_lease_held"].add_metric([*of_database, database.holder], 1)
         for peer in status.peers:
             of_peer = [*labels, peer.id]
             if status.role == "leader":

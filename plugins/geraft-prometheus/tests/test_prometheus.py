@@ -24,7 +24,11 @@ from prometheus_client.parser import text_string_to_metric_families  # noqa: E40
 
 from geraft import Config, MemoryStorage, RaftNode  # noqa: E402
 from geraft.kv import KeyValueApp, get, put  # noqa: E402
+from geraft.objects.app import ObjectApp  # noqa: E402
+from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, NO_TOKEN, Kind, encode_request  # noqa: E402
+from geraft.pages.deltas import encode_whole  # noqa: E402
 from geraft.simple import MemoryRepository, to_raft_app  # noqa: E402
+from geraft.structures import Structures  # noqa: E402
 from geraft.testing.cluster import free_addresses, wait_until  # noqa: E402
 
 PLUGIN = Path(__file__).resolve().parent.parent
@@ -69,6 +73,24 @@ def three(registry: CollectorRegistry) -> Iterator[dict[str, RaftNode]]:
     for node in nodes.values():
         node.stop(5.0)
     exporter.disconnect()
+
+
+@pytest.fixture
+def with_database(three: dict[str, RaftNode]) -> Iterator[RaftNode]:
+    """One more node, whose database "shop" has one commit of two pages."""
+    members = {"db": free_addresses(1)[0]}
+    with RaftNode(to_raft_app(ObjectApp(Structures)), MemoryStorage(), id="db", bootstrap=members) as node:
+        wait_until("it can have databases", lambda: node.status().feature_level >= DATABASES_LEVEL)
+        pages = COMMIT_HEAD.pack(0, NO_TOKEN, 2, 0) + encode_whole(1, bytes(4096))
+        node.apply(encode_request(Kind.ACQUIRE, "shop", b"t" * 16))
+        node.apply(encode_request(Kind.COMMIT, "shop", b"t" * 16, pages))
+        yield node
+
+
+def queue_writers(node: RaftNode) -> None:
+    """Let three writers ask for the write lease, or renew their places."""
+    for number in range(1, 4):
+        node.apply(encode_request(Kind.ACQUIRE, "shop", bytes([number]) * 16, b'web"}:%d' % number))
 
 
 def scraper(registry: CollectorRegistry) -> Callable[..., float | None]:
@@ -135,6 +157,16 @@ def test_failing_app_and_lagging_peer_are_visible(registry: CollectorRegistry, t
 
 
 @pytest.mark.slow
+def test_databases_have_metrics(registry: CollectorRegistry, with_database: RaftNode) -> None:
+    value = partial(scraper(registry), database="shop")
+    assert value("geraft_database_size_bytes") == 8192 and value("geraft_database_commits") == 1
+    assert value("geraft_database_waiting_writers") == 0 and value("geraft_database_lease_held") is None
+    queue_writers(with_database)
+    assert value("geraft_database_waiting_writers") == 2
+    assert value("geraft_database_lease_held", holder='web"}:1') == 1
+    assert scraper(registry)("geraft_database_size_bytes", node="n1") is None
+
+
 def test_latencies_are_histograms(registry: CollectorRegistry, three: dict[str, RaftNode]) -> None:
     leader = three[three["n1"].wait_for_leader(20)]
     value = scraper(registry)
@@ -166,7 +198,9 @@ def names_that_exist(registry: CollectorRegistry) -> set[str]:
     return names
 
 
-def test_metrics_in_dashboard_alerts_and_readme_exist(registry: CollectorRegistry, three: dict[str, RaftNode]) -> None:
+def test_metrics_in_dashboard_alerts_and_readme_exist(
+    registry: CollectorRegistry, three: dict[str, RaftNode], with_database: RaftNode
+) -> None:
     three["n1"].wait_for_leader(20)
     wait_until("all count", lambda: scraper(registry)("geraft_snapshots_total", node="n3") is not None)
     wait_until("the peers are known", lambda: scraper(registry)("geraft_peer_silent_seconds") is not None)
@@ -175,6 +209,7 @@ def test_metrics_in_dashboard_alerts_and_readme_exist(registry: CollectorRegistr
     wait_until(
         "the feed is known", lambda: scraper(registry)("geraft_feed_lag_entries", node="n1", of="node") is not None
     )
+    queue_writers(with_database)
     names, asked = names_that_exist(registry), set()
     dashboard = json.loads((PLUGIN / "dashboard.json").read_text())
     panels = [panel for panel in dashboard["panels"] if panel["type"] != "row"]

@@ -18,6 +18,11 @@ pytest.importorskip("geraft_web", reason="make .venv/dev installs it")
 from geraft import Client, Config, MemoryStorage, RaftNode, to_raft_app
 from geraft.cli.cluster import free_addresses
 from geraft.kv import KeyValueApp, commands
+from geraft.objects.app import ObjectApp
+from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, NO_TOKEN, Kind, encode_request
+from geraft.pages.deltas import encode_whole
+from geraft.structures import Structures
+from geraft.testing.cluster import wait_until
 
 pytestmark = pytest.mark.slow  # starts a browser
 
@@ -96,6 +101,37 @@ def test_invisible_characters_are_shown_as_numbers(page: Browser, nodes: list[Ra
     rows = "[...document.querySelectorAll('#data-list tbody tr')].map((row) => row.innerText)"
     page.wait_until(f"{rows}.length === 2")
     assert page.run(rows) == ["odd/..\tdots", "odd/U+202Egnp.exeU+000A<b>\taU+001B[31m"]
+
+
+def test_databases_are_shown_with_the_holder_as_text(page: Browser, tmp_path: Path) -> None:
+    assert page.run("document.getElementById('databases').hidden"), "this cluster has no databases"
+    axe = files(pytest.importorskip("axe_core_python", reason="make .venv/dev installs it")) / "axe.min.js"
+    rows = "[...document.querySelectorAll('#databases tbody tr')].map((row) => row.innerText)"
+    members = {"n1": free_addresses(1)[0]}
+    with RaftNode(to_raft_app(ObjectApp(Structures)), MemoryStorage(), id="n1", bootstrap=members) as node:
+        wait_until("it can have databases", lambda: node.status().feature_level >= DATABASES_LEVEL)
+        for name in ("default", "w" * 64):
+            pages = COMMIT_HEAD.pack(0, NO_TOKEN, 300, 0) + encode_whole(1, bytes(4096))
+            node.apply(encode_request(Kind.ACQUIRE, name, b"t" * 16))
+            node.apply(encode_request(Kind.COMMIT, name, b"t" * 16, pages))
+        page.go(f"http://{node.address}/")
+
+        def shows_writers() -> bool:
+            for token in (b"a" * 16, b"b" * 16):  # also renews their places
+                node.apply(encode_request(Kind.ACQUIRE, "default", token, "<b>web\u202e:7".encode()))
+            held = "default\t1.17 MiB\t1\t1\theld by <b>web\\u202e:7"
+            return bool(page.run(rows) == [held, f"{'w' * 64}\t1.17 MiB\t1\t0\tfree"])
+
+        page.wait_until(f"{rows}.length === 2")
+        wait_until("the page shows the writers", shows_writers)
+        page.run(axe.read_text() + "; true")
+        for width, dark in ((901, False), (1440, True), (320, False)):
+            page.look(width, dark=dark)
+            page.picture(tmp_path / f"databases-{width}.png")
+            assert page.run(FITS), width
+        assert page.run(FAULTS) == []
+        page.go("about:blank")  # before the node stops, as the page logs a lost connection
+        page.wait_until("location.href === 'about:blank'")
 
 
 def test_removal_of_a_member_shows_its_effect_first(page: Browser) -> None:
