@@ -10,6 +10,7 @@ access, certs   rules for clients, certificates and tokens
 backup, restore, backup_files   backups of a running cluster, and new clusters from them
 log, replay, recover            the log store of a stopped node
 data, kv, feed  data of a cluster
+db              import and export of databases
 demo, bench, check_app, simulate, chaos     trials and tests
 plugins         packages that add something to geraft
 cluster         nodes in processes of their own, for demo and bench
@@ -59,6 +60,7 @@ SECTIONS = {
     },
     "Data": {
         "data": ("data", "Show the structures of a cluster."),
+        "db": ("db", "Import and export databases as SQLite files."),
         "kv": ("kv", "Read and write the key-value store."),
         "feed": ("feed", "Follow applied commands, and manage feeds."),
         "log": ("log", "Show the log store of a stopped node."),

@@ -12,6 +12,7 @@ keeper      the thread that renews leases and ends idle transactions
 vfs         the file on which the caller's SQLite works
 spill       the pages and the journal of a transaction, in memory or on disk
 errors      the errors beside those of SQLite
+files       import_file and export_file: a whole database from and to a plain SQLite file
 adapter/    the interface of sqlite3 over APSW
 
 dialect         the dialect of SQLAlchemy, which alone uses the next two
@@ -32,6 +33,7 @@ except ModuleNotFoundError as error:
 from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, Cursor, Row
 from geraft.db.connection import Connection
 from geraft.db.errors import ClusterError, CommitUnknown, Locked, TransactionAborted, Unavailable
+from geraft.db.files import export_file, import_file
 from geraft.pages.requests import begin_request, end_request
 
 __all__ = [
@@ -47,6 +49,8 @@ __all__ = [
     "begin_request",
     "connect",
     "end_request",
+    "export_file",
+    "import_file",
 ]
 
 sqlite_version = apsw.sqlite_lib_version()

@@ -1,0 +1,252 @@
+"""geraft db: imports and exports databases of geraft.db, through the directory of a node on this machine."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+import click
+
+from geraft.cli.command import (
+    AppFactoryParam,
+    Failed,
+    TextParam,
+    Verb,
+    VerbGroup,
+    current_credentials,
+    current_site,
+    explain_state_errors,
+    make_app,
+    one_line,
+    tls_option,
+)
+
+if TYPE_CHECKING:
+    from geraft.db.files import OnProgress
+    from geraft.storage.disk import DiskStorage
+
+
+@click.group(cls=VerbGroup)
+def db() -> None:
+    """Import and export databases of geraft.db as plain SQLite files.
+
+    \b
+    Example
+      geraft db import db.sqlite3 --data-dir n1
+    """
+
+
+def _database_options(verb: Verb) -> Verb:
+    """The options that name a database and the node through which it is reached."""
+    options = [
+        click.option("--name", type=TextParam(), default="default", show_default=True, help="Name of the database."),
+        click.option(
+            "--data-dir",
+            type=click.Path(exists=True, file_okay=False, path_type=Path),
+            default=None,
+            help="Directory of a node on this machine.  [required, except in the command of a site]",
+        ),
+        click.option(
+            "--app",
+            "factory",
+            type=AppFactoryParam(),
+            default=None,
+            help="Class of the node, such as geraft.structures:Structures. Needed if no process runs the node.",
+        ),
+        click.option(
+            "--timeout",
+            "timeout_seconds",
+            type=click.FloatRange(min=0, min_open=True),
+            default=30.0,
+            show_default=True,
+            metavar="SECONDS",
+            help="Time limit for the start of the node, and for the wait for a lock.",
+        ),
+        tls_option,
+    ]
+    for option in reversed(options):
+        verb = option(verb)
+    return verb
+
+
+@db.command("import")
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@_database_options
+@click.option("--replace", "replaces", is_flag=True, help="Replace a database that has tables.")
+def import_(
+    file: Path,
+    name: str,
+    data_dir: Path | None,
+    factory: Callable[[], Any] | None,
+    timeout_seconds: float,
+    replaces: bool,
+) -> None:
+    """Make a database of the cluster a copy of the SQLite file FILE, in one transaction.
+
+    FILE is not changed, and may be in use. It is copied to the temporary directory and checked for damage first. Other
+    writers of the database wait until the import has ended, and readers see its earlier content until then.
+
+    \b
+    Example
+      geraft db import db.sqlite3 --data-dir n1
+    \b
+    Example: in a Django project, which names the directory in its settings
+      python manage.py geraft db import db.sqlite3
+    """
+    _require_apsw()
+    from geraft.db import import_file
+
+    with _opened(data_dir, factory, timeout_seconds, may_create=True) as store, _progress_bar() as show:
+        size_bytes = import_file(store, file, name, replace=replaces, timeout=timeout_seconds, on_progress=show)
+    click.echo(one_line(f"database {name}: imported {size_bytes} bytes from {click.format_filename(file)}"))
+
+
+@db.command()
+@click.argument("file", type=click.Path(dir_okay=False, readable=False, path_type=Path))
+@_database_options
+@click.option("--force", is_flag=True, help="Replace FILE if it exists.")
+@click.option("--stale", is_flag=True, help="Export the copy of this node without a leader. It may lack commits.")
+def export(
+    file: Path,
+    name: str,
+    data_dir: Path | None,
+    factory: Callable[[], Any] | None,
+    timeout_seconds: float,
+    force: bool,
+    stale: bool,
+) -> None:
+    """Write a database of the cluster to the plain SQLite file FILE, while writes go on.
+
+    The file contains every commit that was answered before the command began. It appears under its name once it is
+    complete and on disk, and only its owner can read it.
+
+    \b
+    Example
+      geraft db export copy.sqlite3 --data-dir n1 && sqlite3 copy.sqlite3 .tables
+    """
+    _require_apsw()
+    from geraft.db import export_file
+
+    consistency: Literal["linearizable", "stale"] = "stale" if stale else "linearizable"
+    with _opened(data_dir, factory, timeout_seconds, may_create=False) as store, _progress_bar() as show:
+        size_bytes = export_file(store, file, name, overwrite=force, consistency=consistency, on_progress=show)
+    click.echo(one_line(f"database {name}: exported {size_bytes} bytes to {click.format_filename(file)}"))
+
+
+def _require_apsw() -> None:
+    if find_spec("apsw") is None:
+        raise Failed("geraft db needs the package apsw, of the extra db: run `pip install apsw`")
+
+
+@contextmanager
+def _opened(
+    data_dir: Path | None, factory: Callable[[], Any] | None, timeout_seconds: float, *, may_create: bool
+) -> Iterator[Any]:
+    """Yield the object of the directory: attached if a process runs the node, else with the node in this process.
+
+    An attached command never takes the node over. may_create: permits the first start of a site's node. Errors of
+    SQLite within the block raise Failed.
+    """
+    from geraft.opening import storage_in
+    from geraft.storage.store_lock import is_held
+
+    site = current_site() if data_dir is None else None
+    if site is None and data_dir is None:
+        raise click.UsageError("--data-dir is required: name the directory of a node on this machine")
+    directory = site.directory if site is not None else str(data_dir)
+    storage = storage_in(directory)
+    if not os.path.exists(storage.path) and not (site is not None and may_create):
+        raise Failed(f"{directory} holds no node: name the directory of one that has run")
+    is_running = is_held(storage.lock_path)
+    with explain_state_errors(directory):
+        if site is not None:
+            role = "attach" if is_running else site.role
+            app = _with_structures(factory or site.app)
+            store = replace(site, app=app, role=role, timeout_seconds=timeout_seconds).open()
+        elif is_running:
+            store = _attach(directory, storage, timeout_seconds)
+        else:
+            store = _run(directory, storage, factory, timeout_seconds)
+    with store:
+        try:
+            yield store
+        except sqlite3.Error as error:
+            raise Failed(str(error)) from error
+
+
+def _attach(directory: str, storage: DiskStorage, timeout_seconds: float) -> Any:
+    """Attach to the process that runs the node. A stand-in with the name of its class is enough for that."""
+    from geraft import Config, opening
+    from geraft.node.directory_client import directory_client
+    from geraft.storage.store_lock import holder_of
+    from geraft.structures import Structures
+
+    tls, bytes_max = current_credentials(), Config().largest_message_bytes
+    with directory_client(
+        storage, (), exactly_once=False, message_bytes_max=bytes_max, tls=tls, timeout_seconds=timeout_seconds
+    ) as client:
+        status = client.status(holder_of(storage.lock_path)[1])
+    word, _, class_name = status.app.partition(" ")
+    if word != "object":
+        raise Failed(f"the cluster holds a {status.app}, which has no databases")
+    kind: type[Structures] = type(class_name, (Structures,), {})
+    return opening.open(
+        directory, kind, id=status.id, role="attach", secret="", tls=tls, timeout_seconds=timeout_seconds
+    )
+
+
+def _run(directory: str, storage: DiskStorage, factory: Callable[[], Any] | None, timeout_seconds: float) -> Any:
+    """Run the node in this process. Its class is never guessed, as another one would skip commands of the log."""
+    from geraft import opening, recovery
+
+    if factory is None:
+        raise Failed(
+            f"no process runs the node of {directory}: start it, or name its class, as in"
+            " --app geraft.structures:Structures"
+        )
+    app, id = _with_structures(factory), recovery.inspect(storage).identity.node_id
+    return opening.open(directory, app, id=id, secret="", tls=current_credentials(), timeout_seconds=timeout_seconds)
+
+
+def _with_structures(factory: Callable[[], Any]) -> Callable[[], Any]:
+    """Return the factory. Raises Failed unless its class can have databases."""
+    from geraft.structures import Structures
+
+    if not issubclass(getattr(make_app(factory), "kind", object), Structures):
+        raise Failed("the class of the node is no subclass of Structures, so it has no databases")
+    return factory
+
+
+@contextmanager
+def _progress_bar() -> Iterator[OnProgress | None]:
+    """Yield a function that shows the progress on stderr; None if that is no terminal."""
+    if not sys.stderr.isatty():
+        yield None
+        return
+    from rich import progress
+    from rich.console import Console
+
+    columns = [
+        progress.TextColumn("{task.description:<10}"),
+        progress.BarColumn(),
+        progress.TaskProgressColumn(),
+        progress.TimeElapsedColumn(),
+    ]
+    with progress.Progress(*columns, console=Console(stderr=True), transient=True) as bars:
+        tasks: dict[str, progress.TaskID] = {}
+
+        def show(stage: str, done_bytes: int, total_bytes: int) -> None:
+            if stage not in tasks:
+                for earlier in tasks.values():
+                    bars.update(earlier, completed=1, total=1)
+                tasks[stage] = bars.add_task(stage, total=total_bytes or None)
+            bars.update(tasks[stage], completed=done_bytes, total=total_bytes or None)
+
+        yield show

@@ -1,0 +1,262 @@
+"""import_file and export_file: copy a whole database between a cluster and a plain SQLite file."""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import sqlite3
+import stat
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal
+
+import apsw
+
+from geraft.db.connection import Connection
+from geraft.errors import Refused
+from geraft.files import new_file, sync
+from geraft.pages.deltas import PAGE_BYTES
+
+STEP_PAGES = 1024
+"""Pages that are copied between two reports of progress, and between two syncs of an export."""
+STEP_INSTRUCTIONS = 100_000
+"""Instructions of SQLite between two reports of progress, at which Python also handles signals."""
+SIDE_FILES = ("-wal", "-journal")
+"""Suffixes of the files with SQLite's changes to a database."""
+CHECKS = (
+    "PRAGMA integrity_check(1)",
+    "PRAGMA quick_check(1)",
+    "SELECT 'page ' || pageno || ' is invalid' FROM dbstat WHERE pagetype = 'corrupted' LIMIT 1",
+)
+"""Checks for damage, the strictest first. The first two fail for some schemas with a program's own functions."""
+
+OnProgress = Callable[[str, int, int], None]
+"""Receives the stage of the work, its finished bytes, and its total bytes; the last two are 0 if unknown."""
+
+
+def import_file(
+    store: Any,
+    path: str | os.PathLike[str],
+    name: str = "default",
+    *,
+    replace: bool = False,
+    timeout: float = 30.0,
+    on_progress: OnProgress | None = None,
+) -> int:
+    """Make the database a copy of an SQLite file, in one transaction. Return its size in bytes.
+
+    store, name, timeout: as for connect. replace: permits a database that has tables. on_progress: gets the stages
+    "reading", "checking", "converting" (for another page size than 4096), "preparing" and "sending".
+
+    The file is not changed, and other processes may use it meanwhile. It is first copied to the temporary directory,
+    and checked there. Before anything is written, raises OSError if it is missing, sqlite3.DatabaseError if it is no
+    database or is damaged, and Refused if the database has tables. Also raises the errors of a commit.
+    """
+    report = on_progress or _ignore
+    with closing(Connection(store, name, timeout=timeout)) as connection:
+        if not replace:
+            _check_empty(connection._run(partial(_has_tables, connection), "SELECT"), name)  # spares the copy
+        with _checked_copy(path, timeout, report) as source:
+
+            def overwrite() -> None:
+                _check_empty(not replace and _has_tables(connection), name)
+                _copy_pages(source, connection._db, partial(report, "preparing"))
+
+            connection._on_progress = partial(report, "sending")
+            with _translating_errors(f"{path} could not be imported"):
+                connection._run(overwrite, "BEGIN IMMEDIATE")
+            return int(source.pragma("page_count")) * PAGE_BYTES
+
+
+def export_file(
+    store: Any,
+    path: str | os.PathLike[str],
+    name: str = "default",
+    *,
+    overwrite: bool = False,
+    consistency: Literal["linearizable", "stale"] = "linearizable",
+    on_progress: OnProgress | None = None,
+) -> int:
+    """Write one version of the database to a plain SQLite file, while writes go on. Return its size in bytes.
+
+    store, name, consistency: as for connect. on_progress: gets the stage "writing".
+
+    The file appears once it is complete and synced, and only its owner can read it. Raises FileExistsError if it exists
+    and overwrite is false, Refused if nothing was ever written to the database, and the errors of a read.
+    """
+    report = on_progress or _ignore
+    target = os.path.abspath(path)
+    _check_target(target, overwrite)
+    temporary = os.path.join(os.path.dirname(target), f"geraft-{secrets.token_hex(8)}.temporary")
+
+    def after_step(done_bytes: int, total_bytes: int) -> None:
+        sync(temporary)  # one large sync at the end would delay the syncs of the node's log, and so all writes
+        report("writing", done_bytes, total_bytes)
+
+    with closing(Connection(store, name, consistency=consistency, idle_seconds=None)) as connection:
+        connection.execute("BEGIN")
+        if not connection.execute("PRAGMA page_count").fetchone()[0]:
+            raise Refused(f"there is no database {name!r}: geraft status lists the databases")
+        with ExitStack() as stack, new_file(target, temporary) as descriptor:
+            stack.callback(os.close, descriptor)
+            with _translating_errors(f"{target} could not be written"), closing(_open_scratch(temporary)) as file:
+                connection._run(partial(_copy_pages, connection._db, file, after_step), "SELECT")
+            _check_target(target, overwrite)
+            return os.fstat(descriptor).st_size
+
+
+def _ignore(stage: str, done_bytes: int, total_bytes: int) -> None:
+    pass
+
+
+def _has_tables(connection: Connection) -> bool:
+    return bool(connection._db.execute("SELECT 1 FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' LIMIT 1").fetchall())
+
+
+def _check_empty(has_tables: bool, name: str) -> None:
+    if has_tables:
+        raise Refused(f"the database {name!r} has tables: choose another name, or replace it (--replace, replace=True)")
+
+
+def _check_target(path: str, overwrite: bool) -> None:
+    """Raise FileExistsError unless an export may get this path."""
+    if os.path.lexists(path) and not stat.S_ISREG(os.lstat(path).st_mode):
+        raise FileExistsError(f"{path} exists and is no regular file: choose another name")
+    if os.path.lexists(path) and not overwrite:
+        raise FileExistsError(f"{path} exists: choose another name, or replace it (--force, overwrite=True)")
+    for suffix in SIDE_FILES:
+        if os.path.lexists(path + suffix):
+            raise FileExistsError(
+                f"{path}{suffix} exists, and SQLite would apply it to the new file: close the programs that use"
+                " the database, or choose another name"
+            )
+
+
+def _copy_pages(source: apsw.Connection, target: apsw.Connection, after_step: Callable[[int, int], None]) -> None:
+    """Replace all pages of the target. It commits with the last step, and rolls back after an exception before it."""
+    with target.backup("main", source, "main") as backup:
+        while not backup.done:
+            backup.step(STEP_PAGES)
+            after_step((backup.page_count - backup.remaining) * PAGE_BYTES, backup.page_count * PAGE_BYTES)
+
+
+def _uri_of(path: str | Path) -> str:
+    """Return the URI of an absolute path. It can have bytes that are not UTF-8, which APSW rejects in a path."""
+    return Path(path).as_uri()
+
+
+def _open_scratch(path: str) -> apsw.Connection:
+    """Open a file that no other connection uses, and that is deleted after an error."""
+    file = apsw.Connection(_uri_of(path), apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_URI)
+    file.execute("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF").fetchall()
+    return file
+
+
+@contextmanager
+def _translating_errors(context: str) -> Iterator[None]:
+    """Raise sqlite3.DatabaseError, with the context before the message, for errors of APSW."""
+    try:
+        yield
+    except apsw.Error as error:
+        raise sqlite3.DatabaseError(f"{context}: {error}") from error
+
+
+# The source of an import ----------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def _checked_copy(path: str | os.PathLike[str], timeout: float, report: OnProgress) -> Iterator[apsw.Connection]:
+    """Yield a temporary copy of an SQLite file, checked for damage and with pages of PAGE_BYTES."""
+    found = os.stat(path)
+    if not stat.S_ISREG(found.st_mode) or not found.st_size:
+        raise sqlite3.DatabaseError(f"{path} is no SQLite database: it is empty, or no regular file")
+    if not os.access(path, os.R_OK):
+        raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), os.fspath(path))
+    with ExitStack() as stack:
+        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="geraft-import-"))
+        copied, converted = os.path.join(directory, "copied"), os.path.join(directory, "converted")
+        try:
+            _copy_file(Path(path).resolve(), copied, timeout, report)
+        except sqlite3.Error as error:
+            raise sqlite3.DatabaseError(f"{path} can't be copied to {directory}: {error}") from error
+        with _translating_errors(f"{path} is damaged"):
+            copy = stack.enter_context(closing(_open_scratch(copied)))
+            _report_statements(copy, partial(report, "checking", 0, 0))
+            if damage := _find_damage(copy):
+                raise sqlite3.DatabaseError(f"{path} is damaged: {damage}")
+        if copy.pragma("page_size") != PAGE_BYTES:
+            _report_statements(copy, partial(report, "converting", 0, 0))
+            advice = f"run PRAGMA journal_mode = DELETE, PRAGMA page_size = {PAGE_BYTES} and VACUUM in its program"
+            with _translating_errors(f"the page size of {path} can't be converted here ({advice})"):
+                copy.execute(f"PRAGMA page_size = {PAGE_BYTES}; VACUUM INTO ?", (converted,))
+            copy.close()
+            os.unlink(copied)
+            copy = stack.enter_context(closing(_open_scratch(converted)))
+        yield copy
+
+
+def _report_statements(file: apsw.Connection, report: Callable[[], None]) -> None:
+    def go_on() -> bool:
+        report()
+        return False  # True would interrupt the statement
+
+    report()
+    file.set_progress_handler(go_on, STEP_INSTRUCTIONS)
+
+
+def _copy_file(path: Path, target: str, timeout: float, report: OnProgress) -> None:
+    """Copy the committed content of a database, with that of its WAL.
+
+    Uses sqlite3, with which the calling program may have the file open: another library would release its locks.
+    """
+    with closing(_open_source(path, timeout)) as source, closing(sqlite3.connect(target)) as copy:
+        page_bytes = source.execute("PRAGMA page_size").fetchone()[0]
+        if path.stat().st_size % page_bytes:  # SQLite would read zeros for the rest of the last page
+            raise sqlite3.DatabaseError("it is damaged, as it ends within a page")
+        copy.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
+        source.backup(
+            copy,
+            pages=STEP_PAGES,
+            progress=lambda _, left, total: report("reading", (total - left) * page_bytes, total * page_bytes),
+        )
+
+
+def _open_source(path: Path, timeout: float) -> sqlite3.Connection:
+    """Open a database in a read transaction, in a mode that neither changes it nor leaves files beside it."""
+    if any(os.path.exists(f"{path}{suffix}") for suffix in SIDE_FILES):
+        return _begin_reading(path, "mode=ro", timeout)  # a writable connection would apply that file to the database
+    try:
+        return _begin_reading(path, "mode=rw", timeout)  # a read-only one can't delete the empty WAL that it creates
+    except sqlite3.OperationalError as error:
+        if error.sqlite_errorname not in ("SQLITE_READONLY_DIRECTORY", "SQLITE_CANTOPEN"):
+            raise
+    # A WAL can't be created in this directory. As there is none, no program has the database open.
+    return _begin_reading(path, "mode=ro&immutable=1", timeout)
+
+
+def _begin_reading(path: Path, mode: str, timeout: float) -> sqlite3.Connection:
+    with ExitStack() as stack:
+        source = sqlite3.connect(f"{_uri_of(path)}?{mode}", timeout, isolation_level=None, uri=True)
+        stack.callback(source.close)
+        source.execute("BEGIN")
+        source.execute("PRAGMA schema_version").fetchall()
+        stack.pop_all()
+    return source
+
+
+def _find_damage(file: apsw.Connection) -> str:
+    """Return the first fault that the strictest possible check finds; "" if there is none."""
+    file.pragma("ignore_check_constraints", True)  # a row that violates one is no damage to the file
+    for check in CHECKS:
+        try:
+            rows = file.execute(check).fetchall()
+        except apsw.SQLError:
+            if check is CHECKS[-1]:
+                raise
+        else:
+            break
+    return "" if rows in ([], [("ok",)]) else str(rows[0][0])
