@@ -26,6 +26,7 @@ from geraft.feeds import Compacted, Feed, FeedItem
 from geraft.names import check_id, printable
 from geraft.node.opened_node import OpenedNode
 from geraft.node.raft_node import RaftNode
+from geraft.pages.commands import is_database_request
 from geraft.words import in_words
 
 log = Logger(__name__)
@@ -43,6 +44,8 @@ LOOK_SECONDS = 0.25
 
 class Webhook:
     """Posts every committed and applied command to a URL, as JSON: in order, and each at least once.
+
+    Leaves out the commands of geraft.db.
 
         with geraft.open("n1", Bank, id="n1", members={...}) as bank, Webhook(bank.node, "https://example.org/hook"):
 
@@ -192,6 +195,8 @@ def _bodies(batch: list[FeedItem | Compacted]) -> Iterator[bytes]:
         if isinstance(item, Compacted):
             yield json.dumps({"compacted": item.index}).encode()
             continue
+        if is_database_request(item.command):
+            continue  # pages and leases are of no use to a receiver
         encoded = json.dumps(_record(item))
         if items and size + len(encoded) > BODY_BYTES_MAX:
             yield _body(items)

@@ -3,15 +3,27 @@
 from __future__ import annotations
 
 from geraft.names import printable
+from geraft.pages.commands import DESCRIPTION_BYTES_MAX, Kind, decode_request, is_database_request
+
+DATABASE_COMMANDS = {
+    Kind.QUERY: "query",
+    Kind.ACQUIRE: "acquire the write lease",
+    Kind.RENEW: "renew the write lease",
+    Kind.RELEASE: "release the write lease",
+    Kind.STAGE: "stage pages",
+    Kind.COMMIT: "commit",
+}
 
 
 def in_words(command: bytes) -> str | None:
-    """Describe a command of the key-value store, of a replicated object or of geraft.sql, or return it if it is text.
+    """Describe a command of the key-value store, a replicated object, geraft.sql or geraft.db, or return its text.
 
     None for other bytes, which only the app can decode. Needs neither the app nor its class.
     """
     from geraft.kv.commands import describe_command
 
+    if is_database_request(command):
+        return _describe_database_command(command)
     if (words := describe_command(command)) is not None:
         return words
     if command[1:2] == b"\xc4":  # looks like a call of a replicated object, whose decoder is imported only here
@@ -33,3 +45,16 @@ def in_words(command: bytes) -> str | None:
     except UnicodeDecodeError:
         return None
     return text if text.isprintable() else None
+
+
+def _describe_database_command(command: bytes) -> str:
+    """Describe a command of geraft.db without its pages. The log has none of the SQL."""
+    try:
+        kind, name, _, body_at = decode_request(command)
+    except ValueError:
+        return "invalid command of a database"
+    words = f"database {name}: {DATABASE_COMMANDS[kind]}"
+    if kind is Kind.ACQUIRE:
+        writer = command[body_at : body_at + DESCRIPTION_BYTES_MAX].decode(errors="replace")
+        return f"{words} for {printable(writer)}"
+    return f"{words} ({len(command)} bytes)" if kind in (Kind.STAGE, Kind.COMMIT) else words

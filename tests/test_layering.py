@@ -180,7 +180,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "db.adapter": {"db.adapter", "threads.native"},
     "watches": {"errors", "threads", "watches"},
-    "words": {"kv", "names", "objects", "sql"},
+    "words": {"kv", "names", "objects", "pages.commands", "sql"},
     "objects": {
         "app",
         "common.lazy",
@@ -192,6 +192,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "files",
         "node",
         "objects",
+        "replicated.app_files",
         "replicated.background_work",
         "replicated.layered_dict",
         "replicated.unknown_commands",
@@ -224,7 +225,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         *("transport.listening_sockets", *PLAIN),
     },
     "sites": {"client", "config", "errors", "names", "node", "opening", "security", "storage.store_lock"},
-    "webhook": {"common.logs", "errors", "feeds", "names", "node", "words"},
+    "webhook": {"common.logs", "errors", "feeds", "names", "node", "pages.commands", "words"},
     "web": {"calls.requests", "common.logs", "errors", "plugins", "runtime.status"},
     "service": {"app", "common.forks", "node", "security", "storage.base", "threads", "transport", *PLAIN},
     "kv": {
@@ -257,6 +258,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "kv",
         "node",
         "objects",
+        "replicated.app_files",
         "replicated.sessions",
         "runtime",
         "security",

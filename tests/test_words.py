@@ -6,6 +6,7 @@ import geraft
 from geraft.errors import Refused
 from geraft.kv import put
 from geraft.objects import MethodCall, method_calls
+from geraft.pages.commands import Kind, encode_request
 from geraft.sql import Statement
 from geraft.sql.statements import pack_statements
 from geraft.testing.objects import record
@@ -31,6 +32,14 @@ def test_commands_of_each_kind_are_described() -> None:
     insert = Statement("insert into dogs values (?)", ["Cleo"])
     both = pack_statements([insert, Statement("delete from cats")])
     assert in_words(both) == "insert into dogs values (?) ['Cleo']; delete from cats"
+
+
+def test_commands_of_databases_are_described_without_pages() -> None:
+    assert in_words(encode_request(Kind.STAGE, "shop", body=bytes(9000))) == "database shop: stage pages (9025 bytes)"
+    acquire = encode_request(Kind.ACQUIRE, "shop", body=b"web\x1b:7")
+    assert in_words(acquire) == "database shop: acquire the write lease for web\\x1b:7"
+    assert in_words(acquire[:9]) == "invalid command of a database"
+    assert len({in_words(encode_request(kind, "shop")) for kind in Kind}) == len(Kind)
 
 
 def test_method_calls_returns_calls_with_their_outcomes() -> None:

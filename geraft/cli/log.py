@@ -15,6 +15,7 @@ import click
 from geraft.cli.command import Failed
 from geraft.core.entries import VOTING_DISABLED
 from geraft.names import printable
+from geraft.pages.commands import is_database_request
 from geraft.replicated.encoding import decode_level, decode_verdict
 from geraft.storage import LOG_NAMES
 from geraft.words import in_words
@@ -193,7 +194,9 @@ def _entry(batch: EntryBatch, index: int, command: bytes) -> dict[str, Any]:
             entry["kind"] = "act"
         if "number" not in does:
             return entry
-    if command or batch.kind.name in ("COMMAND", "SESSION"):
+    if is_database_request(command):
+        entry["text"] = in_words(command)  # without its bytes, which may be a megabyte of pages
+    elif command or batch.kind.name in ("COMMAND", "SESSION"):
         entry["base64"] = base64.b64encode(command).decode()
         text = in_words(command)
         if text is not None:
@@ -235,6 +238,8 @@ def _line(entry: dict[str, Any]) -> str:
         content = entry.get("text", repr(command)[2:-1])
         if len(content) > SHOWN_CHARACTERS_MAX:
             content = f"{content[:SHOWN_CHARACTERS_MAX]}... ({len(command)} bytes)"
+    elif "text" in entry:
+        content = entry["text"]
     if "compares_states" in entry:
         content = "state hashes are compared"
         if "agreed" in entry:

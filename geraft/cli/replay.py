@@ -7,6 +7,7 @@ import contextlib
 import os
 import secrets
 import sys
+import tempfile
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,7 +20,7 @@ from geraft.cli.log import open_log_store
 from geraft.files import new_file
 
 if TYPE_CHECKING:
-    from geraft.app import DiskRaftApp, RaftApp
+    from geraft.app import RaftApp
     from geraft.core.snapshots import Snapshot
     from geraft.runtime.applier import Applier
     from geraft.simple import SimpleRaftApp
@@ -92,7 +93,7 @@ def replay(
     """
     from geraft.app import DiskRaftApp, RaftApp
     from geraft.objects.factory import open_empty
-    from geraft.simple import FileRepository, MemoryRepository, SimpleRaftApp, to_raft_app
+    from geraft.simple import FileRepository, SimpleRaftApp, to_raft_app
 
     made = make_app(factory)
     if not isinstance(made, RaftApp | SimpleRaftApp):
@@ -118,11 +119,13 @@ def replay(
                 f"entries up to {state.base.index} were deleted, and there is no snapshot of entry {to} or before"
             )
         if isinstance(made, SimpleRaftApp):
-            # Snapshots that the app requests during the replay must not touch those of the node.
-            app: RaftApp = to_raft_app(made, MemoryRepository())
+            # The snapshots and page stores of the replay must not touch those of the node, and may not fit in memory.
+            scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="geraft-replay-"))
+            app: RaftApp = to_raft_app(made)
+            app.keep_beside(os.path.join(scratch, "snapshots"))
         else:
             app = made
-            stack.callback(open_empty(app))
+        stack.callback(open_empty(app))
         if start and isinstance(made, SimpleRaftApp | DiskRaftApp):
             app.save_snapshot(FileRepository(kept).open(start), start)
         with explain_state_errors(place):
@@ -140,7 +143,7 @@ def replay(
         elif judge.sound_index:
             click.echo(f"the state is that of a majority of the cluster, up to entry {judge.sound_index}", err=True)
         if snapshot_to is not None:
-            _write(snapshot_to, _state_of(made, to))
+            _write(snapshot_to, _state_of(made, app, to))
         if asked is not None:
             answer = app.process_read(asked)
             click.echo(for_terminal(answer) if sys.stdout.isatty() else answer)
@@ -175,13 +178,16 @@ def _write(target: Path, pieces: Iterable[bytes]) -> None:
         out.writelines(pieces)
 
 
-def _state_of(app: SimpleRaftApp | DiskRaftApp, index: int) -> Iterable[bytes]:
-    """Return the state as pieces of bytes. Raises Failed."""
+def _state_of(made: RaftApp | SimpleRaftApp, app: RaftApp, index: int) -> Iterable[bytes]:
+    """Return the state as pieces of bytes. app: runs what the factory has made. Raises Failed."""
+    from geraft.app import DiskRaftApp
+    from geraft.replicated.app_files import databases_in
     from geraft.simple import SimpleRaftApp
 
-    if isinstance(app, SimpleRaftApp):
-        return [app.snapshot()]
-    app.commit({}, index)
+    if isinstance(made, SimpleRaftApp) and not databases_in(app):
+        return [made.snapshot()]
+    if isinstance(app, DiskRaftApp):
+        app.commit({}, index)
     store = app.copy_snapshot(index)
     if store is None:
         raise Failed(f"the {type(app).__name__} can't copy its state")

@@ -39,7 +39,8 @@ if TYPE_CHECKING:
 
 RESTORING = ".restoring"
 """Directory within the data directory for incomplete files."""
-SNAPSHOTS = "snapshots"
+STATE_DIRECTORIES = ("snapshots", "databases")
+"""What a node has beside its log."""
 
 
 class TimestampParam(click.ParamType[datetime]):
@@ -137,7 +138,7 @@ def restore(
         raise click.UsageError(f"--bootstrap must include this node: {node_id}=HOST:PORT")
     temporary = data_dir / RESTORING
     was_cut_short = temporary.exists()
-    for name in (*LOG_NAMES.values(), *([] if was_cut_short else [SNAPSHOTS])):
+    for name in (*LOG_NAMES.values(), *([] if was_cut_short else STATE_DIRECTORIES)):
         if (data_dir / name).exists():
             if if_empty:
                 click.echo(f"{data_dir} holds a node already: nothing to do")
@@ -150,7 +151,8 @@ def restore(
         is_new = not data_dir.exists()
         make_directory(data_dir)
         if was_cut_short:  # files that it had moved already are useless without the log
-            shutil.rmtree(data_dir / SNAPSHOTS, ignore_errors=True)
+            for name in STATE_DIRECTORIES:
+                shutil.rmtree(data_dir / name, ignore_errors=True)
             shutil.rmtree(temporary)
         try:
             keep_owner(str(data_dir / LOG_NAMES[storage]))
@@ -253,6 +255,8 @@ def _fill(
     from geraft.core.entries import EntryId
     from geraft.core.membership import initial_configuration, restored_cluster_id
     from geraft.objects.factory import open_empty
+    from geraft.pages.snapshots import MAGIC as DATABASES_MAGIC
+    from geraft.replicated.app_files import AppWithFiles
     from geraft.replicated.encoding import decode_snapshot, time_in_session_table
     from geraft.replicated.sessions import restored_session_table
     from geraft.storage.base import Identity, new_store_id
@@ -260,6 +264,10 @@ def _fill(
     kept = decode_snapshot(head.snapshot)
     time, origin, sessions = head.snapshot.time, f"{head.cluster_id} at {kept.index}", head.sessions
     app, store = make_app_and_storage(storage, directory, "full", factory)
+    if not isinstance(app, AppWithFiles) and next(read_app_state(file), b"").startswith(DATABASES_MAGIC):
+        raise Failed(
+            "the backup has databases: name the class of its cluster, as in --app geraft.structures:Structures"
+        )
     app.keep_beside(store.snapshots_path)
     with contextlib.ExitStack() as stack:
         stack.callback(open_empty(app))

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from geraft.app import DiskRaftApp, RaftApp, handle_class
 from geraft.errors import ConfigError
 from geraft.objects.replicated import ReplicatedObject, make_stand_in
+from geraft.replicated.app_files import AppWithFiles
 
 if TYPE_CHECKING:
     from geraft.node.opened_node import OpenedNode
@@ -31,6 +32,8 @@ def open_empty(app: RaftApp) -> Callable[[], None]:
 
     Raises ConfigError if the app finds the state of a node there, which would be lost.
     """
+    if isinstance(app, AppWithFiles):
+        return app._geraft_close_files
     if not isinstance(app, DiskRaftApp):
         return lambda: None
     if app.open():

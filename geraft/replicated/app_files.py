@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 
 @runtime_checkable
@@ -18,3 +18,8 @@ class AppWithFiles(Protocol):
 
     def _geraft_close_files(self) -> None:
         """Close the files. Called when the node stops."""
+
+
+def databases_in(app: object) -> tuple[Any, ...]:
+    """Return the DatabaseStatus of each database of a RaftApp; none for an app that can't have any. Any thread."""
+    return tuple(getattr(app, "_geraft_databases", tuple)())

@@ -16,13 +16,13 @@ from geraft.core.membership import Configuration, advice_after_data_loss, initia
 from geraft.core.progress import ReplicationState
 from geraft.core.raft import Raft
 from geraft.names import printable
+from geraft.replicated.app_files import databases_in
 from geraft.runtime.lifecycle import Lifecycle
 from geraft.runtime.measurements import Measurements, failed_calls
 from geraft.runtime.node_components import NodeComponents
 from geraft.runtime.snapshot_fetch import SnapshotFetch
 from geraft.runtime.status import (
     ClusterInfo,
-    DatabaseStatus,
     FeedStatus,
     NodeStatus,
     PeerStatus,
@@ -193,7 +193,7 @@ class StatusReporter:
             hub_stalls=parts.stalls.count,
             hub_stalled_seconds=parts.stalls.seconds,
             feeds=feed_statuses(parts),
-            databases=_databases_of(parts.app),
+            databases=databases_in(parts.app),
             app=_name_of(parts.app),
             log_size_bytes=int((raft.log.last_entry.index - raft.log.base.index) * parts.feed_retention.entry_bytes),
             release=__version__,
@@ -231,11 +231,6 @@ def _name_of(app: RaftApp) -> str:
     inner = getattr(app, "app", app)  # of a SimpleRaftApp
     name = getattr(getattr(inner, "kind", None), "_geraft_name", "")  # of a replicated object
     return f"object {name}" if name else type(inner).__name__
-
-
-def _databases_of(app: RaftApp) -> tuple[DatabaseStatus, ...]:
-    """The databases of an app of geraft.pages, which this layer can't import; none for other apps."""
-    return tuple(getattr(app, "_geraft_databases", tuple)())
 
 
 def peer_statuses(

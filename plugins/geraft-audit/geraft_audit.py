@@ -28,6 +28,7 @@ from geraft.common.logs import Logger
 from geraft.config import from_environment, typed_path
 from geraft.feeds import AdminAct, Compacted, FeedItem
 from geraft.names import printable
+from geraft.pages.commands import MARK, Kind, is_database_request
 from geraft.words import in_words
 
 if TYPE_CHECKING:  # importing this takes a quarter of a second, which nodes without an audit trail need not spend
@@ -192,6 +193,8 @@ class Trail:
                 if isinstance(item, AdminAct):
                     rows["acts"].append(row | {"who": item.who, "did": item.did})
                     continue
+                if is_database_request(item.command) and not _is_commit(item.command):
+                    continue  # each transaction has several commands for its lease and its pages
                 refused = str(item.result) if isinstance(item.result, Exception) else None
                 command = in_words(item.command) or item.command.hex()
                 rows["commands"].append(row | {"command": command, "refused": refused})
@@ -213,6 +216,11 @@ class Trail:
             if self._rows_max:
                 newest = "select rowid from commands order by rowid desc limit 1 offset ?"
                 database.table("commands").delete_where(f"rowid <= ({newest})", [self._rows_max])
+
+
+def _is_commit(command: bytes) -> bool:
+    """Return whether a command of a database is a commit."""
+    return command.startswith(MARK + bytes([Kind.COMMIT]))
 
 
 @contextmanager

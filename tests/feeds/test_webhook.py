@@ -20,6 +20,7 @@ from feed_nodes import cluster, single, words
 
 from geraft import RaftNode, signals, webhook
 from geraft.errors import ConfigError
+from geraft.pages.commands import Kind, encode_request
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.webhook import SIGNATURE, Webhook, is_genuine, signature
 
@@ -94,6 +95,14 @@ def test_rejected_request_is_repeated_before_later_ones(receiver: Receiver) -> N
         assert list(dict.fromkeys(receiver.commands)) == words(20), "an answer that was late may have it sent again"
         assert receiver.done[:4] == ["500", "hang", "redirect", "404"] and all(receiver.genuine)
         wait_until("it is well", lambda: not hook.error)
+
+
+def test_commands_of_databases_are_not_posted(receiver: Receiver) -> None:
+    with single() as node, Webhook(node, receiver.url, new_after=0):
+        node.apply(encode_request(Kind.STAGE, "shop", body=bytes(4096)))
+        node.apply(b"word")
+        wait_until("the last command has come", lambda: b"word" in receiver.commands)
+    assert set(receiver.commands) == {b"word"}
 
 
 def test_receiver_gets_everything_after_an_outage(receiver: Receiver) -> None:

@@ -25,6 +25,7 @@ import geraft  # noqa: E402
 from geraft import Client, LogTime, MemoryStorage, RaftNode, SqliteStorage, signals  # noqa: E402
 from geraft.feeds import Compacted, FeedItem  # noqa: E402
 from geraft.kv import KeyValueApp, put  # noqa: E402
+from geraft.pages.commands import Kind, encode_request  # noqa: E402
 from geraft.simple import MemoryRepository, to_raft_app  # noqa: E402
 from geraft.testing.certificates import Certificates  # noqa: E402
 from geraft.testing.cluster import free_addresses, wait_until  # noqa: E402
@@ -214,6 +215,15 @@ def test_operations_of_admins_are_recorded(database: Path, tmp_path: Path) -> No
 
 def item(index: int, unix_seconds: float) -> FeedItem:
     return FeedItem(index, 1, LogTime(0.0, unix_seconds), b"command %d" % index, None)
+
+
+def test_transaction_of_a_database_is_one_row(tmp_path: Path) -> None:
+    trail = geraft_audit.Trail(str(tmp_path / "audit.db"))
+    kinds = (Kind.ACQUIRE, Kind.STAGE, Kind.RENEW, Kind.COMMIT)
+    commands = [encode_request(kind, "shop", body=bytes(100)) for kind in kinds]
+    with closing(trail.open()) as found:
+        trail.write(found, "c", [item(index, 0.0)._replace(command=each) for index, each in enumerate(commands)])
+        assert [row["command"] for row in found.table("commands").rows] == ["database shop: commit (125 bytes)"]
 
 
 def test_old_commands_are_deleted_and_gaps_recorded(tmp_path: Path) -> None:
