@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import struct
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -59,8 +58,6 @@ class DatabasesApp(TimedAppAdapter):
         self._files = PageStores()
         self._read_entry: ReadEntry | None = None
         self._databases: dict[str, Database] = {}
-        self._due = math.inf
-        """No writer loses its place before this log time."""
         self._lock = native_lock()
         """Held while the applier changes the state and while other threads read it; never across a wait."""
 
@@ -164,7 +161,6 @@ class DatabasesApp(TimedAppAdapter):
         if token not in database.writers and len(database.writers) >= WRITERS_MAX:
             raise Refused(f"{WRITERS_MAX} transactions wait for the database {name!r} already")
         until = self.app.context.elapsed_seconds + LEASE_SECONDS
-        self._due = min(self._due, until)
         with self._lock:
             self._databases[name] = database
             database.writers[token] = Writer(description, until)
@@ -195,24 +191,20 @@ class DatabasesApp(TimedAppAdapter):
             notify(turn_topic(name, database.holder))
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
-        if time.elapsed_seconds >= self._due:  # first, as a retry must not call the structures twice
-            for name, database in list(self._databases.items()):
-                expired = [token for token, writer in database.writers.items() if writer.until <= time.elapsed_seconds]
+        for name, database in list(self._databases.items()):  # first, as a retry must not call the structures twice
+            if expired := [token for token, writer in database.writers.items() if writer.until <= time.elapsed_seconds]:
                 self._remove_writers(name, expired)
                 for token in expired:
                     notify(turn_topic(name, token))
-            self._update_due()
         self.app.time_passed(time, entry_index)
-
-    def _update_due(self) -> None:
-        times = (writer.until for database in self._databases.values() for writer in database.writers.values())
-        self._due = min(times, default=math.inf)
 
     def next_deadline(self) -> float | None:
         deadline = self.app.next_deadline()
-        if self._due == math.inf or not any(database.writers for database in self._databases.values()):
-            return deadline
-        return self._due if deadline is None else min(deadline, self._due)
+        for database in self._databases.values():
+            for writer in database.writers.values():
+                if deadline is None or writer.until < deadline:
+                    deadline = writer.until
+        return deadline
 
     # Pages
 
@@ -254,7 +246,9 @@ class DatabasesApp(TimedAppAdapter):
         if self._is_any_ahead():
             return None
         state = encode_state(self._databases)
-        sums = [store.checksum for _, store in sorted(self._files.stores.items())]
+        # Before its first commit, a database has a file on some nodes only.
+        names = sorted(name for name, database in self._databases.items() if database.head.version)
+        sums = [self._files.stores[name].checksum for name in names]
         structures = self._hash_structures(entry_index, anew)
         if structures is None:
             return None
@@ -263,7 +257,7 @@ class DatabasesApp(TimedAppAdapter):
         def complete() -> bytes:
             try:
                 of_structures = structures() if callable(structures) else structures
-                of_pages = [reader.sum_checksums() for reader in readers.values()] if anew else sums
+                of_pages = [readers[name].sum_checksums() for name in names] if anew else sums
             finally:
                 _close_all(readers.values())
             return blake2b(of_structures + state + struct.pack(f">{len(of_pages)}Q", *of_pages)).digest()
@@ -308,7 +302,6 @@ class DatabasesApp(TimedAppAdapter):
         self._read_entry = None
         with self._lock:
             self._databases = snapshot.databases
-        self._update_due()
 
 
 def _close_all(readers: Iterable[PageReader]) -> None:

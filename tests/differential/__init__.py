@@ -4,6 +4,8 @@ docs/proof.md describes the method, and `python tests/differential --help` the l
 
 __main__            the command line
 comparison          applies one log to all replicas, one of them in another process
+database_calls      generators for the databases of geraft.db, and a model of their pages
+database_replicas   replicas that keep page stores across restarts, and whose disks fail
 entries             Entry, Machine and Difference
 machines            the state machines under test
 reference           the replica that generates the log: time, feature levels, checks and verdicts

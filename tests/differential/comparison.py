@@ -92,6 +92,8 @@ def compare(machine: Machine, seed: int, level: int, other: OtherProcess, length
     other.begin(machine, log)
     findings += _run("interrupted", InterruptedReplica(machine, log, seed))
     findings += _run("without failed calls", SparedReplica(machine, log))
+    for kind in machine.own_replicas:
+        findings += _run(kind.__name__, kind(machine, log, seed))
     return Comparison(reference.log, findings + other.findings(), reference.shares)
 
 

@@ -51,7 +51,8 @@ class Machine(NamedTuple):
     """A state machine under test.
 
     make_caller: returns a function that makes one generated call. read_state: returns the state as a user can read it,
-    by the names of its parts. decode: returns the result in an answer, or raises its error.
+    by the names of its parts. decode: returns the result in an answer, or raises its error. own_replicas: further
+    classes of InterruptedReplica for this machine.
     """
 
     name: str
@@ -59,6 +60,7 @@ class Machine(NamedTuple):
     make_caller: Callable[[Reference], Callable[[], None]]
     read_state: Callable[[Any], dict[str, Any]]
     decode: Callable[[bytes], Any]
+    own_replicas: tuple[type[Any], ...] = ()
 
     def outcome(self, answer: bytes | str) -> Any:
         """Return the result that the caller gets, or the exception."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from differential.database_calls import DatabaseCalls
+from differential.database_replicas import FailingReplica, RestartedReplica
 from differential.entries import Machine
 from differential.kv_calls import KeyValueCalls
 from differential.object_calls import ObjectCalls
@@ -26,5 +28,13 @@ MACHINES = {
         object_machine("subclass", ShopCalls),
         Machine("kv", KeyValueCalls.make_app, KeyValueCalls, KeyValueCalls.read_state, KeyValueCalls.decode),
         Machine("sql", DatabaseApp, SqlCalls, SqlCalls.read_state, SqlCalls.decode),
+        Machine(
+            "databases",
+            DatabaseCalls.make_app,
+            DatabaseCalls,
+            DatabaseCalls.read_state,
+            DatabaseCalls.decode,
+            (RestartedReplica, FailingReplica),
+        ),
     )
 }

@@ -17,6 +17,7 @@ from greenlet import getcurrent, greenlet
 from differential.entries import Check, Difference, Entry, Machine, contrast, is_failure
 from geraft.app import DiskRaftApp, LogTime
 from geraft.errors import Refused
+from geraft.replicated.app_files import AppWithFiles
 from geraft.replicated.background_work import BackgroundWork
 from geraft.replicated.costly_commands import CostlyCommand
 
@@ -180,6 +181,8 @@ class Replica:
     def _close(self) -> None:
         if isinstance(self.app, DiskRaftApp):
             self.app.close()
+        if isinstance(self.app, AppWithFiles):
+            self.app._geraft_close_files()
 
     def _commit(self) -> None:
         if isinstance(self.app, DiskRaftApp):

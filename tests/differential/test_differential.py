@@ -25,7 +25,15 @@ from differential.subclass_calls import Shop, ShopCalls
 from geraft.common.versions import FEATURE_LEVEL
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-QUICK_LENGTHS = {"objects": 500, "own-snapshots": 300, "structures": 1000, "subclass": 700, "kv": 700, "sql": 300}
+QUICK_LENGTHS = {
+    "objects": 500,
+    "own-snapshots": 300,
+    "structures": 1000,
+    "subclass": 700,
+    "kv": 700,
+    "sql": 300,
+    "databases": 300,
+}
 
 
 @pytest.fixture(scope="module")

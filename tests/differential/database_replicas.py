@@ -1,0 +1,153 @@
+"""Replicas whose page stores outlive their restarts, and whose disks fail."""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from differential.entries import Check, Entry, Machine
+from differential.replicas import InterruptedReplica
+from geraft.errors import StorageFailed
+from geraft.pages import store
+from geraft.pages.commands import COMMIT_HEAD, Kind, encode_request
+from geraft.pages.deltas import PAGE_BYTES, encode_whole
+from geraft.pages.file import StoreFile
+
+Files = dict[str, bytes]
+
+
+class RestartedReplica(InterruptedReplica):
+    """Restarts often, with page stores that are ahead of its snapshot, equal, behind, missing or of another history.
+
+    situations: how often each of these has occurred.
+    """
+
+    def __init__(self, machine: Machine, log: list[Entry], seed: int) -> None:
+        super().__init__(machine, log, seed)
+        self.situations: Counter[str] = Counter()
+        self._earlier_files: list[Files] = [{}]
+        self._highest_index = 0
+
+    def _open(self) -> int:
+        super()._open()
+        self.app.keep_beside(f"{self._directory}/snapshots")
+        self.app._geraft_open_files(lambda index: (index <= len(self.log) and self.log[index - 1].command) or b"")
+        return 0
+
+    def _may_be_ahead(self) -> bool:
+        return self.applied < self._highest_index and self.app._is_any_ahead()
+
+    def _check(self, entry: Entry) -> None:
+        if entry.check is not Check.STATE or not self._may_be_ahead():
+            super()._check(entry)
+
+    def _begin_snapshot(self) -> None:
+        if not self._may_be_ahead():
+            if any(database.staged_count for database in self.app._databases.values()):
+                self.situations["snapshot with staged pages"] += 1
+            super()._begin_snapshot()
+
+    def _interrupt(self) -> None:
+        is_new = self.applied > self._highest_index  # frequent restarts among repeated entries would never end
+        self._highest_index = max(self._highest_index, self.applied)
+        draw = self._random.random() if is_new else 1
+        if draw < 0.1:
+            self._begin_snapshot()
+            while draw < 0.05 and self._tasks:
+                self._step()
+        if 0.08 < draw < 0.12:
+            self._earlier_files = [*self._earlier_files[-5:], self._read_files()]
+        if draw < 0.02 or 0.2 < draw < 0.23:
+            self._restart()
+        else:
+            super()._interrupt()
+
+    def _read_files(self) -> Files:
+        """Return the files as a crash leaves them."""
+        paths = Path(self._directory).glob("databases/*")
+        return {path.name: path.read_bytes() for path in paths if not path.name.endswith("-shm")}
+
+    def _restart(self) -> None:
+        how = self._random.choice(("its files", "its files", "earlier files", "files of another history"))
+        if how == "files of another history" and not self._commit_outside_of_the_log():
+            how = "its files"
+        files = self._random.choice(self._earlier_files) if how == "earlier files" else self._read_files()
+        crashed_at, directory = self.applied, Path(self._directory, "databases")
+        self._close()
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir()
+        for name, content in files.items():
+            (directory / name).write_bytes(content)
+        self._open()
+        if self._snapshots:
+            self._receive(next(reversed(self._snapshots)))
+        else:
+            self._install(0)
+        self.history.append(f"restarted after entry {crashed_at} with snapshot {self.applied} and {how}")
+        for name, kept in self.app._files.stores.items():
+            is_kept = Path(kept.path).name in files
+            self.situations[f"{how}: {'ahead' if self.app._is_ahead(name) else 'equal' if is_kept else 'rebuilt'}"] += 1
+
+    def _commit_outside_of_the_log(self) -> bool:
+        """Commit to one database as an entry that the log has lost, or has replaced by another."""
+        if self._may_be_ahead() or not self.app._databases:
+            return False
+        name, database = self._random.choice(sorted(self.app._databases.items()))
+        index = self.applied + self._random.choice((1, 1, 5, len(self.log)))
+        for token in list(database.writers):
+            self.app.process_write(encode_request(Kind.RELEASE, name, token), index)
+        token, head = self._random.randbytes(16), database.head
+        body = COMMIT_HEAD.pack(head.version, head.token, 1, 0) + encode_whole(1, b"x" * PAGE_BYTES)
+        self.app.process_write(encode_request(Kind.ACQUIRE, name, token), index)
+        self.app.process_write(encode_request(Kind.COMMIT, name, token, body), index)
+        return True
+
+
+class FailingReplica(RestartedReplica):
+    """Its disk fails once in some calls of the app, before or after a write has taken effect. It repeats the call."""
+
+    _writes_until_failure = -1
+
+    def run(self) -> None:
+        with (
+            patch.object(StoreFile, "call", self._failing(StoreFile.call, StorageFailed("the disk fails"))),
+            patch.object(store, "sync", self._failing(store.sync, OSError("the disk fails"))),
+        ):
+            super().run()
+
+    def _open(self) -> int:
+        super()._open()
+        for name in ("process_write", "time_passed", "install_snapshot"):
+            setattr(self.app, name, self._repeated(getattr(self.app, name)))
+        return 0
+
+    def _failing(self, write: Callable[..., Any], error: Exception) -> Callable[..., Any]:
+        def call(*arguments: Any) -> Any:
+            self._writes_until_failure -= 1
+            if self._writes_until_failure:
+                return write(*arguments)
+            if self._random.random() < 0.5:
+                write(*arguments)
+            raise error.with_traceback(None)
+
+        return call
+
+    def _repeated(self, method: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*arguments: Any) -> Any:
+            self._writes_until_failure = self._random.choice((-1, 1, 1, 2, self._random.randint(1, 20)))
+            try:
+                return method(*arguments)
+            except StorageFailed:
+                if self._writes_until_failure > 0:
+                    raise
+                self.situations[f"{method.__name__} is repeated"] += 1
+                self.history.append(f"repeated {method.__name__} at entry {self.applied}")
+            finally:
+                self._writes_until_failure = -1
+            return method(*arguments)
+
+        return call
