@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import sqlite3
 import subprocess
 import sys
@@ -221,6 +222,25 @@ def test_wait_for_a_shared_connection_ends(db: Recording, monkeypatch: pytest.Mo
         db.around = lambda step: pool.submit(db.commit).result()
         with pytest.raises(sqlite3.OperationalError, match="another thread or greenlet"):
             db.execute("SELECT 1")
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # A fork among threads is the subject.
+def test_forked_child_does_not_wait_for_a_thread_of_its_parent(db: Recording, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run_in_child() -> int:
+        if (pid := os.fork()) == 0:
+            try:
+                db.around = lambda step: step()
+                os._exit(db.execute("SELECT 7").fetchone()[0])
+            finally:
+                os._exit(1)
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+    monkeypatch.setattr(turns, "MAX_WAIT_SECONDS", 0.01)
+    exit_codes = []
+    with ThreadPoolExecutor(1) as pool:
+        db.around = lambda step: exit_codes.append(pool.submit(run_in_child).result())
+        db.execute("SELECT 1")
+    assert exit_codes == [7]
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ import apsw
 
 from geraft.db.adapter.errors import call_translating
 from geraft.db.adapter.statements import Statement, parse_statement
-from geraft.db.adapter.turns import in_turn
+from geraft.db.adapter.turns import Turns, in_turn
 from geraft.db.adapter.values import RawColumns
 from geraft.threads.native import native_ident
 
@@ -37,8 +37,7 @@ class BaseConnection:
     # The directory for temporary files. None is the system's.
     _spill_directory: str | os.PathLike[str] | None = None
     _is_closed = True
-    # The greenlet that uses the connection, then those that wait for it. `__init__` replaces this list.
-    _turns: list[object] = []  # noqa: RUF012
+    _turns: Turns = {}  # noqa: RUF012
     # The only native thread that may use the connection, or None for any.
     _thread_id: int | None = None
 
@@ -68,7 +67,7 @@ class BaseConnection:
         self._open_cursors: WeakSet[Any] = WeakSet()
         self._trace: Callable[[apsw.Cursor], None] | None = None
         self._has_started_statement = False
-        self._turns = []
+        self._turns = {}
         self._db = call_translating(apsw.Connection, path, vfs=vfs, statementcachesize=cache_size)
         self._db.set_busy_timeout(timeout_ms)
         self._is_closed = False

@@ -18,7 +18,7 @@ from geraft.db.adapter.errors import copy_error, translate_error
 from geraft.db.adapter.row import standard_cursor
 from geraft.db.adapter.spill import SpilledRows
 from geraft.db.adapter.statements import Statement, parse_statement, split_script
-from geraft.db.adapter.turns import in_turn
+from geraft.db.adapter.turns import Turns, in_turn
 from geraft.db.adapter.values import (
     Converters,
     Description,
@@ -55,7 +55,7 @@ class Cursor:
 
     _connection: BaseConnection
     _rows: deque[RawRow]
-    _turns: list[object] = []  # noqa: RUF012
+    _turns: Turns = {}  # noqa: RUF012
     _open_statement: apsw.Cursor | None = None
     _spilled: SpilledRows | None = None
     _error: Exception | None = None

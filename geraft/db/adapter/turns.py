@@ -16,6 +16,10 @@ import gevent
 from gevent import getcurrent
 from gevent._hub_local import get_hub_if_exists
 
+from geraft.threads.native import fork_generation
+
+# The greenlet that uses a connection, then those that wait for it, each with the fork generation of its arrival.
+Turns = dict[object, int]
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 MAX_WAIT_SECONDS = 600.0
@@ -23,9 +27,9 @@ _POLL_SECONDS = 0.0002
 
 
 def in_turn(method: Method) -> Method:
-    """Run the method when the calling greenlet is the first in the list `self._turns`. Calls may be nested.
+    """Run the method when the calling greenlet is the first in `self._turns`. Calls may be nested.
 
-    Unlike a reentrant lock that is written in Python, the list stays valid when a signal handler raises an exception.
+    Unlike a reentrant lock that is written in Python, the dict stays valid when a signal handler raises an exception.
     """
 
     @wraps(method)
@@ -35,23 +39,28 @@ def in_turn(method: Method) -> Method:
         if caller in turns:
             return method(self, *arguments, **options)
         try:
-            turns.append(caller)
-            if turns[0] is not caller:
+            turns[caller] = fork_generation()
+            if len(turns) > 1:
                 _wait_until_first(turns, caller)
             return method(self, *arguments, **options)
         finally:
-            if caller in turns:
-                turns.remove(caller)
+            turns.pop(caller, None)
 
     return cast(Method, call)
 
 
-def _wait_until_first(turns: list[object], caller: object) -> None:
+def _wait_until_first(turns: Turns, caller: object) -> None:
     sleep = time.sleep if get_hub_if_exists() is None else gevent.sleep
     deadline = time.monotonic() + MAX_WAIT_SECONDS
-    while turns[0] is not caller:
+    while not _is_first(turns, caller):
         if time.monotonic() > deadline:
             raise sqlite3.OperationalError(
                 f"another thread or greenlet has used this connection for {MAX_WAIT_SECONDS:g} s: open one for each"
             )
         sleep(_POLL_SECONDS)
+
+
+def _is_first(turns: Turns, caller: object) -> bool:
+    # A thread that was there before a fork does not exist in the child, and would never end its turn.
+    present = (one for one, generation in turns.copy().items() if one is caller or generation == fork_generation())
+    return next(present) is caller
