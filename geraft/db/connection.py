@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import Any, Literal, TypeVar
 
 import apsw
-from gevent import getcurrent
 
 from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, SqliteConnection
 from geraft.db.errors import ClusterError, CommitUnknown, Locked, TransactionAborted, Unavailable
@@ -20,7 +19,6 @@ from geraft.errors import ConfigError, StorageError
 from geraft.pages.commands import check_name
 from geraft.threads.native import fork_generation, monotonic
 from geraft.threads.signal_handlers import passed_signal_handler
-from geraft.threads.waiters import Waiter
 
 T = TypeVar("T")
 
@@ -30,8 +28,6 @@ STATEMENT_ERRORS = (apsw.Error, sqlite3.Error, OverflowError, UnicodeError)
 """Errors after which SQLite has left the transaction in a state that the program expects."""
 FATAL_ERRORS = (apsw.IOError, apsw.FullError, apsw.NoMemError)
 """Exceptions to that: SQLite may roll the transaction back after them."""
-TURN_SECONDS = 0.001
-"""Pause of a caller while another thread or greenlet runs a statement on the same connection."""
 SECONDS_MAX = 1e9
 
 Failure = tuple[type[ClusterError], str]
@@ -83,8 +79,8 @@ class Connection(SqliteConnection):
         """Whether SQLite still has a transaction, pages or a schema that the cluster does not have."""
         self._is_committing = False
         """Whether the present statement has begun to send its transaction."""
-        self._user: object = None
-        """The greenlet that runs a statement, or the keeper."""
+        self._is_running = False
+        """Whether a statement is under way, so that a further one comes from a user's function or a signal handler."""
         self._watch: object = None
         self._used_at = 0.0
         super().__init__(
@@ -113,6 +109,8 @@ class Connection(SqliteConnection):
         return self._guard(lambda step, _: step(), step, "")
 
     def _close(self) -> None:
+        if self._is_running:
+            raise sqlite3.ProgrammingError("the connection was closed during one of its statements")
         self._follow_fork()
         lease, self._lease = self._lease, None
         self._file.is_discarded = True
@@ -123,20 +121,17 @@ class Connection(SqliteConnection):
     # Exceptions
 
     def _guard(self, run: Callable[[Callable[[], T], str], T], step: Callable[[], T], keyword: str) -> T:
-        """Run a step of one caller at a time. After an unexpected exception, nothing of the transaction is committed.
+        """Run a step. After an unexpected exception, nothing of the transaction is committed.
 
         A signal handler may raise at any call. So the state changes by plain assignments, and _clean_up does the rest,
         at the latest before the next statement.
         """
         self._follow_fork()
-        caller = getcurrent()
-        if self._user is caller:
+        if self._is_running:
             return self._run_nested(step, keyword)
-        while self._user is not None:  # the other caller's waits end
-            Waiter().wait(TURN_SECONDS)
         was_abandoned = self._is_abandoned
         was_in_transaction = not was_abandoned and self._db.in_transaction
-        self._user, self._is_committing = caller, False
+        self._is_running, self._is_committing = True, False
         try:
             if was_abandoned:
                 self._clean_up()
@@ -163,7 +158,7 @@ class Connection(SqliteConnection):
                 raise
             raise translated from error
         finally:
-            self._user = None
+            self._is_running = False
 
     def _clean_up(self) -> None:
         """Make SQLite forget an abandoned transaction. May be repeated after an exception."""
@@ -187,7 +182,7 @@ class Connection(SqliteConnection):
 
     def _follow_fork(self) -> None:
         if self._link.generation != fork_generation():
-            self._lease = self._user = self._watch = None  # they are the parent's
+            self._lease = self._watch = None  # they are the parent's
             if self._file.head is not None or self._file.written is not None:
                 if self._db.in_transaction:
                     self._failure = FORKED
@@ -209,21 +204,26 @@ class Connection(SqliteConnection):
         """On the keeper's thread, which does not call SQLite: the owner of the connection cleans up."""
         if self._is_closed:
             return True
-        is_idle = self._idle_seconds is not None and monotonic() - self._idle_seconds > self._used_at
-        if not is_idle or self._user is not None or self._watch is None:
+        keeper = self._link.keeper
+        if self._turns or not self._is_idle():
             return False
-        self._user = self._link.keeper
+        self._turns.append(keeper)  # callers wait from here on
         try:
+            if self._turns[0] is not keeper or not self._is_idle():
+                return False
             if self._file.head is not None:
-                self._failure = TransactionAborted, f"the transaction was ended after {self._idle_seconds:g} s idle"
+                message = f"the transaction was ended, as it was idle for {self._idle_seconds:g} s"
+                self._failure = TransactionAborted, message
                 self._is_abandoned, self._lease = True, None
                 with contextlib.suppress(StorageError):
                     self._file.end()
-            watch, self._watch = self._watch, None
-            self._link.keeper.unwatch(watch)
+            self._watch = None
+            return True
         finally:
-            self._user = None
-        return True
+            self._turns.remove(keeper)
+
+    def _is_idle(self) -> bool:
+        return self._idle_seconds is not None and monotonic() - self._idle_seconds > self._used_at
 
     # Statements
 
@@ -273,7 +273,7 @@ class Connection(SqliteConnection):
     def _run_nested(self, step: Callable[[], T], keyword: str) -> T:
         """Run a statement of a user's function, within the version and the lease of the statement that calls it."""
         try:
-            if keyword not in ("COMMIT", "END", "RELEASE", "ROLLBACK"):
+            if not self._is_committing and keyword not in ("COMMIT", "END", "RELEASE", "ROLLBACK"):
                 return step()
         except CannotStart:
             self._file.take_need()

@@ -45,7 +45,7 @@ class Kind(IntEnum):
 
 
 class Place(IntEnum):
-    """Where a writer stands in the queue for the write lease."""
+    """The place of a writer in the queue for the write lease."""
 
     ABSENT = 0
     WAITING = 1

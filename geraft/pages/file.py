@@ -151,7 +151,7 @@ class StoreFile:
 
 _files: dict[int, weakref.ref[StoreFile]] = {}
 _locked_for_fork: dict[int, list[StoreFile]] = {}
-"""By the thread that forks."""
+"""The files that each forking thread has locked."""
 
 
 def _all_files() -> list[StoreFile]:

@@ -34,7 +34,7 @@ class Database:
 
     head: Head = field(default_factory=Head)
     writers: dict[bytes, Writer] = field(default_factory=dict)
-    """By token, in the order of arrival. The first one holds the write lease."""
+    """The writers by token, in the order of arrival. The first one holds the write lease."""
     staged_count: int = 0
     """The number of pages that the holder has sent ahead of its commit."""
     staged_last: int = 0

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -243,6 +243,19 @@ def test_function_cannot_commit_the_transaction_that_calls_it(connect: Connect) 
     with pytest.raises(sqlite3.OperationalError):
         connection.execute("SELECT finish()")
     connection.commit()
+    assert rows(connect()) == [(1, 1)]
+
+
+def test_closing_a_connection_during_its_statement_does_not_drop_the_commit(connect: Connect) -> None:
+    connection = connect()
+
+    def close() -> int:
+        with suppress(sqlite3.Error):
+            connection.close()
+        return 1
+
+    connection.create_function("close", 0, close)
+    connection.execute("UPDATE t SET v = close()")
     assert rows(connect()) == [(1, 1)]
 
 
