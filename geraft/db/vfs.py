@@ -69,6 +69,8 @@ class DatabaseFile(_VirtualFile):
         self.head: Head | None = None
         """The version that is being read; None between transactions."""
         self.page_count = 0
+        self._first_page = Head(), EMPTY_PAGE
+        """Page 1 with its version, as SQLite reads a part of it for each statement."""
         self.written: WrittenPages | None = None
         """The pages of the transaction; None unless it holds the write lease."""
         self.least_version: int | None = None
@@ -133,7 +135,13 @@ class DatabaseFile(_VirtualFile):
         """Return a page of the version that is being read."""
         if self.head is None:
             raise apsw.IOError("the transaction has ended")
-        return EMPTY_PAGE if self._reader is None or number > self.head.page_count else self._reader.page(number)
+        if self._reader is None or number > self.head.page_count:
+            return EMPTY_PAGE
+        if number > 1:
+            return self._reader.page(number)
+        if self._first_page[0] != self.head:
+            self._first_page = self.head, self._reader.page(1)
+        return self._first_page[1]
 
     def take_need(self) -> Need | None:
         """Return what a statement has lacked since the last call."""
