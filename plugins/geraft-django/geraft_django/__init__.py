@@ -1,4 +1,4 @@
-"""geraft in a Django site: cache, sessions, locks and replicated state in the processes of the site itself.
+"""geraft in a Django site: models, cache, sessions, locks and replicated state in the processes of the site itself.
 
     INSTALLED_APPS = [..., "geraft_django"]
     GERAFT = {"DIRECTORY": BASE_DIR / "n1", "MEMBERS": "n1=10.0.0.1:7001,n2=...,n3=...", "SECRET": ...}
@@ -10,6 +10,7 @@
 opened      store: the object that the site's processes share, opened at its first use in each of them
 conf        the setting GERAFT
 checks      errors in the settings, for manage.py check
+db          the database backend
 cache       GeraftCache
 locks       the locks of the cache, and LockError
 patterns    the glob patterns of cache.keys and cache.delete_pattern

@@ -14,6 +14,7 @@ from django.core.exceptions import ImproperlyConfigured
 from geraft.errors import GeraftError
 from geraft.sites import Site
 from geraft_django import conf
+from geraft_django.db import options
 
 MIDDLEWARE = "geraft_django.middleware.GeraftMiddleware"
 BACKEND = "geraft_django.cache.GeraftCache"
@@ -28,7 +29,14 @@ def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
         given = conf.read_settings()
     except ImproperlyConfigured as error:
         return [Error(str(error), id="geraft.E001")]
-    return [*_node(given), *_directory(given["DIRECTORY"]), *_caches(), *_sessions(), *_middleware(given)]
+    return [
+        *_node(given),
+        *_directory(given["DIRECTORY"]),
+        *_caches(),
+        *_databases(),
+        *_sessions(),
+        *_middleware(given),
+    ]
 
 
 def _node(given: Mapping[str, Any]) -> Iterator[CheckMessage]:
@@ -51,6 +59,8 @@ def _node(given: Mapping[str, Any]) -> Iterator[CheckMessage]:
                 hint=f"Make it a subclass of geraft.structures.Structures: class {type(made).__name__}(Structures).",
                 id="geraft.E003",
             )
+        if not isinstance(made, Structures) and _database_entries():
+            yield Error(options.NO_STRUCTURES.format(type(made).__name__), id="geraft.E009")
         id = site.id or next(iter(site.members or ()), "") or site.node_id()  # the settings must fit any machine
         RaftNode(
             to_raft_app(ObjectApp(site.app)),
@@ -120,6 +130,20 @@ def _caches() -> Iterator[CheckMessage]:
                 refusal = conf.refusal_of(key, value)
             if refusal:
                 yield Error(f"the OPTIONS of the cache {alias!r}: {refusal}", id="geraft.E007")
+
+
+def _database_entries() -> dict[str, Any]:
+    return {alias: entry for alias, entry in settings.DATABASES.items() if entry.get("ENGINE") == options.ENGINE}
+
+
+def _databases() -> Iterator[CheckMessage]:
+    for alias, entry in _database_entries().items():
+        try:
+            options.options_of(alias, entry)
+            if not options.is_plain(entry):
+                options.name_of(alias, entry)
+        except ImproperlyConfigured as error:
+            yield Error(str(error), id="geraft.E008")
 
 
 def _sessions() -> Iterator[CheckMessage]:

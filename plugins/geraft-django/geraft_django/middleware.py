@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sqlite3
 import sys
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.conf import settings
 from django.core.signals import got_request_exception
+from django.db import OperationalError
 from django.http import HttpRequest, HttpResponse
 
 from geraft.common.logs import Logger
@@ -56,8 +58,9 @@ class GeraftMiddleware:
             _give(response, await sync_to_async(visit.mark)())
         return response
 
-    def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
+    def process_exception(self, request: HttpRequest, error: BaseException) -> HttpResponse | None:
         """Return the response for an exception of a view."""
+        error = _unwrapped(error)
         answer = answer_to(error)
         if answer is None:
             return None
@@ -72,6 +75,14 @@ class GeraftMiddleware:
         if error is not None and response.status_code == 500:
             return self.process_exception(request, error) or response
         return response
+
+
+def _unwrapped(error: BaseException) -> BaseException:
+    """Return the error of geraft that caused a database error, which Django raises as a class of its own."""
+    cause: BaseException | None = error
+    while isinstance(cause, OperationalError | sqlite3.OperationalError) and not isinstance(cause, GeraftError):
+        cause = cause.__cause__
+    return cause if isinstance(cause, GeraftError) else error
 
 
 def _mark_of(request: HttpRequest) -> str:
@@ -95,7 +106,7 @@ def _give(response: HttpResponse, mark: str) -> None:
 
 def _remember(sender: Any, request: HttpRequest | None = None, **_: Any) -> None:
     error = sys.exc_info()[1]
-    if request is not None and isinstance(error, GeraftError):
+    if request is not None and error is not None and isinstance(_unwrapped(error), GeraftError):
         setattr(request, RAISED, error)
 
 

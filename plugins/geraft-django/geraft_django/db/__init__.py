@@ -1,0 +1,10 @@
+"""A database backend that stores the site's models in its cluster: Django's backend for SQLite over geraft.db.
+
+    DATABASES = {"default": {"ENGINE": "geraft_django.db"}}
+
+base      DatabaseWrapper, which Django loads, and the scope of a request
+options   NAME and OPTIONS of an entry of DATABASES
+pool      connections that are kept for later requests
+creation  test databases, which are plain SQLite
+client    manage.py dbshell
+"""

@@ -1,0 +1,141 @@
+"""DatabaseWrapper: Django's backend for SQLite, on a database of the site's cluster."""
+
+from __future__ import annotations
+
+import sqlite3
+from functools import partial
+from types import ModuleType
+from typing import Any
+
+import django
+from django.core.exceptions import ImproperlyConfigured
+from django.core.signals import request_finished, request_started
+from django.db import connections
+from django.db.backends.sqlite3 import _functions, base, features
+from django.utils.asyncio import async_unsafe
+
+from geraft import ReplicatedObject
+from geraft.errors import GeraftError
+from geraft.structures import Structures
+from geraft_django import conf, opened
+from geraft_django.db import options
+from geraft_django.db.client import DatabaseClient
+from geraft_django.db.creation import DatabaseCreation
+
+if django.VERSION < (5, 2):
+    raise ImproperlyConfigured(f"{options.ENGINE} needs Django 5.2 or later, not {django.__version__}")
+try:
+    import apsw  # noqa: F401
+except ImportError as error:
+    raise ImproperlyConfigured(f"{options.ENGINE} needs APSW: install geraft-django with its extra db") from error
+
+import geraft.db
+from geraft_django.db.pool import PooledConnection
+
+
+class DatabaseFeatures(features.DatabaseFeatures):  # type: ignore[misc]
+    """Corrects the features that Django derives from the SQLite of the standard library, which only tests use."""
+
+    @property
+    def supports_aggregate_order_by_clause(self) -> bool:
+        return bool(self.connection.get_database_version() >= (3, 44))
+
+    @property
+    def supports_json_field(self) -> bool:
+        """Django tries it in a transaction, which would wait for the write lease. SQLite has JSON since 3.38."""
+        return bool(self.connection.get_database_version() >= (3, 38) or super().supports_json_field)
+
+
+class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
+    """While the settings name a test database, this class behaves like its base class."""
+
+    client_class = DatabaseClient
+    creation_class = DatabaseCreation
+    features_class = DatabaseFeatures
+
+    _is_request_pending = False
+    """Whether a request has started in this thread, and has not used the database yet."""
+
+    @property
+    def Database(self) -> ModuleType:
+        return sqlite3.dbapi2 if options.is_plain(self.settings_dict) else geraft.db
+
+    def get_connection_params(self) -> dict[str, Any]:
+        arguments = options.options_of(self.alias, self.settings_dict)
+        mode = arguments.pop("transaction_mode")
+        self.transaction_mode = mode and mode.upper()
+        self.init_commands = tuple(filter(None, map(str.strip, arguments.pop("init_command").split(";"))))
+        # Django itself checks which threads may use a connection.
+        arguments |= {"detect_types": sqlite3.PARSE_DECLTYPES | sqlite3.PARSE_COLNAMES, "check_same_thread": False}
+        if options.is_plain(self.settings_dict):
+            del arguments["idle_seconds"]
+            return {**arguments, "database": self.settings_dict["NAME"], "uri": True}
+        return {**arguments, "name": options.name_of(self.alias, self.settings_dict)}
+
+    @async_unsafe  # type: ignore[untyped-decorator]
+    def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
+        if options.is_plain(self.settings_dict):
+            return super().get_new_connection(conn_params)
+        try:
+            store = opened.store(ReplicatedObject)
+        except GeraftError as error:  # makemigrations, for one, continues after this class of error
+            raise sqlite3.OperationalError(
+                f"the node of the database {self.alias!r} can't be opened: {error}"
+            ) from error
+        if not isinstance(store, Structures):
+            raise ImproperlyConfigured(options.NO_STRUCTURES.format(type(store).__name__))
+        key = (store.node, self.init_commands, *conn_params.items())
+        connection = PooledConnection(key, partial(self._connect, store, conn_params))
+        if not all(command[:6].upper() == "PRAGMA" for command in self.init_commands):
+            connection.prevent_reuse()  # it may have temporary tables
+        return connection
+
+    def _connect(self, store: Structures, arguments: dict[str, Any]) -> geraft.db.Connection:
+        # With "own_writes" each request asks too, so it sees the visitor's commits on any machine without a cookie.
+        is_stale = conf.read_settings().get("CONSISTENCY") == "stale"
+        connection = geraft.db.connect(store, **arguments, consistency="stale" if is_stale else "linearizable")
+        try:
+            _functions.register(connection)
+            for command in ("PRAGMA foreign_keys = ON", "PRAGMA legacy_alter_table = OFF", *self.init_commands):
+                connection.execute(command).close()
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    def ensure_connection(self) -> None:
+        if self._is_request_pending:
+            # Under ASGI the receivers of request_started run in a copy of the context, which the view does not get.
+            self._is_request_pending = False
+            geraft.db.begin_request()
+        super().ensure_connection()
+
+    def create_cursor(self, name: str | None = None) -> Any:
+        if isinstance(self.connection, PooledConnection):
+            return self.connection.format_cursor()
+        return super().create_cursor(name)
+
+    def is_usable(self) -> bool:
+        """A failed transaction refuses all statements. Django then closes the connection at the end of the request."""
+        try:
+            self.create_cursor().execute("VALUES (1)").close()  # unlike SELECT, it does not ask the leader
+        except sqlite3.Error:
+            return False
+        return True
+
+
+def _on_request_started(**_: Any) -> None:
+    for alias, entry in connections.settings.items():
+        if entry["ENGINE"] == options.ENGINE:
+            connections[alias]._is_request_pending = True
+
+
+def _on_request_finished(**_: Any) -> None:
+    for wrapper in connections.all(initialized_only=True):
+        if isinstance(wrapper, DatabaseWrapper):
+            wrapper._is_request_pending = False
+    geraft.db.end_request()
+
+
+request_started.connect(_on_request_started, dispatch_uid=__name__)
+request_finished.connect(_on_request_finished, dispatch_uid=__name__)

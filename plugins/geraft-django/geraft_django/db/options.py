@@ -1,0 +1,79 @@
+"""NAME and OPTIONS of an entry of DATABASES. The system checks use this module too, so it does not need APSW."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Mapping
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+
+from geraft_django.conf import SECONDS_MAX
+
+ENGINE = "geraft_django.db"
+DEFAULTS: dict[str, Any] = {
+    "transaction_mode": "IMMEDIATE",
+    "timeout": 20.0,  # gunicorn kills a worker after 30 seconds, and the visitor should get a 503 before that
+    "idle_seconds": 60.0,
+    "init_command": "",
+    "cached_statements": 128,
+}
+"""All OPTIONS with their defaults."""
+TRANSACTION_MODES = ("DEFERRED", "EXCLUSIVE", "IMMEDIATE")
+NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
+PLAIN = "GERAFT_PLAIN_SQLITE"
+"""Key that marks the settings of a test database. Django passes the settings on to the workers of parallel tests."""
+NO_STRUCTURES = "databases need an APP that is Structures or a subclass, and GERAFT has a {0}: class {0}(Structures)"
+
+
+def is_plain(entry: Mapping[str, Any]) -> bool:
+    """Return whether the entry names an ordinary SQLite database, as it does during tests."""
+    return bool(entry.get(PLAIN)) or is_in_memory(entry.get("NAME"))
+
+
+def is_in_memory(name: object) -> bool:
+    return isinstance(name, str) and (name == ":memory:" or "mode=memory" in name)
+
+
+def name_of(alias: str, entry: Mapping[str, Any]) -> str:
+    """Return the name of the database in the cluster. Raises ImproperlyConfigured."""
+    name = entry.get("NAME") or alias
+    if isinstance(name, str) and NAME.fullmatch(name):
+        return name
+    if entry.get("NAME") and (isinstance(name, os.PathLike) or re.search(r"[/\\]|\.(db|sqlite3?)$", str(name))):
+        option = "" if alias == "default" else f" --name {shlex.quote(alias)}"
+        raise ImproperlyConfigured(
+            f"DATABASES[{alias!r}]: NAME is the path {str(name)!r}, and must name a database of the cluster. Remove"
+            f" NAME, and copy the file into the cluster: manage.py geraft db import{option} {shlex.quote(str(name))}"
+        )
+    raise ImproperlyConfigured(
+        f"DATABASES[{alias!r}]: NAME, by default the alias, must be 1 to 64 ASCII letters, digits, _ or -, not {name!r}"
+    )
+
+
+def options_of(alias: str, entry: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the checked OPTIONS with their defaults. Raises ImproperlyConfigured."""
+    given = entry.get("OPTIONS") or {}
+    for key, value in given.items():
+        if refusal := _refusal_of(key, value):
+            raise ImproperlyConfigured(f"the OPTIONS of the database {alias!r}: {refusal}")
+    return {**DEFAULTS, **given}
+
+
+def _refusal_of(key: str, value: Any) -> str:
+    is_seconds = type(value) in (int, float) and 0 < value <= SECONDS_MAX
+    match key:
+        case "transaction_mode":
+            is_valid = value is None or (isinstance(value, str) and value.upper() in TRANSACTION_MODES)
+            wanted = f"one of {', '.join(map(repr, TRANSACTION_MODES))} or None"
+        case "timeout" | "idle_seconds":
+            is_valid, wanted = is_seconds, "a number of seconds above 0"
+        case "init_command":
+            is_valid, wanted = isinstance(value, str), "text with SQL statements"
+        case "cached_statements":
+            is_valid, wanted = type(value) is int and value >= 0, "a whole number, 0 or more"
+        case _:
+            return f"there is no {key!r}; there are {', '.join(DEFAULTS)}"
+    return "" if is_valid else f"{key} must be {wanted}, not {value!r}"

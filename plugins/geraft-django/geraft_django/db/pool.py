@@ -1,0 +1,139 @@
+"""Connections that are kept for later requests.
+
+Django closes its connection after each request, and under ASGI and gevent no thread serves a second one. A new
+connection has to read the schema, prepare its statements and fill its page cache, which costs more than most requests.
+
+A connection is kept only if it can't differ from a new one: it has run nothing but queries, changes of rows and
+transactions. After a pragma, a temporary table, a new function or anything else it is closed.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from itertools import chain, islice
+from typing import Any
+from weakref import WeakSet
+
+from django.core.signals import setting_changed
+from django.db.backends.sqlite3.base import SQLiteCursorWrapper
+
+import geraft
+import geraft.db
+
+IDLE_MAX = 8
+"""Idle connections of one database in a process. Each has a page cache of up to 2 MB."""
+STATELESS = re.compile(
+    r"[\s(]*(?:SELECT|INSERT|UPDATE|DELETE|WITH|VALUES|BEGIN|SAVEPOINT|RELEASE|ROLLBACK)\b", re.IGNORECASE
+)
+"""Statements that leave nothing in the connection when their transaction has ended."""
+STATELESS_ATTRIBUTES = frozenset({"commit", "rollback", "in_transaction", "isolation_level", "getlimit"})
+
+_idle: geraft.PerProcess[dict[Hashable, deque[geraft.db.Connection]]] = geraft.PerProcess(dict)
+
+
+class FormatCursor(geraft.db.Cursor):
+    """A cursor with Django's placeholders, %s and %(name)s. Django's own class works with sqlite3 only."""
+
+    on_state: Callable[[], None]
+    convert_query = SQLiteCursorWrapper.convert_query
+
+    def execute(self, query: str, params: Any = None) -> Any:
+        if not STATELESS.match(query):
+            self.on_state()
+        if params is None:
+            return super().execute(query)
+        return super().execute(self._converted(query, params), params)
+
+    def executemany(self, query: str, param_list: Iterable[Any]) -> Any:
+        if not STATELESS.match(query):
+            self.on_state()
+        rows = iter(param_list)
+        first = list(islice(rows, 1))
+        return super().executemany(self._converted(query, first[0] if first else ()), chain(first, rows))
+
+    def executescript(self, script: str) -> Any:
+        self.on_state()
+        return super().executescript(script)
+
+    def _converted(self, query: str, params: Any) -> str:
+        converted: str = self.convert_query(query, param_names=list(params) if isinstance(params, Mapping) else None)
+        return converted
+
+
+class PooledConnection:
+    """Stands for a geraft.db.Connection until it is closed, and records whether that may be used again.
+
+    key: equal for connections that may replace each other.
+    connect: opens one if none is idle.
+    """
+
+    __slots__ = ("_connection", "_cursors", "_idle", "_is_reusable")
+
+    def __init__(self, key: Hashable, connect: Callable[[], geraft.db.Connection]) -> None:
+        self._idle = _idle.get().setdefault(key, deque())
+        self._is_reusable = True
+        self._cursors: WeakSet[FormatCursor] = WeakSet()
+        try:
+            self._connection: geraft.db.Connection | None = self._idle.pop()
+        except IndexError:
+            self._connection = None  # for __getattr__, if a debug page shows this object
+            self._connection = connect()
+
+    def format_cursor(self) -> FormatCursor:
+        cursor: FormatCursor = self._open().cursor(FormatCursor)
+        cursor.on_state = self.prevent_reuse
+        self._cursors.add(cursor)
+        return cursor
+
+    def prevent_reuse(self) -> None:
+        self._is_reusable = False
+
+    def close(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is None:
+            return
+        if self._is_reusable and not connection.in_transaction and len(self._idle) < IDLE_MAX:
+            for cursor in list(self._cursors):  # an unfinished query would keep its version of the database
+                cursor.close()
+            self._idle.append(connection)
+        else:
+            connection.close()
+
+    def _open(self) -> geraft.db.Connection:
+        if self._connection is None:
+            raise geraft.db.ProgrammingError("Cannot operate on a closed database.")
+        return self._connection
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in STATELESS_ATTRIBUTES:
+            self.prevent_reuse()
+        return getattr(self._open(), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name in self.__slots__:
+            super().__setattr__(name, value)
+            return
+        if name not in STATELESS_ATTRIBUTES:
+            self.prevent_reuse()
+        setattr(self._open(), name, value)
+
+    def __enter__(self) -> PooledConnection:
+        self._open().__enter__()
+        return self
+
+    def __exit__(self, *error: Any) -> Any:
+        return self._open().__exit__(*error)
+
+
+def _close_idle(setting: str, **_: Any) -> None:
+    """Close the connections to the former node when a test changes the setting GERAFT."""
+    if setting == "GERAFT":
+        pools = _idle.get()
+        while pools:
+            for connection in pools.popitem()[1]:
+                connection.close()
+
+
+setting_changed.connect(_close_idle, dispatch_uid=__name__)

@@ -1,0 +1,440 @@
+"""The database backend on a real node, which runs in the process of the tests."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import sqlite3
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+from wsgiref.util import setup_testing_defaults
+
+import pytest
+
+pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
+pytest.importorskip("apsw", reason="make .venv/dev installs it")
+
+from asgiref.testing import ApplicationCommunicator
+from django.conf import settings
+from django.contrib.sessions.models import Session
+from django.core.checks import run_checks
+from django.core.exceptions import ImproperlyConfigured
+from django.core.handlers.asgi import ASGIHandler
+from django.core.handlers.wsgi import WSGIHandler
+from django.core.management import CommandError, call_command
+from django.db import IntegrityError, OperationalError, ProgrammingError, connection, connections, transaction
+from django.http import HttpRequest, HttpResponse
+from django.test import Client, override_settings
+from django.urls import path
+from geraft_django import store
+
+import geraft.db
+from geraft.db.link import DatabaseLink
+from geraft.testing.cluster import free_addresses
+
+pytestmark = pytest.mark.slow  # the first test starts a node
+
+ENGINE = "geraft_django.db"
+
+
+@contextmanager
+def database(**entry: Any) -> Iterator[None]:
+    """Make the entry the default database."""
+
+    def use(settings: dict[str, Any]) -> None:
+        connection.close()
+        del connections["default"]
+        connections.settings["default"] = settings
+
+    before = connections.settings["default"]
+    use(connections.configure_settings({"default": {"ENGINE": ENGINE, **entry}})["default"])
+    try:
+        yield
+    finally:
+        use(before)
+
+
+def run(sql: str, *parameters: Any) -> list[tuple[Any, ...]]:
+    with connection.cursor() as cursor:
+        return list(cursor.execute(sql, *parameters).fetchall())
+
+
+def in_thread(function: Callable[[], Any]) -> Any:
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(closing_connections, function).result()
+
+
+def closing_connections(function: Callable[[], Any]) -> Any:
+    try:
+        return function()
+    finally:
+        connections.close_all()
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    given = {"DIRECTORY": tmp_path_factory.mktemp("site") / "n1", "MEMBERS": {"n1": free_addresses(1)[0]}}
+    with override_settings(GERAFT=given, ROOT_URLCONF=__name__):
+        yield
+
+
+@pytest.fixture
+def counter(node: None) -> Iterator[None]:
+    """The default database, with the table `counter` that has one row."""
+    with database():
+        with transaction.atomic():
+            run("DROP TABLE IF EXISTS counter")
+            run("CREATE TABLE counter (n INTEGER UNIQUE)")
+            run("INSERT INTO counter VALUES (0)")
+        connection.close()
+        yield
+
+
+def stored(sql: str, name: str = "default") -> list[Any]:
+    """Run a statement on the cluster's database without Django, and return its rows."""
+    direct = geraft.db.connect(store(), name, isolation_level=None)
+    try:
+        return direct.execute(sql).fetchall()
+    finally:
+        direct.close()
+
+
+def test_management_commands_work_on_the_named_database(node: None, tmp_path: Path) -> None:
+    with database(NAME="shop"):
+        call_command("migrate", verbosity=0)
+        call_command("makemigrations", check=True, verbosity=0)
+        Session.objects.create(session_key="a", session_data="100%", expire_date="2030-01-02 03:04:05Z")
+        assert stored("SELECT session_data FROM django_session", "shop") == [("100%",)]
+        call_command("dumpdata", output=tmp_path / "all.json", verbosity=0)
+        call_command("flush", interactive=False, verbosity=0)
+        assert stored("SELECT * FROM django_session", "shop") == []
+        call_command("loaddata", tmp_path / "all.json", verbosity=0)
+        assert Session.objects.get(expire_date__year=2030, pk__regex="^a$").expire_date.minute == 4
+        call_command("inspectdb", stdout=(models := io.StringIO()))
+    assert "session_key = models.CharField(primary_key=True, max_length=40)" in models.getvalue()
+    assert stored("SELECT name FROM sqlite_master WHERE name = 'django_session'") == []
+
+
+def test_cursor_has_the_placeholders_and_types_of_django(counter: None) -> None:
+    with connection.cursor() as cursor:
+        cursor.executemany("INSERT INTO counter VALUES (%s)", ([n] for n in (1, 2)))
+        cursor.executemany("INSERT INTO counter VALUES (%(n)s)", [{"n": 3}])
+        cursor.executemany("INSERT INTO counter VALUES (%s)", [])
+    assert run("SELECT sum(n) || '%%' FROM counter WHERE n > %(least)s", {"least": 1}) == [("5%",)]
+    assert run('SELECT %s AS "at [datetime]"', [datetime(2030, 1, 2)]) == [(datetime(2030, 1, 2),)]
+    with pytest.raises(IntegrityError):
+        run("INSERT INTO counter VALUES (3)")
+
+
+def add_one() -> None:
+    with transaction.atomic():
+        ((n,),) = run("SELECT n FROM counter")
+        run("UPDATE counter SET n = %s", [n + 1])
+
+
+def test_atomic_blocks_wait_for_their_turn(counter: None) -> None:
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(closing_connections, [add_one] * 20))
+    assert stored("SELECT n FROM counter") == [(20,)]
+
+
+def test_deferred_block_fails_if_another_commit_followed_its_read(counter: None) -> None:
+    with database(OPTIONS={"transaction_mode": "deferred"}), transaction.atomic():
+        run("SELECT n FROM counter")
+        in_thread(add_one)
+        with pytest.raises(OperationalError, match="database is locked"):
+            run("UPDATE counter SET n = 100")
+    assert stored("SELECT n FROM counter") == [(1,)]
+
+
+def test_idle_block_is_rolled_back_for_the_next_writer(counter: None) -> None:
+    with database(OPTIONS={"idle_seconds": 0.2}):
+        with pytest.raises(OperationalError) as raised, transaction.atomic():
+            run("UPDATE counter SET n = 100")
+            in_thread(add_one)
+        assert isinstance(raised.value.__cause__, geraft.db.TransactionAborted)
+        assert run("SELECT n FROM counter") == [(1,)]
+
+
+def test_persistent_connection_with_a_failed_transaction_is_replaced(counter: None) -> None:
+    with database(AUTOCOMMIT=False, CONN_MAX_AGE=None, OPTIONS={"idle_seconds": 0.2}):
+        run("UPDATE counter SET n = 100")
+        in_thread(lambda: (run("UPDATE counter SET n = 1"), connection.commit()))
+        with pytest.raises(OperationalError, match="idle"):
+            connection.commit()
+        assert get_by_wsgi("/read") == b"[1, 1, 1]"
+
+
+def test_reads_and_checks_do_not_wait_for_a_writer(counter: None) -> None:
+    with database(OPTIONS={"timeout": 0.2}), transaction.atomic():
+        run("UPDATE counter SET n = 100")
+        assert in_thread(lambda: (connection.features.supports_json_field, run("SELECT n FROM counter"))) == (
+            True,
+            [(0,)],
+        )
+
+
+# Requests -------------------------------------------------------------------------------------------------------------
+
+
+def read_thrice(request: HttpRequest) -> HttpResponse:
+    return HttpResponse(str([run("SELECT n FROM counter")[0][0] for _ in range(3)]))
+
+
+def write(request: HttpRequest) -> HttpResponse:
+    add_one()
+    return HttpResponse()
+
+
+def writing_middleware(get_response: Callable[[HttpRequest], HttpResponse]) -> Callable[[HttpRequest], HttpResponse]:
+    return write
+
+
+urlpatterns = [path("read", read_thrice), path("write", write)]
+
+
+def get_by_wsgi(url: str) -> bytes:
+    environment = {"PATH_INFO": url}
+    setup_testing_defaults(environment)
+    response = WSGIHandler()(environment, lambda *_: None)
+    response.close()
+    return bytes(response.content)
+
+
+def get_by_asgi(url: str) -> bytes:
+    async def get() -> bytes:
+        server = ApplicationCommunicator(ASGIHandler(), {"type": "http", "method": "GET", "path": url})
+        await server.send_input({"type": "http.request"})
+        await server.receive_output(30)
+        body: bytes = (await server.receive_output(30))["body"]
+        await server.wait(30)
+        return body
+
+    return asyncio.run(get())
+
+
+@pytest.fixture
+def questions(counter: None, monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Gets an item whenever a connection asks for the newest version."""
+    asked: list[object] = []
+    query = DatabaseLink._query
+
+    def counting_query(link: DatabaseLink, *arguments: Any, **options: Any) -> Any:
+        if not arguments and not options:
+            asked.append(link)
+        return query(link, *arguments, **options)
+
+    monkeypatch.setattr(DatabaseLink, "_query", counting_query)
+    monkeypatch.setattr("geraft.db.link.REQUEST_SECONDS", 600.0)  # a busy machine makes requests slow
+    return asked
+
+
+@pytest.mark.parametrize("get", [get_by_wsgi, get_by_asgi])
+def test_only_the_first_read_of_a_request_asks(questions: list[object], get: Callable[[str], bytes]) -> None:
+    for n in (1, 2):
+        add_one()
+        questions.clear()
+        assert (get("/read"), len(questions)) == (str([n] * 3).encode(), 1)
+    questions.clear()
+    read_thrice(HttpRequest())
+    assert len(questions) == 3, "outside of a request each read asks"
+
+
+@pytest.mark.parametrize(("consistency", "count"), [("stale", 0), ("own_writes", 1), ("lease", 1)])
+def test_only_stale_consistency_switches_the_question_off(
+    questions: list[object], consistency: str, count: int
+) -> None:
+    with override_settings(GERAFT={**settings.GERAFT, "CONSISTENCY": consistency}), database():
+        add_one()  # the restarted node has applied its log after this
+        questions.clear()
+        assert (get_by_wsgi("/read"), len(questions)) == (b"[1, 1, 1]", count)
+
+
+@pytest.mark.parametrize("others", [[], [f"{__name__}.writing_middleware"]])
+def test_request_that_gets_no_turn_is_answered_with_503(counter: None, others: list[str]) -> None:
+    with database(OPTIONS={"timeout": 0.2}), override_settings(MIDDLEWARE=[settings.MIDDLEWARE[0], *others]):
+        with transaction.atomic():
+            answer = in_thread(lambda: Client(raise_request_exception=False).get("/write"))
+        assert (answer.status_code, answer["Retry-After"]) == (503, "1")
+        assert Client().get("/write").status_code == 200
+    assert stored("SELECT n FROM counter") == [(1,)]
+
+
+@pytest.mark.parametrize(
+    ("error", "status"), [(geraft.db.CommitUnknown("no answer"), 504), (sqlite3.OperationalError("a bug"), 500)]
+)
+def test_failed_commit_is_answered_by_its_class(
+    counter: None, monkeypatch: pytest.MonkeyPatch, error: Exception, status: int
+) -> None:
+    def fail(self: object) -> None:
+        raise error
+
+    monkeypatch.setattr(geraft.db.Connection, "commit", fail)
+    assert Client(raise_request_exception=False).get("/write").status_code == status
+
+
+# Reuse of connections -------------------------------------------------------------------------------------------------
+
+
+def underlying() -> Any:
+    with connection.cursor() as cursor:
+        return cursor.connection
+
+
+def test_closed_connection_serves_another_thread_with_the_newest_data(counter: None) -> None:
+    run("INSERT INTO counter VALUES (7), (8)")
+    first, handle, unfinished = underlying(), connection.connection, connection.cursor()
+    unfinished.execute("SELECT n FROM counter").fetchone()
+    connection.close()
+    stored("UPDATE counter SET n = n + 10")
+    assert in_thread(lambda: (underlying() is first, run("SELECT max(n) FROM counter"))) == (True, [(18,)])
+    with pytest.raises(ProgrammingError, match="closed"):
+        unfinished.fetchone()
+    with pytest.raises(sqlite3.ProgrammingError, match="closed"):
+        handle.commit()
+
+
+def test_open_connections_are_never_shared(counter: None) -> None:
+    barrier = threading.Barrier(3, timeout=30)
+
+    def hold() -> Any:
+        held = underlying()
+        barrier.wait()
+        return held
+
+    with ThreadPoolExecutor(3) as pool:
+        assert len(set(pool.map(closing_connections, [hold] * 3))) == 3
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda: run("PRAGMA foreign_keys = OFF"),
+        lambda: run("/* SELECT */ CREATE TEMP TABLE secrets (text)"),
+        lambda: run("ATTACH ':memory:' AS other"),
+        lambda: (run("BEGIN IMMEDIATE"), run("UPDATE counter SET n = 100")),
+        lambda: connection.cursor().executescript("SELECT 1; PRAGMA foreign_keys = OFF"),
+        lambda: connection.connection.create_function("secret", 0, str),
+        lambda: setattr(connection.connection, "text_factory", bytes),
+    ],
+)
+def test_connection_with_state_is_not_used_again(counter: None, change: Callable[[], object]) -> None:
+    first = underlying()
+    change()
+    connection.close()
+    assert underlying() is not first
+    assert run("SELECT n, 'text', foreign_keys FROM counter, pragma_foreign_keys") == [(0, "text", 1)]
+
+
+def test_init_command_runs_for_each_connection(counter: None) -> None:
+    with database(OPTIONS={"init_command": "PRAGMA cache_size = 77; CREATE TEMP TABLE notes (text);"}):
+        for _ in range(2):
+            assert (run("PRAGMA cache_size"), run("SELECT * FROM notes")) == ([(77,)], [])
+            connection.close()
+            run("INSERT INTO notes VALUES ('of one request')")
+            connection.close()
+
+
+# dbshell --------------------------------------------------------------------------------------------------------------
+
+
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
+
+
+def test_dbshell_commits_the_statements_of_its_arguments(counter: None, capsys: pytest.CaptureFixture[str]) -> None:
+    call_command("dbshell", "UPDATE counter SET n = 5; SELECT n, 'a;\x1b[2J', NULL, x'00ff' FROM counter", ".tables")
+    assert capsys.readouterr().out == "5|a;\\x1b[2J||X'00FF'\ncounter\n"
+    assert stored("SELECT n FROM counter") == [(5,)]
+
+
+def test_dbshell_runs_its_input(
+    counter: None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = """-- a comment
+.schema counter
+BEGIN;
+CREATE TRIGGER twice AFTER INSERT ON counter BEGIN
+  UPDATE counter SET n = n * 2;
+END;
+INSERT INTO counter VALUES (4); COMMIT;
+SELECT '100%
+.quit';
+.quit
+DELETE FROM counter;
+"""
+    monkeypatch.setattr("sys.stdin", io.StringIO(script))
+    call_command("dbshell")
+    assert capsys.readouterr().out == "CREATE TABLE counter (n INTEGER UNIQUE);\n100%\n.quit\n"
+    assert stored("SELECT n FROM counter") == [(0,), (8,)]
+
+
+@pytest.mark.parametrize(
+    ("sql", "message"),
+    [
+        ("SELECT missing; DELETE FROM counter", "no such column: missing"),
+        ("BEGIN; DELETE FROM counter", "rolled back: end it with COMMIT"),
+        (".dump", "there is no command '.dump'"),
+    ],
+)
+def test_dbshell_fails_at_the_first_error(counter: None, sql: str, message: str) -> None:
+    with pytest.raises(CommandError, match=message):
+        call_command("dbshell", sql)
+    assert stored("SELECT n FROM counter") == [(0,)]
+
+
+def test_dbshell_continues_after_an_error_at_a_terminal(
+    counter: None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.stdin", Terminal("SELECT missing;\nSELECT n + 42\nFROM counter;\n"))
+    call_command("dbshell")
+    printed = capsys.readouterr()
+    assert (printed.err, "> 42\n" in printed.out) == ("Error: no such column: missing\n", True)
+
+
+# Wrong settings -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("entry", "message"),
+    [
+        ({"NAME": Path("/srv/my site/db.sqlite3")}, "manage.py geraft db import '/srv/my site/db.sqlite3'"),
+        ({"NAME": "db.sqlite3"}, "geraft db import db.sqlite3"),
+        ({"NAME": "my shop"}, "must be 1 to 64 ASCII letters"),
+        ({"NAME": 5}, "must be 1 to 64 ASCII letters"),
+        ({"OPTIONS": {"timeuot": 5}}, "there is no 'timeuot'; there are transaction_mode, timeout"),
+        ({"OPTIONS": {"timeout": "5"}}, "timeout must be a number of seconds"),
+        ({"OPTIONS": {"idle_seconds": 0}}, "idle_seconds must be a number of seconds"),
+        ({"OPTIONS": {"transaction_mode": "now"}}, "transaction_mode must be one of 'DEFERRED'"),
+        ({"OPTIONS": {"init_command": ["PRAGMA a"]}}, "init_command must be text"),
+    ],
+)
+def test_wrong_entry_is_reported_by_the_checks_and_at_its_use(node: None, entry: dict[str, Any], message: str) -> None:
+    with database(**entry):
+        (found,) = run_checks(tags=["geraft"])
+        with pytest.raises(ImproperlyConfigured) as raised:
+            run("SELECT 1")
+    assert (found.id, found.msg, message in found.msg) == ("geraft.E008", str(raised.value), True)
+
+
+def test_app_without_structures_is_reported_by_the_checks_and_at_its_use(tmp_path: Path) -> None:
+    given = {"DIRECTORY": tmp_path / "n1", "MEMBERS": {"n1": free_addresses(1)[0]}, "APP": "geraft.ReplicatedObject"}
+    with override_settings(GERAFT=given, CACHES={}), database():
+        (found,) = run_checks(tags=["geraft"])
+        with pytest.raises(ImproperlyConfigured, match=r"class ReplicatedObject\(Structures\)") as raised:
+            run("SELECT 1")
+    assert (found.id, found.msg) == ("geraft.E009", str(raised.value))
+
+
+def test_node_that_does_not_start_is_an_operational_error(node: None, tmp_path: Path) -> None:
+    (tmp_path / "n1").write_text("no directory")
+    with override_settings(GERAFT={**settings.GERAFT, "DIRECTORY": tmp_path / "n1"}), database():
+        assert Client().get("/read").status_code == 503
+        with pytest.warns(RuntimeWarning, match="the node of the database 'default' can't be opened"):
+            call_command("makemigrations", check=True, verbosity=0)
