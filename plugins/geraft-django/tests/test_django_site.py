@@ -232,6 +232,7 @@ README = (Path(__file__).resolve().parents[1] / "README.md").read_text()
 EXAMPLES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 
 
+@pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")  # only the checks read it
 def test_settings_in_the_readme_are_valid(monkeypatch: pytest.MonkeyPatch) -> None:
     (code,) = [code for code in EXAMPLES if code.startswith("# settings.py")]
     given: dict[str, Any] = {}

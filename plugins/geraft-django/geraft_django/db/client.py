@@ -30,7 +30,8 @@ class DatabaseClient(BaseDatabaseClient):  # type: ignore[misc]
                 if not parameters and sys.stdin.isatty():
                     _prompt(connection)
                 else:
-                    for lines in [[text] for text in parameters] or [sys.stdin]:
+                    scripts: list[Iterable[str]] = [[text] for text in parameters]
+                    for lines in scripts or [sys.stdin]:
                         if not _run_all(connection, lines):
                             break
                 if connection.in_transaction:
@@ -71,7 +72,7 @@ def _run_all(connection: Any, lines: Iterable[str]) -> bool:
             case [".tables"]:
                 rows = connection.execute(TABLES)
             case [".schema", *table] if len(table) < 2:
-                rows = connection.execute(SCHEMA, table or [None])
+                rows = connection.execute(SCHEMA, [table[0] if table else None])
             case _:
                 raise CommandError(f"there is no command {command!r}. {HELP}")
         for row in rows:

@@ -13,7 +13,7 @@ import re
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from itertools import chain, islice
-from typing import Any
+from typing import Any, cast
 from weakref import WeakSet
 
 from django.core.signals import setting_changed
@@ -82,7 +82,7 @@ class PooledConnection:
             self._connection = connect()
 
     def format_cursor(self) -> FormatCursor:
-        cursor: FormatCursor = self._open().cursor(FormatCursor)
+        cursor = cast(FormatCursor, self._open().cursor(FormatCursor))
         cursor.on_state = self.prevent_reuse
         self._cursors.add(cursor)
         return cursor
