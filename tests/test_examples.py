@@ -82,7 +82,7 @@ BLOCKS = [
 
 
 def is_run_here(block: Block) -> bool:
-    is_file = re.match(r"# \w+\.py\n", block.text) and "```console" in PAGES[block.page]  # the tutorials run it
+    is_file = re.match(r"# [\w/]+\.py\n", block.text) and "```console" in PAGES[block.page]  # the tutorials run it
     whole_program = "make_raft_service(" in block.text  # tests/integration/test_services.py runs it
     return block.language == "python" and block.page not in PLAYED and not is_file and not whole_program
 

@@ -73,8 +73,10 @@ def test_tutorial_commands_print_the_documented_output(tmp_path: Path, name: str
     if name == "tutorial-flask":
         page = page.replace("--port 8000", f"--port {free['127.0.0.1:8000'].partition(':')[2]}")
     page = page.replace('"MEMBERS": {', f'{PATIENT_DJANGO}, "MEMBERS": {{')
+    page = page.replace('"geraft_django.db"}', '"geraft_django.db", "OPTIONS": {"timeout": 60}}')
     page = page.replace("exactly_once=True)", f"{PATIENT_SCRIPT})")
     for file, code in re.findall(r"```\w+\n# (\S+)\n(.*?)```", page, re.DOTALL):
+        (tmp_path / file).parent.mkdir(exist_ok=True)
         (tmp_path / file).write_text(code)
     programs = tmp_path / "bin"
     programs.mkdir()
