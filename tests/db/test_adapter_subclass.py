@@ -78,12 +78,15 @@ def test_step_can_be_repeated_after_busy(db: Recording, tmp_path: Path) -> None:
         reader.close()
         return step()
 
+    trace: list[str] = []
+    db.set_trace_callback(trace.append)
     db.isolation_level = None
     with closing(SqliteConnection(tmp_path / "db")) as other:
         reader = other.execute("SELECT * FROM t")  # The commit fails, after the statement has returned its row.
         db.around = repeat
         cursor = db.execute("INSERT INTO t VALUES (:n) RETURNING n", {"n": Value()})
         assert (cursor.fetchall(), cursor.rowcount, len(adapted)) == ([(-1,)], 1, 1)
+        assert trace == ["INSERT INTO t VALUES (-1) RETURNING n"]
         assert other.execute("SELECT n FROM t WHERE n < 0").fetchall() == [(-1,)]
 
 

@@ -13,10 +13,10 @@ from weakref import WeakSet
 
 import apsw
 
+from geraft.db.adapter.callbacks import Callback, Tracer
 from geraft.db.adapter.errors import call_translating
 from geraft.db.adapter.statements import Statement, parse_statement
 from geraft.db.adapter.turns import Turns, in_turn
-from geraft.db.adapter.values import RawColumns
 from geraft.threads.native import native_ident
 
 T = TypeVar("T")
@@ -65,8 +65,7 @@ class BaseConnection:
         self.row_factory: Callable[..., Any] | None = None
         self.text_factory: Callable[[bytes], Any] = str
         self._open_cursors: WeakSet[Any] = WeakSet()
-        self._trace: Callable[[apsw.Cursor], None] | None = None
-        self._has_started_statement = False
+        self._trace: Callback | None = None
         self._turns = {}
         self._db = call_translating(apsw.Connection, path, vfs=vfs, statementcachesize=cache_size)
         self._db.set_busy_timeout(timeout_ms)
@@ -139,44 +138,19 @@ class BaseConnection:
             self._check_thread()
             self._check_open()
 
-    def _on_statement_start(self, raw: apsw.Cursor, sql: str, bindings: object) -> bool:
-        """APSW's execution tracer: it is called between binding and the first step."""
-        self._has_started_statement = True
-        if self._trace is not None:
-            self._trace(raw)
-        return True
-
-    def _start_statement(
-        self, raw: apsw.Cursor, statement: Statement, bindings: Any, must_write: bool = False
-    ) -> RawColumns:
-        """Run the statement up to its first row. Return its columns if it is no query."""
-        columns: RawColumns = ()
-
-        def inspect(raw: apsw.Cursor, sql: str, values: object) -> bool:
-            nonlocal columns
-            if must_write and raw.is_readonly:
-                raise sqlite3.ProgrammingError("executemany() can only execute DML statements.")
-            # APSW caches `get_description()` apart from this property, so that one is still fresh after the step.
-            columns = raw.description
-            return self._on_statement_start(raw, sql, values)
-
-        if statement.may_return_rows or (must_write and not statement.is_dml):
-            raw.exec_trace = inspect
-        elif self._trace is not None or not self._has_started_statement:
-            raw.exec_trace = self._on_statement_start
-        raw.execute(statement.sql, bindings)
-        return columns
+    def _new_tracer(self) -> Tracer | None:
+        return None if self._trace is None else Tracer(self._trace)
 
     @in_turn
     def _run_to_end(self, statement: Statement) -> None:
         """Run a statement without parameters, and discard its rows."""
         self._check_open()
+        tracer = self._new_tracer()
 
         def step() -> None:
             raw = self._db.cursor()
             try:
-                if self._trace is not None:
-                    raw.exec_trace = self._on_statement_start
+                raw.exec_trace = tracer
                 deque(raw.execute(statement.sql), 0)
             finally:
                 raw.close(True)

@@ -124,15 +124,21 @@ def wrap_progress_handler(handler: Callback) -> Callable[[], bool]:
     return call
 
 
-def wrap_trace_callback(trace: Callback) -> Callable[[apsw.Cursor], None]:
-    def call(cursor: apsw.Cursor) -> None:
-        try:
-            if cursor.has_vdbe:
-                trace(_expand_sql(cursor))
-        except Exception:
-            pass
+class Tracer:
+    """APSW's execution tracer for one statement. It reports the statement once, also if its step is repeated."""
 
-    return call
+    def __init__(self, callback: Callback | None) -> None:
+        self._callback = callback
+        self.was_prepared = False
+
+    def __call__(self, cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
+        is_first, self.was_prepared = not self.was_prepared, True
+        if is_first and self._callback is not None and cursor.has_vdbe:
+            try:
+                self._callback(_expand_sql(cursor))
+            except Exception:
+                pass
+        return True
 
 
 def _expand_sql(cursor: apsw.Cursor) -> str:

@@ -110,7 +110,7 @@ class SqliteConnection(BaseConnection):
 
     def set_trace_callback(self, trace_callback: Callback | None) -> None:
         self._check_usable()
-        self._trace = None if trace_callback is None else callbacks.wrap_trace_callback(trace_callback)
+        self._trace = trace_callback
 
     # Settings and state
 

@@ -14,6 +14,7 @@ from typing import Any, Self, TypeVar
 import apsw
 
 from geraft.db.adapter.base import BaseConnection
+from geraft.db.adapter.callbacks import Tracer
 from geraft.db.adapter.errors import copy_error, translate_error
 from geraft.db.adapter.row import standard_cursor
 from geraft.db.adapter.spill import SpilledRows
@@ -100,11 +101,11 @@ class Cursor:
         try:
             self._refusal = _RECURSIVE_USE
             statement = parse_statement(sql)
-            step = partial(self._start, statement, adapt_parameters(parameters))
+            bindings = adapt_parameters(parameters)
             if statement.is_dml and connection._needs_implicit_begin():
-                self._begin_and_run(statement, step)
+                self._begin_and_run(self._start, statement, bindings)
             else:
-                connection._run(step, statement.keyword)
+                connection._run(partial(self._start, statement, bindings, connection._new_tracer()), statement.keyword)
         except BaseException as error:
             self._clear()
             if isinstance(error, apsw.Error):
@@ -204,30 +205,31 @@ class Cursor:
     def _run_one_of_many(self, statement: Statement, bindings: Any, is_first: bool) -> int:
         connection = self._connection
         connection._check_open()
-        step = partial(self._write, statement, bindings)
         if is_first and statement.is_dml and connection._needs_implicit_begin():
-            return self._begin_and_run(statement, step)
-        return connection._run(step, statement.keyword) or 0
+            return self._begin_and_run(self._write, statement, bindings)
+        return (
+            connection._run(partial(self._write, statement, bindings, connection._new_tracer()), statement.keyword) or 0
+        )
 
     @in_turn
     def _begin_without_statement(self) -> None:
         if self._connection._needs_implicit_begin():
             self._connection._begin()
 
-    def _begin_and_run(self, statement: Statement, step: Callable[[], T]) -> T:
+    def _begin_and_run(self, run: Callable[[Statement, Any, Tracer], T], statement: Statement, bindings: Any) -> T:
         """Open a transaction for the statement, unless it cannot be prepared."""
         connection = self._connection
         connection._begin()
-        connection._has_started_statement = False
+        tracer = Tracer(connection._trace)
         try:
-            return connection._run(step, statement.keyword)
+            return connection._run(partial(run, statement, bindings, tracer), statement.keyword)
         except apsw.SQLError:
             # `sqlite3` prepares before BEGIN. Here that order would cost each transaction another call of `_run`.
-            if not connection._has_started_statement:
+            if not tracer.was_prepared:
                 connection.rollback()
             raise
 
-    def _start(self, statement: Statement, bindings: Any) -> None:
+    def _start(self, statement: Statement, bindings: Any, tracer: Tracer | None) -> None:
         """Run the statement and fetch its first batch. After an error, this can be called again."""
         connection = self._connection
         db = connection._db
@@ -237,12 +239,11 @@ class Cursor:
         columns: RawColumns = ()
         raw = db.cursor()
         try:
-            if statement.is_query:
-                if connection._trace is not None:
-                    raw.exec_trace = connection._on_statement_start
-                raw.execute(statement.sql, bindings)
+            if statement.may_return_rows:
+                columns = _describe_and_run(raw, statement, bindings, tracer)
             else:
-                columns = connection._start_statement(raw, statement, bindings)
+                raw.exec_trace = tracer
+                raw.execute(statement.sql, bindings)
             first = next(raw, None)
             if first is not None:
                 # Only now is the description certain: SQLite prepares a statement again after a schema change.
@@ -270,12 +271,17 @@ class Cursor:
         if statement.keyword:
             self._lastrowid = db.last_insert_rowid()
 
-    def _write(self, statement: Statement, bindings: Any) -> int:
+    def _write(self, statement: Statement, bindings: Any, tracer: Tracer | None) -> int:
         """Run the statement for `executemany`. Return the number of changed rows."""
         connection = self._connection
+        columns: RawColumns = ()
         raw = connection._db.cursor()
         try:
-            columns = connection._start_statement(raw, statement, bindings, must_write=True)
+            if statement.may_return_rows or not statement.is_dml:
+                columns = _describe_and_run(raw, statement, bindings, tracer, must_write=True)
+            else:
+                raw.exec_trace = tracer
+                raw.execute(statement.sql, bindings)
             deque(raw, 0)
         finally:
             raw.close(True)
@@ -426,6 +432,25 @@ def _row_error(error: Exception) -> Exception:
     if isinstance(error, apsw.Error):
         return translate_error(error)
     return sqlite3.OperationalError(f"Could not decode to UTF-8: {error}. Select the column with CAST(... AS BLOB).")
+
+
+def _describe_and_run(
+    raw: apsw.Cursor, statement: Statement, bindings: Any, tracer: Tracer | None, must_write: bool = False
+) -> RawColumns:
+    """Run the statement up to its first row. Return the columns that it had before it started."""
+    columns: RawColumns = ()
+
+    def describe(cursor: apsw.Cursor, sql: str, values: object) -> bool:
+        nonlocal columns
+        if must_write and cursor.is_readonly:
+            raise sqlite3.ProgrammingError("executemany() can only execute DML statements.")
+        # APSW caches `get_description()` apart from this property, so that one is still fresh after the first step.
+        columns = cursor.description
+        return tracer is None or tracer(cursor, sql, values)
+
+    raw.exec_trace = describe
+    raw.execute(statement.sql, bindings)
+    return columns
 
 
 def _describe_without_running(raw: apsw.Cursor, statement: Statement, bindings: Any) -> RawColumns:
