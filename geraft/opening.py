@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, Literal, TypeVar, overload
 
@@ -29,6 +30,9 @@ from geraft.transport.listening_sockets import bind
 App = SimpleRaftApp | RaftApp
 Object = TypeVar("Object", bound=ReplicatedObject)
 Handle = TypeVar("Handle", bound=AppHandle)
+
+URL_MARKER = "founded-by-url"
+"""Name of an empty file which says that a database URL may run the node: it is alone, and its class is Structures."""
 
 
 @overload
@@ -177,6 +181,9 @@ def open(
         app=f"object {apps.kind._geraft_name}" if apps.kind is not None else "",
         abilities=partial(abilities_of, apps.kind),
     ).start()
+    if role != "attach" and (len(founders) > 1 or getattr(apps.kind, "_geraft_name", "") != "Structures"):
+        with suppress(OSError):
+            os.unlink(os.path.join(directory, URL_MARKER))
     if handle is not None:
         return handle.of_node(node)
     return node if apps.kind is None else object_on_node(node, apps.kind)

@@ -1,7 +1,7 @@
 """The node that the URL of an engine names, and whether this process may run it (docs/sqlalchemy.md).
 
 A directory does not record the class of its object, and a node of another class skips the commands of the log. So a URL
-runs a node only if it names the class, or if a URL has founded the directory. Otherwise it attaches.
+runs a node only if it names the class, or if a URL has founded it and it is still alone. Otherwise it attaches.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from geraft.errors import ConfigError
 from geraft.files import FILE_MODE
 from geraft.names import check_id
 from geraft.node.opened_node import OpenedNode
+from geraft.opening import URL_MARKER
 from geraft.simple import SimpleRaftApp
 from geraft.sites import NODE_FINDERS, Site, SiteNode, members_in
 from geraft.storage.identity_file import read_identity
@@ -28,8 +29,6 @@ from geraft.transport.grpc_mode import sleep
 
 log = Logger(__name__)
 
-MARKER = "founded-by-url"
-"""Name of an empty file in a directory that a URL has founded, and whose class is therefore Structures."""
 ATTACH_SECONDS = 2.0
 """How long to wait for some process to run the node, as during a takeover."""
 POLL_SECONDS = 0.05
@@ -85,7 +84,7 @@ class UrlNode(NamedTuple):
             return self._found(site)
         storage = opening.storage_in(self.directory)
         has_log = os.path.exists(storage.path)
-        if not has_log and MARKER not in names and not os.path.exists(storage.lock_path):
+        if not has_log and URL_MARKER not in names and not os.path.exists(storage.lock_path):
             if names:
                 raise ConfigError(
                     f"{self.directory} holds other files and no node: correct the URL, or name an empty directory"
@@ -95,7 +94,7 @@ class UrlNode(NamedTuple):
                     f"{self.directory} is empty, and a member of a cluster must have the class of the others: start"
                     " the site first, or name the members and add app=geraft.structures:Structures to the URL"
                 )
-        if not self.app and MARKER not in names:
+        if not self.app and (is_for_cluster or URL_MARKER not in names):
             return self._attach(site, storage.lock_path)
         if site.members or read_identity(storage.path) is None:
             return _node_of(site.open())
@@ -131,7 +130,7 @@ class UrlNode(NamedTuple):
         log.warning("%s is empty, so a new cluster of one node begins there", self.directory)
         if site.app is Structures:
             try:
-                os.close(os.open(os.path.join(self.directory, MARKER), os.O_WRONLY | os.O_CREAT, FILE_MODE))
+                os.close(os.open(os.path.join(self.directory, URL_MARKER), os.O_WRONLY | os.O_CREAT, FILE_MODE))
             except OSError as error:
                 raise ConfigError(f"can't write to the directory of the URL: {error}") from None
         return _node_of(site.open())

@@ -6,11 +6,14 @@ import itertools
 import sqlite3
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
+from alembic import command
 from alembic.autogenerate import compare_metadata
+from alembic.config import Config
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from sqlalchemy.exc import ArgumentError, IntegrityError, OperationalError
@@ -334,3 +337,36 @@ def test_batch_operation_is_atomic_and_seen_by_autogenerate(engine: sa.Engine) -
         assert connection.scalar(sa.select(Card.id)) == 1
         connection.rollback()
         assert differences(connection) == []
+
+
+ENVIRONMENT = """
+from alembic import context
+with context.config.attributes["engine"].connect() as connection:
+    context.configure(connection, transactional_ddl=context.config.attributes["transactional_ddl"])
+    with context.begin_transaction():
+        context.run_migrations()
+"""
+MIGRATION = """
+from alembic import op
+revision, down_revision = {!r}, {!r}
+def upgrade():
+    op.execute(f"CREATE TABLE {{revision}} (x)")
+    assert revision != "second", "the migration fails"
+"""
+
+
+@pytest.mark.parametrize(("transactional_ddl", "kept"), [(None, ["alembic_version", "first"]), (True, [])])
+def test_failed_migration_leaves_nothing_behind(
+    engine: sa.Engine, tmp_path: Path, transactional_ddl: bool | None, kept: list[str]
+) -> None:
+    (tmp_path / "env.py").write_text(ENVIRONMENT)
+    (tmp_path / "versions").mkdir()
+    for revision, before in ("first", None), ("second", "first"):
+        (tmp_path / "versions" / f"{revision}.py").write_text(MIGRATION.format(revision, before))
+    config = Config(attributes={"engine": engine, "transactional_ddl": transactional_ddl})
+    config.set_main_option("script_location", str(tmp_path))
+    with pytest.raises(AssertionError, match="the migration fails"):
+        command.upgrade(config, "head")
+    assert sorted(set(sa.inspect(engine).get_table_names()) - Base.metadata.tables.keys()) == kept
+    if kept:
+        assert run(engine, "SELECT * FROM alembic_version") == ["first"]

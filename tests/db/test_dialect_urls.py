@@ -14,8 +14,10 @@ import sqlalchemy as sa
 
 import geraft
 import geraft.db
+import geraft.sites
 from geraft.db import url_nodes
 from geraft.errors import ConfigError
+from geraft.opening import URL_MARKER
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 
@@ -120,6 +122,20 @@ def test_member_without_its_list_founds_no_other_cluster(tmp_path: Path, make_en
         assert count(make_engine(tmp_path / "n2")) == 3
 
 
+@pytest.mark.parametrize(("kind", "members"), [(Shop, ()), (Structures, ("n1", "n2"))])
+def test_url_no_longer_runs_its_node_after_a_change_of_class_or_members(
+    tmp_path: Path, make_engine: MakeEngine, kind: Any, members: tuple[str, ...]
+) -> None:
+    engine: Any = make_engine(f"{tmp_path}?id=n1")
+    assert count(engine) == 1
+    engine.dispose()
+    engine.dialect.stop_node()
+    listed = dict(zip(members, [geraft.sites.LONE_ADDRESS, *free_addresses(1)], strict=False))
+    geraft.open(tmp_path, kind, members=listed or None).node.stop()
+    with pytest.raises(sa.exc.OperationalError, match="no process runs the node"):
+        count(engine)
+
+
 FORKING = """
 import os, sys, sqlalchemy as sa
 engine = sa.create_engine(sys.argv[1])
@@ -142,4 +158,4 @@ def test_engine_works_in_a_forked_child(tmp_path: Path) -> None:
     url = f"geraft://{tmp_path}?app=geraft.structures:Structures&members=n1={free_addresses(1)[0]}"
     done = subprocess.run([sys.executable, "-c", FORKING, url], capture_output=True, text=True, timeout=120)
     assert (done.returncode, done.stdout) == (0, "3\n"), done.stderr
-    assert url_nodes.MARKER not in os.listdir(tmp_path)
+    assert URL_MARKER not in os.listdir(tmp_path)
