@@ -27,9 +27,12 @@ from geraft.cli.command import (
     one_line,
     tls_option,
 )
+from geraft.cli.log import open_log_store, read_batches
 
 if TYPE_CHECKING:
     from geraft.db.files import OnProgress
+    from geraft.objects.app import ObjectApp
+    from geraft.storage.base import RaftStorage, StoredState
     from geraft.storage.disk import DiskStorage
 
 
@@ -160,6 +163,8 @@ def _opened(
     site = current_site() if data_dir is None else None
     if site is None and data_dir is None:
         raise click.UsageError("--data-dir is required: name the directory of a node on this machine")
+    if site is not None and factory is not None:
+        raise click.UsageError("--app needs --data-dir, as the node of a site has the class of the site")
     directory = site.directory if site is not None else str(data_dir)
     storage = storage_in(directory)
     if not os.path.exists(storage.path) and not (site is not None and may_create):
@@ -168,8 +173,8 @@ def _opened(
     with explain_state_errors(directory):
         if site is not None:
             role = "attach" if is_running else site.role
-            app = _with_structures(factory or site.app)
-            store = replace(site, app=app, role=role, timeout_seconds=timeout_seconds).open()
+            _make_structures(site.app)
+            store = replace(site, role=role, timeout_seconds=timeout_seconds).open()
         elif is_running:
             store = _attach(directory, storage, timeout_seconds)
         else:
@@ -204,24 +209,55 @@ def _attach(directory: str, storage: DiskStorage, timeout_seconds: float) -> Any
 
 def _run(directory: str, storage: DiskStorage, factory: Callable[[], Any] | None, timeout_seconds: float) -> Any:
     """Run the node in this process. Its class is never guessed, as another one would skip commands of the log."""
-    from geraft import opening, recovery
+    from geraft import opening
 
     if factory is None:
         raise Failed(
             f"no process runs the node of {directory}: start it, or name its class, as in"
             " --app geraft.structures:Structures"
         )
-    app, id = _with_structures(factory), recovery.inspect(storage).identity.node_id
-    return opening.open(directory, app, id=id, secret="", tls=current_credentials(), timeout_seconds=timeout_seconds)
+    with open_log_store(Path(storage.path)) as (store, state):
+        if state.identity is None:
+            raise Failed(f"{directory} holds no node: name the directory of one that has run")
+        _check_class(_make_structures(factory), store, state)
+    id, tls = state.identity.node_id, current_credentials()
+    return opening.open(directory, factory, id=id, secret="", tls=tls, timeout_seconds=timeout_seconds)
 
 
-def _with_structures(factory: Callable[[], Any]) -> Callable[[], Any]:
-    """Return the factory. Raises Failed unless its class can have databases."""
+def _check_class(app: ObjectApp, storage: RaftStorage, state: StoredState) -> None:
+    """Raise unless the app can load the newest snapshot, or has the name of the class whose calls are in the log.
+
+    A node itself would skip both and go on.
+    """
+    from geraft.core.entries import EntryKind
+    from geraft.objects import method_calls
+    from geraft.pages.snapshots import decode_snapshot
+    from geraft.replicated.encoding import decode_session_write
+    from geraft.simple import FileRepository
+
+    if state.snapshots:
+        app.restore(decode_snapshot(FileRepository(storage.snapshots_path).open(state.snapshots[-1].index)).structures)
+        return
+    other = ""
+    for batch in read_batches(storage, state.first_index, state.last_entry.index):
+        for command in batch.commands:
+            write = decode_session_write(command) if batch.kind is EntryKind.SESSION else None
+            for call in method_calls(command if write is None else write[3]):
+                if call.owner == app.kind._geraft_name:
+                    return
+                other = call.owner
+    if other:
+        raise Failed(f"the log has calls of the class {other}, not of {app.kind._geraft_name}: name it with --app")
+
+
+def _make_structures(factory: Callable[[], Any]) -> ObjectApp:
+    """Return the app of the factory. Raises Failed unless its class can have databases."""
     from geraft.structures import Structures
 
-    if not issubclass(getattr(make_app(factory), "kind", object), Structures):
+    app: ObjectApp = make_app(factory)
+    if not issubclass(getattr(app, "kind", object), Structures):
         raise Failed("the class of the node is no subclass of Structures, so it has no databases")
-    return factory
+    return app
 
 
 @contextmanager

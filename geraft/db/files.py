@@ -27,6 +27,8 @@ STEP_INSTRUCTIONS = 100_000
 """Instructions of SQLite between two reports of progress, at which Python also handles signals."""
 SIDE_FILES = ("-wal", "-journal")
 """Suffixes of the files with SQLite's changes to a database."""
+WITHOUT_LOCKS = "mode=ro&immutable=1"
+"""Parameters for a database in WAL mode that no program has open, and that this process may not write."""
 CHECKS = (
     "PRAGMA integrity_check(1)",
     "PRAGMA quick_check(1)",
@@ -182,7 +184,11 @@ def _checked_copy(path: str | os.PathLike[str], timeout: float, report: OnProgre
         try:
             _copy_file(Path(path).resolve(), copied, timeout, report)
         except sqlite3.Error as error:
-            raise sqlite3.DatabaseError(f"{path} can't be copied to {directory}: {error}") from error
+            reason = {
+                "SQLITE_FULL": f"{directory} has no space for a copy: set TMPDIR to another directory",
+                "SQLITE_READONLY_ROLLBACK": "it has the journal of a crashed program: open it once with SQLite",
+            }.get(getattr(error, "sqlite_errorname", ""), error)
+            raise sqlite3.DatabaseError(f"{path} can't be imported: {reason}") from error
         with _translating_errors(f"{path} is damaged"):
             copy = stack.enter_context(closing(_open_scratch(copied)))
             _report_statements(copy, partial(report, "checking", 0, 0))
@@ -213,9 +219,15 @@ def _copy_file(path: Path, target: str, timeout: float, report: OnProgress) -> N
 
     Uses sqlite3, with which the calling program may have the file open: another library would release its locks.
     """
-    with closing(_open_source(path, timeout)) as source, closing(sqlite3.connect(target)) as copy:
+    mode, before = _choose_mode(path), path.stat()
+    with (
+        closing(sqlite3.connect(f"{_uri_of(path)}?{mode}", timeout, isolation_level=None, uri=True)) as source,
+        closing(sqlite3.connect(target)) as copy,
+    ):
+        source.execute("BEGIN")  # without it, each commit of another program would restart the copy
+        source.execute("PRAGMA schema_version").fetchall()
         page_bytes = source.execute("PRAGMA page_size").fetchone()[0]
-        if path.stat().st_size % page_bytes:  # SQLite would read zeros for the rest of the last page
+        if before.st_size % page_bytes:  # SQLite would read zeros for the rest of the last page
             raise sqlite3.DatabaseError("it is damaged, as it ends within a page")
         copy.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
         source.backup(
@@ -223,29 +235,19 @@ def _copy_file(path: Path, target: str, timeout: float, report: OnProgress) -> N
             pages=STEP_PAGES,
             progress=lambda _, left, total: report("reading", (total - left) * page_bytes, total * page_bytes),
         )
+    if mode == WITHOUT_LOCKS and path.stat().st_mtime_ns != before.st_mtime_ns:
+        raise sqlite3.OperationalError("another program has changed it meanwhile: import it as its owner")
 
 
-def _open_source(path: Path, timeout: float) -> sqlite3.Connection:
-    """Open a database in a read transaction, in a mode that neither changes it nor leaves files beside it."""
+def _choose_mode(path: Path) -> str:
+    """Return the parameters with which SQLite neither changes a database nor leaves files beside it."""
     if any(os.path.exists(f"{path}{suffix}") for suffix in SIDE_FILES):
-        return _begin_reading(path, "mode=ro", timeout)  # a writable connection would apply that file to the database
-    try:
-        return _begin_reading(path, "mode=rw", timeout)  # a read-only one can't delete the empty WAL that it creates
-    except sqlite3.OperationalError as error:
-        if error.sqlite_errorname not in ("SQLITE_READONLY_DIRECTORY", "SQLITE_CANTOPEN"):
-            raise
-    # A WAL can't be created in this directory. As there is none, no program has the database open.
-    return _begin_reading(path, "mode=ro&immutable=1", timeout)
-
-
-def _begin_reading(path: Path, mode: str, timeout: float) -> sqlite3.Connection:
-    with ExitStack() as stack:
-        source = sqlite3.connect(f"{_uri_of(path)}?{mode}", timeout, isolation_level=None, uri=True)
-        stack.callback(source.close)
-        source.execute("BEGIN")
-        source.execute("PRAGMA schema_version").fetchall()
-        stack.pop_all()
-    return source
+        return "mode=ro"  # a writable connection would apply that file to the database
+    if all(os.access(each, os.W_OK, effective_ids=True) for each in (path, path.parent)):
+        return "mode=rw"  # a read-only connection can't delete the empty WAL that it creates
+    with path.open("rb") as file:
+        is_in_wal_mode = file.read(20)[18:] == b"\2\2"
+    return WITHOUT_LOCKS if is_in_wal_mode else "mode=ro"
 
 
 def _find_damage(file: apsw.Connection) -> str:

@@ -292,12 +292,19 @@ def test_class_of_a_stopped_node_is_never_guessed(stopped: Stopped, tmp_path: Pa
     export += ("--data-dir", str(stopped.directory))
     assert "name its class" in failed(run_here(*export))
     assert "no subclass of Structures" in failed(run_here(*export, "--app", "geraft.kv:KeyValueApp"))
+    assert "of a Structures, not of a Shop" in failed(run_here(*export, "--app", f"{__name__}:Shop"))
     assert list(tmp_path.iterdir()) == []
 
 
-def test_command_of_a_site_works_whether_the_site_runs_or_not(
-    geraft: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_class_must_be_that_of_the_calls_in_the_log(tmp_path: Path) -> None:
+    with opening.open(tmp_path / "n1", Structures, id="n1", members={"n1": free_addresses(1)[0]}) as store:
+        store.with_options(exactly_once=True).counter("visits").add(1)
+    command = ("db", "import", str(make_file(tmp_path / "db", 1)), "--data-dir", str(tmp_path / "n1"))
+    assert "calls of the class Structures, not of Shop" in failed(run_here(*command, "--app", f"{__name__}:Shop"))
+    succeeded(run_here(*command, *APP))
+
+
+def test_command_of_a_site_works_whether_the_site_runs_or_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     site = Site(str(tmp_path / "data"), Shop, members={"n1": free_addresses(1)[0]}, secret=new_secret())
 
     def run(*arguments: object) -> None:

@@ -128,15 +128,30 @@ def test_import_reads_the_commits_in_a_wal_and_leaves_it_unchanged(
     assert files_in(crashed) == before
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root can write to every directory")
-def test_import_reads_wal_mode_in_a_read_only_directory(store: Structures, name: str, tmp_path: Path) -> None:
+def test_import_creates_no_wal_beside_a_file_of_another_user(
+    store: Structures, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The owner of the database could not write to that WAL."""
     source = make_file(tmp_path / "db", f"PRAGMA journal_mode = WAL; {CONTENT}")
-    tmp_path.chmod(0o500)
-    try:
-        import_file(store, source, name)
-    finally:
-        tmp_path.chmod(0o700)
+    monkeypatch.setattr(os, "access", lambda path, mode, **_: mode != os.W_OK)  # root ignores the mode of a file
+    seen: set[Path] = set()
+    import_file(store, source, name, on_progress=lambda *_: seen.update(tmp_path.iterdir()))
+    assert seen == {source}
     assert content_of(geraft.db.connect(store, name)) == content_of(sqlite3.connect(source))
+    with pytest.raises(sqlite3.DatabaseError, match="has changed it meanwhile"):
+        import_file(store, source, name, replace=True, on_progress=lambda *_: os.utime(source, (1, 1)))
+
+
+def test_import_does_not_roll_back_the_journal_of_a_crash(store: Structures, name: str, tmp_path: Path) -> None:
+    live, crashed = tmp_path / "live", tmp_path / "crashed"
+    live.mkdir()
+    with closing(sqlite3.connect(make_file(live / "db"))) as writer:
+        writer.executescript(f"PRAGMA cache_size = 2; BEGIN; {LARGE}")
+        shutil.copytree(live, crashed)
+    before = files_in(crashed)
+    with pytest.raises(sqlite3.DatabaseError, match="journal of a crashed program"):
+        import_file(store, crashed / "db", name)
+    assert files_in(crashed) == before
 
 
 @pytest.mark.parametrize(
