@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
+import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal, TypeVar
 
 import apsw
+from gevent import monkey
 
-from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, SqliteConnection
+from geraft.db import vfs
+from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, SqliteConnection, callbacks
 from geraft.db.errors import ClusterError, CommitUnknown, Locked, TransactionAborted, Unavailable
 from geraft.db.keeper import Lease
 from geraft.db.link import DatabaseLink, Progress
@@ -19,6 +23,7 @@ from geraft.errors import ConfigError, StorageError
 from geraft.pages.commands import check_name
 from geraft.threads.native import fork_generation, monotonic
 from geraft.threads.signal_handlers import passed_signal_handler
+from geraft.threads.yield_timer import YieldTimer
 
 T = TypeVar("T")
 
@@ -29,6 +34,8 @@ STATEMENT_ERRORS = (apsw.Error, sqlite3.Error, OverflowError, UnicodeError)
 FATAL_ERRORS = (apsw.IOError, apsw.FullError, apsw.NoMemError)
 """Exceptions to that: SQLite may roll the transaction back after them."""
 SECONDS_MAX = 1e9
+YIELD_STEPS = 20_000
+"""Steps of SQLite's virtual machine, about a millisecond, after which a statement may yield to other greenlets."""
 
 Failure = tuple[type[ClusterError], str]
 """Class and message of the error that statements raise until the program rolls back."""
@@ -93,6 +100,8 @@ class Connection(SqliteConnection):
             cached_statements=cached_statements,
             autocommit=autocommit,
         )
+        if monkey.is_module_patched("threading"):  # the node's applier may be a greenlet of this thread
+            self._db.set_progress_handler(partial(_yield_if_due, YieldTimer()), YIELD_STEPS, id=YieldTimer)
 
     def __repr__(self) -> str:
         return f"<geraft.db.Connection to {self._link.name!r} of node {self._link.node.id}>"
@@ -167,7 +176,7 @@ class Connection(SqliteConnection):
         file.is_discarded = True
         self._abort_cursors(TransactionAborted("the transaction of this result has ended: execute the statement again"))
         if self._db.in_transaction:
-            self._db.execute("ROLLBACK")
+            self._execute_own("ROLLBACK")
         file.end()
         self._forget_schema()
         file.is_discarded = self._is_abandoned = False
@@ -177,8 +186,17 @@ class Connection(SqliteConnection):
     def _forget_schema(self) -> None:
         """Drop SQLite's caches: another transaction may get the same change counter and schema cookie."""
         self._file.cached_token = None
-        self._db.execute("PRAGMA writable_schema = RESET")
-        self._file.was_replaced = False
+        self._execute_own("PRAGMA writable_schema = RESET")
+        self._file.needs_reset = False
+
+    def _execute_own(self, sql: str) -> None:
+        """Run a statement that the program's authorizer must neither deny nor skip."""
+        authorizer = self._db.authorizer
+        try:
+            self._db.authorizer = None
+            self._db.execute(sql, can_cache=False)
+        finally:
+            self._db.authorizer = authorizer
 
     def _follow_fork(self) -> None:
         if self._link.generation != fork_generation():
@@ -207,9 +225,9 @@ class Connection(SqliteConnection):
         keeper = self._link.keeper
         if self._turns or not self._is_idle():
             return False
-        self._turns.append(keeper)  # callers wait from here on
+        self._turns[keeper] = fork_generation()  # callers wait from here on
         try:
-            if self._turns[0] is not keeper or not self._is_idle():
+            if len(self._turns) > 1 or not self._is_idle():
                 return False
             if self._file.head is not None:
                 message = f"the transaction was ended, as it was idle for {self._idle_seconds:g} s"
@@ -220,7 +238,7 @@ class Connection(SqliteConnection):
             self._watch = None
             return True
         finally:
-            self._turns.remove(keeper)
+            del self._turns[keeper]
 
     def _is_idle(self) -> bool:
         return self._idle_seconds is not None and monotonic() - self._idle_seconds > self._used_at
@@ -241,7 +259,7 @@ class Connection(SqliteConnection):
             file.least_version = None
             if keyword == "BEGIN IMMEDIATE":
                 self._acquire_lease()
-            elif keyword == "SELECT":
+            elif keyword in ("SELECT", "VALUES", "WITH"):
                 file.least_version = self._link.least_version(is_stale=self._is_stale)
         try:
             result = self._start(step, keyword)
@@ -272,8 +290,12 @@ class Connection(SqliteConnection):
 
     def _run_nested(self, step: Callable[[], T], keyword: str) -> T:
         """Run a statement of a user's function, within the version and the lease of the statement that calls it."""
+        if not _is_called_by_sql():
+            raise sqlite3.OperationalError(
+                "a signal handler or finalizer can't use the connection during one of its statements: open another one"
+            )
         try:
-            if not self._is_committing and keyword not in ("COMMIT", "END", "RELEASE", "ROLLBACK"):
+            if keyword not in ("COMMIT", "END", "RELEASE", "ROLLBACK"):
                 return step()
         except CannotStart:
             self._file.take_need()
@@ -283,7 +305,7 @@ class Connection(SqliteConnection):
 
     def _begin_reading(self) -> None:
         self._link.begin_reading(self._file)
-        if self._file.was_replaced:
+        if self._file.needs_reset:
             self._forget_schema()
 
     def _acquire_lease(self) -> None:
@@ -316,6 +338,7 @@ class Connection(SqliteConnection):
         if self._open_cursors:
             self._drain_cursors()
         if has_commit := file.has_commit():
+            file.check_page_size()
             self._is_committing = True
             self._link.commit(lease, file, self._timeout_seconds, self._on_progress)
             if file.cached_token is not None:
@@ -324,6 +347,23 @@ class Connection(SqliteConnection):
         file.end()
         if not has_commit:
             self._link.release(lease)
+
+
+def _yield_if_due(timer: YieldTimer) -> bool:
+    timer.yield_if_due()
+    return False  # the statement goes on
+
+
+def _is_called_by_sql() -> bool:
+    """Return whether a nested statement comes from a user's function. SQLite is not reentrant within its VFS."""
+    frame = sys._getframe(3)  # the caller of the inner _guard
+    while frame.f_back is not None and frame.f_code is not Connection._guard.__code__:
+        if frame.f_globals is vars(callbacks):
+            return True
+        if frame.f_globals is vars(vfs):
+            break
+        frame = frame.f_back
+    return False
 
 
 def _is_statement_error(error: BaseException) -> bool:

@@ -49,7 +49,9 @@ from geraft.watches.notifications import wait_for
 CALL_SECONDS = 10.0
 """Time limit of a call without pages. It outlasts an election, a takeover, and the commit of a large transaction."""
 COMMIT_SECONDS = 30.0
-"""Time limit of a call with pages."""
+"""Time limit of the commit of a small transaction."""
+LARGE_SECONDS = 120.0
+"""Time limit of each call of a large one: meanwhile the nodes write large snapshots, and much work is at stake."""
 RELEASE_SECONDS = 1.0
 CATCH_UP_SECONDS = 1.0
 """How long a reader waits for the node of this machine before it asks the cluster for the version again."""
@@ -213,7 +215,7 @@ class DatabaseLink:
         def send(staged_count: int, deltas: bytes) -> Reply:
             body = COMMIT_HEAD.pack(base.version, base.token, file.page_count, staged_count) + deltas
             try:
-                return self._write(Kind.COMMIT, lease, body, COMMIT_SECONDS)
+                return self._write(Kind.COMMIT, lease, body, LARGE_SECONDS if staged_count else COMMIT_SECONDS)
             except (OutcomeUnknown, AnswerLost) as error:
                 raise CommitUnknown(f"it is not known whether the transaction is committed: {error}") from error
 
@@ -240,7 +242,7 @@ class DatabaseLink:
             limit = self._pages_per_command
             waiting += (encode_whole(*page) for page in islice(pages, max(limit - len(waiting), 0)))
             try:
-                reply = self._write(Kind.STAGE, lease, b"".join(waiting[:limit]), COMMIT_SECONDS)
+                reply = self._write(Kind.STAGE, lease, b"".join(waiting[:limit]), LARGE_SECONDS)
             except CommandTooLarge:
                 if limit == 1:
                     raise

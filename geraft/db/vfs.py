@@ -6,8 +6,10 @@ statement, which has had no effect by then. The connection then calls the cluste
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
+import sqlite3
 import weakref
 from enum import Enum, auto
 from functools import partial
@@ -29,6 +31,7 @@ FIXED_PRAGMAS = {"journal_mode": "delete", "locking_mode": "normal", "page_size"
 """Settings on which replication depends, with their values. A pragma that would change one only returns its value."""
 CHANGE_COUNTER = slice(24, 28)
 """The bytes of page 1 that SQLite changes with each commit (https://www.sqlite.org/fileformat2.html, section 1.3)."""
+PAGE_SIZE = slice(16, 18)
 HEADER = 100, 0
 """Size and offset of the header, which SQLite reads when it opens the file."""
 FILE_VERSIONS = 16, 24
@@ -78,8 +81,8 @@ class DatabaseFile(_VirtualFile):
         self._need: Need | None = None
         self.cached_token: bytes | None = None
         """The commit whose pages SQLite has in its cache; None if the cache is invalid."""
-        self.was_replaced = False
-        """Whether the page store is another file than before, which may belong to another history."""
+        self.needs_reset = False
+        """Whether SQLite has to drop its pages and its schema, as after a change to another page store."""
         self.is_discarded = False
         """Whether the transaction is abandoned, so that SQLite's rollback need not restore any page."""
         self.is_opened = False
@@ -102,7 +105,7 @@ class DatabaseFile(_VirtualFile):
     def _begin_in_newest_file(self) -> Head | None:
         earlier = self._reader
         if earlier is not None:
-            self._reader, self.was_replaced = None, True
+            self._reader, self.needs_reset = None, True
             earlier.close()
         found = [one.path for one in find_stores(self._directory) if one.name == self._name]
         if not found:
@@ -130,6 +133,15 @@ class DatabaseFile(_VirtualFile):
         """Return whether SQLite has committed changes. A rollback writes pages too, but keeps the change counter."""
         first = self.written.get(1) if self.written is not None else None
         return first is not None and first[CHANGE_COUNTER] != self.committed_page(1)[CHANGE_COUNTER]
+
+    def check_page_size(self) -> None:
+        """Raise NotSupportedError if a VACUUM or a backup has filled the pages with ones of another size."""
+        first = self.written.get(1) if self.written is not None else None
+        if first is not None and int.from_bytes(first[PAGE_SIZE]) != PAGE_BYTES:
+            raise sqlite3.NotSupportedError(
+                f"a replicated database has pages of {PAGE_BYTES} bytes, so nothing was committed. Use `geraft db"
+                " import` for a file with other pages, and set no page_size before a VACUUM"
+            )
 
     def committed_page(self, number: int) -> bytes:
         """Return a page of the version that is being read."""
@@ -161,7 +173,7 @@ class DatabaseFile(_VirtualFile):
             raise self._refuse(Need.LEASE)
         if self.least_version is None:
             raise self._refuse(Need.NEWEST_VERSION)
-        if not self.begin(self.least_version) or self.was_replaced:
+        if not self.begin(self.least_version) or self.needs_reset:
             self.release_version()
             raise self._refuse(Need.PAGES)
 
@@ -191,8 +203,8 @@ class DatabaseFile(_VirtualFile):
             return
         if self.written is None or len(data) != PAGE_BYTES or offset % PAGE_BYTES:
             raise apsw.IOError(f"a replicated database takes only whole pages of {PAGE_BYTES} bytes, under its lease")
-        if not offset:  # the copy of a file in WAL mode would make SQLite look for a WAL
-            data = data[:18] + b"\1\1" + data[20:]
+        if not offset and data[18:20] != b"\1\1":  # the copy of a file in WAL mode would make SQLite look for a WAL
+            data, self.needs_reset = data[:18] + b"\1\1" + data[20:], True
         number = offset // PAGE_BYTES + 1
         self.written.put(number, data)
         if number > self.page_count:
@@ -200,7 +212,7 @@ class DatabaseFile(_VirtualFile):
 
     def xTruncate(self, size_bytes: int) -> None:
         if self.written is not None:
-            self.page_count = size_bytes // PAGE_BYTES
+            self.page_count = math.ceil(size_bytes / PAGE_BYTES)
             self.written.truncate(self.page_count)
 
     def xFileSize(self) -> int:

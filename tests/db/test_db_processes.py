@@ -129,3 +129,17 @@ connection.commit()
         connection.executescript("CREATE TABLE other AS SELECT randomblob(2000000)")
         assert connection.execute("SELECT v, (SELECT count(*) FROM sqlite_master) FROM t").fetchall() == [(0, 2)]
         assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+
+
+def test_long_statement_lets_other_greenlets_commit(tmp_path: Path) -> None:
+    """The applier of a patched process is a greenlet, so a statement that never yields would stop the node."""
+    program = """
+import gevent
+endless = "WITH RECURSIVE r(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM r WHERE i < 1e9) SELECT count(*) FROM r"
+reader = gevent.spawn(connect().execute, endless)
+for _ in range(3):
+    connection.execute("UPDATE t SET v = v + 1")
+print(value(connection), reader.ready())
+reader.kill()
+"""
+    assert run(tmp_path, program, is_patched=True) == ["3", "False"]

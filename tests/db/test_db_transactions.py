@@ -174,8 +174,10 @@ def test_open_result_neither_hides_commits_nor_loses_rows(connect: Connect) -> N
     assert (rows(second, "SELECT DISTINCT v FROM t"), result.fetchall()) == ([(4,)], [(0,)] * 1000)
 
 
-def test_refused_commit_leaves_no_page_and_no_schema_behind(store: Any, connect: Connect) -> None:
+@pytest.mark.parametrize("for_pragmas", [sqlite3.SQLITE_OK, sqlite3.SQLITE_IGNORE, sqlite3.SQLITE_DENY])
+def test_refused_commit_leaves_no_page_and_no_schema_behind(store: Any, connect: Connect, for_pragmas: int) -> None:
     loser = connect()
+    loser.set_authorizer(lambda action, *_: for_pragmas if action == sqlite3.SQLITE_PRAGMA else sqlite3.SQLITE_OK)
     loser.executescript("BEGIN; UPDATE t SET v = 1; CREATE TABLE lost (x)")
     lose_lease(store, loser)
     connect().executescript("BEGIN; UPDATE t SET v = 2; CREATE TABLE kept (y); COMMIT")
@@ -234,6 +236,49 @@ def test_settings_on_which_replication_depends_do_not_change(connect: Connect) -
     connection.executescript("VACUUM; BEGIN; DELETE FROM t; ROLLBACK")
     connect().execute("UPDATE t SET v = 1")
     assert (rows(connection), rows(connection, "PRAGMA page_size")) == ([(1, 1)], [(4096,)])
+
+
+@pytest.mark.parametrize("page_bytes", [1024, 8192])
+def test_vacuum_to_another_page_size_is_not_committed(connect: Connect, page_bytes: int) -> None:
+    connection = connect()
+    connection.execute(f"PRAGMA temp.page_size = {page_bytes}")  # SQLite applies it to the next VACUUM of any file
+    with pytest.raises(sqlite3.NotSupportedError):
+        connection.execute("VACUUM")
+    connection.execute("UPDATE t SET v = 1")
+    assert (rows(connect()), rows(connect(), "PRAGMA integrity_check")) == ([(1, 1)], [("ok",)])
+
+
+def test_connection_works_after_a_backup_from_a_file_in_wal_mode(connect: Connect, tmp_path: Path) -> None:
+    source, target = connect(), connect()
+    source.execute("ATTACH ? AS other", (str(tmp_path / "other.db"),))
+    source.executescript("PRAGMA other.journal_mode = WAL; CREATE TABLE other.t AS SELECT 7")
+    source.backup(target, name="other")
+    assert (rows(target), rows(connect())) == ([(7,)], [(7,)])
+
+
+@pytest.mark.parametrize("function", ["xRead", "xWrite", "has_commit", "encode_difference"])
+def test_signal_handler_cannot_write_during_a_statement(connect: Connect, function: str) -> None:
+    connection, errors = connect(), []
+
+    def handler(frame: Any, event: str, _: object) -> None:
+        if event == "call" and frame.f_code.co_name == function and not errors:
+            with pytest.raises(sqlite3.OperationalError, match="signal handler") as raised:
+                connection.execute("INSERT INTO t VALUES (2, 0)")
+            errors.append(raised.value)
+
+    sys.setprofile(handler)
+    try:
+        connection.execute("UPDATE t SET v = 1")
+    finally:
+        sys.setprofile(None)
+    assert (len(errors), rows(connect())) == (1, [(1, 1)])
+
+
+@pytest.mark.parametrize("sql", ["SELECT f()", "VALUES (f())", "WITH one AS (SELECT f()) SELECT * FROM one"])
+def test_function_may_read_the_database(connect: Connect, sql: str) -> None:
+    connection = connect()
+    connection.create_function("f", 0, lambda: len(rows(connection)))
+    assert rows(connection, sql) == [(1,)]
 
 
 def test_function_cannot_commit_the_transaction_that_calls_it(connect: Connect) -> None:
