@@ -171,7 +171,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "pages": {
         *("app", "common.forks", "common.logs", "errors", "files", "names", "objects.app", "pages", "runtime.status"),
-        *("simple", "threads.native", "watches.notifications"),
+        *("simple", "threads.native", "threads.signal_handlers", "watches.notifications"),
     },
     "db": {"db", "errors", "files", "node", "objects", "pages", "structures", "threads", "watches.notifications"},
     "db.url_nodes": {

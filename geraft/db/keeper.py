@@ -33,6 +33,8 @@ class Owner(Protocol):
 
     _lease: Lease | None
     """The only record that a lease is in use. Wherever an exception strikes, it is either renewed or released."""
+    _is_closed: bool
+    """An exception may end `close` before it has dropped the lease."""
 
     def _end_if_idle(self) -> bool:
         """End a transaction that has been idle for too long; return whether none is open. Never waits."""
@@ -95,7 +97,7 @@ class Keeper:
                 self.unwatch(key)
         commands, now = [], monotonic()
         for lease, reference in self._leases.copy().items():
-            if getattr(reference(), "_lease", None) is not lease:
+            if not _is_in_use(lease, reference()):
                 if self._leases.pop(lease, None) is not None:
                     commands.append(encode_request(Kind.RELEASE, lease.name, lease.token))
             elif now >= lease.renewed_at + RENEW_SECONDS:
@@ -104,6 +106,10 @@ class Keeper:
         if commands:
             with contextlib.suppress(GeraftError):  # a lease that is not released expires
                 self._send(commands, RENEW_SECONDS)
+
+
+def _is_in_use(lease: Lease, owner: Owner | None) -> bool:
+    return owner is not None and owner._lease is lease and not owner._is_closed
 
 
 def _has_ended(reference: weakref.ref[Owner]) -> bool:

@@ -12,6 +12,7 @@ from geraft.files import wait_for_disk
 from geraft.pages.deltas import EMPTY_PAGE
 from geraft.pages.file import StoreFile, checksum_of
 from geraft.pages.state import Head
+from geraft.threads.signal_handlers import passed_signal_handler
 
 PAGES_AT_ONCE = 64
 READ_HEAD = "SELECT version, token, entry_index, page_count, checksum FROM head"
@@ -102,5 +103,7 @@ class PageReader(StoreFile):
 def _inode_of(path: str) -> int:
     try:
         return os.stat(path).st_ino
-    except OSError:
+    except OSError as error:
+        if passed_signal_handler(error):
+            raise
         return 0

@@ -138,8 +138,8 @@ def find_faults(run: Run, other: geraft.db.Connection) -> Iterator[str]:
     is_usable = connection is not None and program.ending != "close"
     if is_usable:
         connection.rollback()
-    else:
-        run.connection = connection = None if connection is None else connection.close()
+    elif connection is not None:
+        connection.close()
     other.execute("BEGIN IMMEDIATE")  # raises Locked unless the lease was passed on
     counts = dict(zip(PARTS, other.execute(READ).fetchone(), strict=True))
     found = {part for part in PARTS if counts[part]}
@@ -294,6 +294,22 @@ def test_exception_at_the_last_entry_of_each_function(store: Structures, other: 
     points = points_of(store, other, PROGRAMS[name])
     last = {point.function: point for point in points if point.event == "call" and point.function.startswith(modules)}
     inject(store, other, PROGRAMS[name], list(last.values()), kind)
+
+
+@pytest.mark.parametrize(
+    ("name", "function", "event"),
+    [
+        ("small", "geraft.pages.app:DatabasesApp.process_read", "call"),
+        ("small", "geraft.pages.reader:_inode_of", "c_return"),
+        ("closed", "geraft.db.connection:Connection._close", "call"),
+    ],
+)
+def test_exception_in_the_query_in_a_look_at_the_file_and_in_close(
+    store: Structures, other: Any, name: str, function: str, event: str
+) -> None:
+    points = [point for point in points_of(store, other, PROGRAMS[name]) if point[:2] == (function, event)]
+    assert points
+    inject(store, other, PROGRAMS[name], points, TimeoutError)
 
 
 @pytest.mark.long
