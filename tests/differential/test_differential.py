@@ -12,6 +12,7 @@ import pytest
 
 from differential import generated_log
 from differential.comparison import OtherProcess, compare
+from differential.database_replicas import FailingReplica
 from differential.entries import Check
 from differential.kv_calls import OPERATIONS, KeyValueCalls
 from differential.machines import MACHINES
@@ -74,6 +75,7 @@ def test_each_operation_of_the_key_value_store_has_a_generator() -> None:
         ("objects", set(commands_of(LedgerCalls.kind)), 1),
         ("subclass", set(commands_of(Shop)), 10),
         ("kv", set(OPERATIONS), 1),
+        ("databases", {"acquire", "renew", "release", "stage", "commit"}, 1),
         ("sql", {*STATEMENTS, *CALLS} - {"listed", "rebuild"}, 3),  # the docs list these as refused
     ],
 )
@@ -92,6 +94,17 @@ def test_most_calls_of_each_command_are_accepted_and_some_have_an_effect(
         if counts["refused"] > counts.total() / 2 or counts["effective"] <= counts.total() / 10
     }
     assert shallow == {}
+
+
+@pytest.mark.slow
+def test_replicas_of_databases_restart_with_each_kind_of_page_store_and_repeat_each_kind_of_call() -> None:
+    with FailingReplica(MACHINES["databases"], generated_log("databases", 1, FEATURE_LEVEL, 600), 1) as replica:
+        replica.run()
+    assert set(replica.situations) >= {
+        *("its files: ahead", "its files: equal", "earlier files: rebuilt", "files of another history: rebuilt"),
+        *("process_write is repeated", "time_passed is repeated", "install_snapshot is repeated"),
+        "snapshot with staged pages",
+    }
 
 
 def test_a_seed_decides_the_log() -> None:

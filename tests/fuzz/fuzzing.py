@@ -31,6 +31,7 @@ from unittest.mock import patch
 
 from absurd_messages import absurd_examples, tell_absurd_things
 from google.protobuf.message import DecodeError
+from page_inputs import apply_page_command, page_commands, page_snapshots, read_page_snapshot
 
 import geraft
 from geraft.calls.requests import INDEX_KINDS, CallKind, SessionWrite
@@ -641,6 +642,8 @@ TARGETS = {
             lambda: [pack_statements([Statement("select a, ? from sqlite_schema", [1])]), pack_statements([QUERY])],
             in_tree=False,
         ),
+        Target("page_command", apply_page_command, (Refused, ReadFailed), page_commands, slow=True, in_tree=False),
+        Target("page_snapshot", read_page_snapshot, (StorageError,), page_snapshots, in_tree=False),
         Target("object_snapshot", restore_object, (StorageError,), object_snapshots, in_tree=False),
         Target("scenario", replay_scenario, (scenarios.ScenarioError,), scenario_examples, slow=True, in_tree=False),
         Target("snapshot_file", snapshot_file, (StorageError,), snapshot_examples, slow=True),
