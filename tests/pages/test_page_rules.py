@@ -1,0 +1,152 @@
+"""The rules of safety for databases (docs/hazards.md). page_mutations.py breaks each of them."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+from single_app import change_store, page, single_app, store_path
+
+from geraft.errors import SnapshotFailed, StorageCorrupt
+from geraft.pages.commands import LEASE_SECONDS, Kind
+from geraft.pages.deltas import encode_difference, encode_whole
+from geraft.pages.reader import PageReader
+
+DAMAGE = "UPDATE slots SET data = zeroblob(4096)"
+
+# 25: pages apply only to the version from which they were made
+
+
+def test_rule_25_writer_whose_lease_has_expired_cannot_overwrite_a_later_commit() -> None:
+    with single_app() as node:
+        node.commit_in_turn("a")
+        node.write(Kind.ACQUIRE, "s")
+        node.pass_time(LEASE_SECONDS)
+        node.commit_in_turn("b", 1, "a")
+        assert not node.commit("s", 1, "a")
+        assert node.pages == {1: page("b")}
+
+
+def test_rule_25_version_of_the_same_number_in_a_lost_history_is_no_base() -> None:
+    """The writer has read version 2 before the cluster was restored to version 1."""
+    with single_app() as node:
+        node.commit_in_turn("ab")
+        node.write(Kind.ACQUIRE, "s")
+        assert not node.commit("s", 2, "x")
+        assert node.pages == {1: page("b")}
+
+
+def test_rule_25_commit_is_refused_if_its_staged_pages_were_dropped() -> None:
+    with single_app() as node:
+        node.commit_in_turn("a")
+        for number in (1, 2):
+            node.pass_time(number * LEASE_SECONDS)
+            node.write(Kind.ACQUIRE, "s")
+            assert node.write(Kind.STAGE, "s", encode_whole(number, page("s"))).is_accepted
+        assert not node.commit("s", 1, "a", b"", staged=2)
+        assert node.pages == {1: page("a")}
+
+
+def test_rule_25_staged_pages_belong_to_the_holder_alone() -> None:
+    with single_app() as node:
+        node.commit_in_turn("a")
+        node.write(Kind.ACQUIRE, "h")
+        node.write(Kind.ACQUIRE, "s")
+        assert node.write(Kind.STAGE, "h", encode_whole(1, page("h"))).is_accepted
+        assert not node.write(Kind.STAGE, "s", encode_whole(2, page("s"))).is_accepted
+        assert not node.commit("s", 1, "a", b"", staged=1)
+        assert node.pages == {1: page("a")}
+        assert node.commit("h", 1, "a", b"", staged=1)
+        assert node.pages == {1: page("h")}
+
+
+# 26: a page store is kept only if this log leads to it
+
+
+@pytest.mark.parametrize("replacement", ["", "xy"])
+def test_rule_26_page_store_with_a_commit_that_the_log_has_lost_is_rebuilt(replacement: str) -> None:
+    with single_app() as node:
+        node.commit_in_turn("a" + replacement)
+        log, node.log = node.log, node.log[:2]
+        (node.directory / "databases").rename(node.directory / "unused")
+        node.restart()
+        node.commit_in_turn("b", 1, "a")
+        node.log = log
+        node.restart()
+        assert node.pages == {1: page(("a" + replacement)[-1])}
+
+
+def test_rule_26_page_store_behind_the_snapshot_is_rebuilt() -> None:
+    with single_app() as node:
+        node.commit_in_turn("ab")
+        index = node.take_snapshot()
+        del node.log[2:]
+        node.restart()
+        assert node.pages == {1: page("a")}
+        node.restart(index)
+        assert node.pages == {1: page("b")}
+
+
+def test_rule_26_page_store_of_this_log_is_kept_and_gets_no_commit_twice() -> None:
+    with single_app() as node:
+        node.commit_in_turn("abc")
+        path, log, hash_before = store_path(node.directory), node.log, node.hash(anew=False)
+        node.restart(replays=False)
+        for index, command in enumerate(log, 1):
+            node.app.process_write(command, index)
+            assert node.pages == {1: page("c")}
+        assert (store_path(node.directory), node.hash(anew=False)) == (path, hash_before)
+
+
+def test_rule_26_page_store_that_is_ahead_gives_no_snapshot_and_no_hash() -> None:
+    with single_app() as node:
+        node.commit_in_turn("ab")
+        node.restart(replays=False)
+        for index in (1, 2):
+            node.app.process_write(node.log[index - 1], index)
+        assert node.hash(anew=False) is None
+        with pytest.raises(SnapshotFailed, match="has not applied all commits"):
+            node.app.copy_snapshot(2)
+
+
+# 27: a damaged page does not leave its node
+
+
+def test_rule_27_damaged_page_is_not_read() -> None:
+    with single_app() as node:
+        node.commit_in_turn("a")
+        change_store(node.directory, DAMAGE)
+        with closing(PageReader(store_path(node.directory))) as reader:
+            reader.begin()
+            with pytest.raises(StorageCorrupt, match="page 1 has the wrong checksum"):
+                reader.page(1)
+
+
+def test_rule_27_difference_is_not_applied_to_a_damaged_page_and_a_restart_repairs_it() -> None:
+    with single_app() as node:
+        node.commit_in_turn("a")
+        change_store(node.directory, DAMAGE)
+        changed = b"b" + page("a")[1:]
+        with pytest.raises(StorageCorrupt, match="restart the node"):
+            node.commit("b", 1, "a", encode_difference(1, page("a"), changed))
+        node.restart()
+        assert node.pages == {1: changed}
+
+
+@pytest.mark.parametrize("damage", [DAMAGE, "DELETE FROM slots", "DELETE FROM pages", "UPDATE pages SET number = 2"])
+def test_rule_27_no_snapshot_is_made_of_damaged_pages(damage: str) -> None:
+    with single_app() as node:
+        node.commit_in_turn("a")
+        change_store(node.directory, damage)
+        with pytest.raises(StorageCorrupt, match="is damaged"):
+            node.take_snapshot()
+        assert list(node.app.list_snapshots()) == []
+
+
+def test_rule_27_hash_of_the_whole_state_reads_the_pages_from_the_disk() -> None:
+    with single_app() as node:
+        node.commit_in_turn("a")
+        before = node.hash(anew=True)
+        assert before == node.hash(anew=False)
+        change_store(node.directory, DAMAGE)
+        assert node.hash(anew=True) != before
