@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import NamedTuple, Self, TypeVar
@@ -35,18 +36,18 @@ T = TypeVar("T")
 
 VICTIMS = ("worker", "owner", "leader", "holder")
 """An attached process, one that runs a follower, the one that runs the leader, and any one just before its COMMIT."""
-TRANSFERS_BETWEEN_FAULTS = 6
+TRANSFERS_BETWEEN_FAULTS = 5
 PATIENCE_SECONDS = 120.0
 
 
 class Fault(NamedTuple):
-    """action: "kill", or "stop" for longer than a lease. victim: one of VICTIMS."""
+    """action: "kill", or "stop" for longer than a lease. victim: one of VICTIMS, or "machine"."""
 
     action: str
     victim: str
 
 
-FAULTS = [Fault(action, victim) for action in ("kill", "stop") for victim in VICTIMS]
+FAULTS = [Fault(action, victim) for action in ("kill", "stop") for victim in VICTIMS] + [Fault("kill", "machine")]
 
 
 def plan_faults(count: int, seed: int) -> list[Fault]:
@@ -137,7 +138,9 @@ class Bank:
         self._wait_until_transferred()
         for fault in faults:
             victim = self._choose(fault.victim)
-            if fault.action == "kill":
+            if fault.victim == "machine":
+                self._kill_machine(victim.settings.id)
+            elif fault.action == "kill":
                 victim.kill()
                 self._workers.remove(victim)
                 self._start(victim.settings.id)
@@ -177,7 +180,21 @@ class Bank:
         wanted = count() + TRANSFERS_BETWEEN_FAULTS
         self._wait_until("transfers go on", lambda: count() >= wanted)
 
+    def _kill_machine(self, id: str) -> None:
+        """Kill both workers of a node, and start them once the node needs a snapshot."""
+        for worker in [worker for worker in self._workers if worker.settings.id == id]:
+            worker.kill()
+            self._workers.remove(worker)
+        for _ in range(2):  # a node keeps its log from the older of two snapshots on
+            self._wait_until_transferred()
+            for other in self._members.keys() - {id}:
+                self._wait_until("a snapshot", partial(self._client.take_snapshot, self._members[other], 2.0))
+        for _ in range(2):
+            self._start(id)
+
     def _choose(self, victim: str) -> WorkerProcess:
+        if victim == "machine":
+            return self._random.choice(self._workers)
         if victim != "holder":
             return self._random.choice(self._wait_until(f"a {victim} runs", lambda: list(self._find(victim))))
         worker = self._random.choice(self._wait_until("a worker runs", self._running))

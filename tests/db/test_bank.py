@@ -11,11 +11,12 @@ from bank_run import Bank, Fault, plan_faults
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_transfers_survive_a_stopped_holder_and_killed_owners(tmp_path: Path) -> None:
+def test_transfers_survive_a_stopped_holder_a_killed_leader_and_a_killed_machine(tmp_path: Path) -> None:
     with Bank(tmp_path, seed=1) as bank:
-        outcome = bank.run([Fault("kill", "leader"), Fault("stop", "holder"), Fault("kill", "owner")])
+        outcome = bank.run([Fault("kill", "leader"), Fault("stop", "holder"), Fault("kill", "machine")])
     assert outcome.violations == []
-    assert outcome.counts["acknowledged"] >= 20 and outcome.counts["read"] > 0
+    assert outcome.counts["acknowledged"] >= 20
+    assert outcome.counts["read"] and outcome.counts["snapshot_installed"]
 
 
 @pytest.mark.long
