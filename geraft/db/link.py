@@ -59,6 +59,8 @@ CATCH_UP_SECONDS = 1.0
 POLL_SECONDS = 0.005
 REQUEST_SECONDS = 1.0
 """A long request asks for the newest version again after this time, as its node may be cut off."""
+FIRST_LEVEL_SECONDS = 5.0
+"""How long a writer waits at feature level 1: a new cluster has it until its leader knows what the members support."""
 PAGES_PER_COMMAND = 256
 
 Progress = Callable[[int, int], object]
@@ -190,9 +192,13 @@ class DatabaseLink:
 
     def check_writable(self) -> None:
         """Raise NotSupportedError unless the cluster applies the commands: another app might take them for its own."""
-        if self._feature_level < DATABASES_LEVEL:
+        deadline = monotonic() + FIRST_LEVEL_SECONDS
+        while self._feature_level < DATABASES_LEVEL:
             with _translating_errors():
                 self._query()
+            if self._feature_level > 1 or monotonic() > deadline:
+                break
+            Waiter().wait(FIRST_LEVEL_SECONDS / 100)
         if self._feature_level < DATABASES_LEVEL:
             reason = why_level_too_low(DATABASES_LEVEL, self._feature_level)
             raise sqlite3.NotSupportedError(f"the database was not written: {reason}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -203,4 +204,14 @@ def test_nothing_is_written_below_the_feature_level(tmp_path: Path) -> None:
         node.raft_node.tune(feature_level_max=0)
         wait_until("the level has risen", lambda: nodes.status().feature_level >= DATABASES_LEVEL)
         nodes.write(SCHEMA)
+        assert nodes.values() == ["first value"]
+
+
+def test_first_write_waits_for_the_feature_level_of_a_new_cluster(tmp_path: Path) -> None:
+    with closing(Nodes(tmp_path, 1, feature_level_max=1)) as nodes:
+        # As a leader that learns what the members support a moment after its election.
+        raising = threading.Timer(0.3, nodes.stores["n1"].node.raft_node.tune, kwargs={"feature_level_max": 0})
+        raising.start()
+        nodes.write(SCHEMA)
+        raising.join()
         assert nodes.values() == ["first value"]
