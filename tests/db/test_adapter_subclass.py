@@ -116,6 +116,34 @@ def test_open_statement_is_closed_at_once(db: Recording, end: str) -> None:
     assert not db._open_cursors and not is_reading(db)
 
 
+@pytest.mark.parametrize("end", ["drop", "close"])
+@pytest.mark.parametrize("then", ["drain", "execute"])
+def test_statement_is_not_closed_in_the_middle_of_a_step(db: Recording, end: str, then: str) -> None:
+    """A signal handler or the garbage collector may run inside a VFS, where SQLite is not reentrant."""
+    cursors = [db.execute("SELECT * FROM t")]
+
+    def end_cursor(step: Callable[[], Any]) -> Any:
+        db._is_running = True
+        cursors.clear() if end == "drop" else cursors[0].close()
+        db._is_running = False
+        db.around = lambda step: step()
+        return step()
+
+    db.around = end_cursor
+    db.execute("SELECT 1")
+    assert db._open_cursors and is_reading(db)
+    db._drain_cursors() if then == "drain" else db.execute("SELECT 1")
+    assert not db._open_cursors and not is_reading(db)
+
+
+def test_close_during_a_statement_is_rejected_and_changes_nothing(db: Recording) -> None:
+    db.create_function("f", 0, db.close)
+    with pytest.raises(sqlite3.OperationalError) as caught:
+        db.execute("SELECT f()")
+    assert "cannot be closed during" in str(caught.value.__cause__)
+    assert db.execute("SELECT * FROM t").fetchall() == NUMBERS
+
+
 def test_drained_cursor_delivers_its_rows_in_bounded_memory(db: Recording, tmp_path: Path) -> None:
     db._spill_directory = tmp_path
     tracemalloc.start()

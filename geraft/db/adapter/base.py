@@ -5,18 +5,20 @@ from __future__ import annotations
 import os
 import sqlite3
 import sqlite3.dump
+import weakref
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from operator import index
 from typing import Any, Literal, Self, TypeVar
-from weakref import WeakSet
 
 import apsw
+from gevent import getcurrent
 
 from geraft.db.adapter.callbacks import Callback, Tracer
 from geraft.db.adapter.errors import call_translating
 from geraft.db.adapter.statements import Statement, parse_statement
-from geraft.db.adapter.turns import Turns, in_turn
+from geraft.db.adapter.turns import Turns, call_if_idle, in_turn
 from geraft.threads.native import native_ident
 
 T = TypeVar("T")
@@ -37,6 +39,9 @@ class BaseConnection:
     # The directory for temporary files. None is the system's.
     _spill_directory: str | os.PathLike[str] | None = None
     _is_closed = True
+    # A subclass sets this while SQLite may be inside a VFS that is written in Python. A signal handler or the garbage
+    # collector can run there, and closing a statement would then crash SQLite.
+    _is_running = False
     _turns: Turns = {}  # noqa: RUF012
     # The only native thread that may use the connection, or None for any.
     _thread_id: int | None = None
@@ -64,7 +69,8 @@ class BaseConnection:
         self._thread_id = native_ident() if check_same_thread else None
         self.row_factory: Callable[..., Any] | None = None
         self.text_factory: Callable[[bytes], Any] = str
-        self._open_cursors: WeakSet[Any] = WeakSet()
+        # Each open statement, with a weak reference to its cursor. A statement without a cursor waits to be closed.
+        self._open_cursors: dict[apsw.Cursor, Callable[[], Any]] = {}
         self._trace: Callback | None = None
         self._turns = {}
         self._db = call_translating(apsw.Connection, path, vfs=vfs, statementcachesize=cache_size)
@@ -100,20 +106,47 @@ class BaseConnection:
 
         A statement whose user function is the caller stays open.
         """
-        for cursor in list(self._open_cursors):
+        for cursor in self._prune_open_cursors():
             cursor._drain()
 
     def _abort_cursors(self, error: Exception) -> None:
         """Close the open statements. Their cursors raise a copy of the error after the rows that they have fetched."""
-        for cursor in list(self._open_cursors):
+        for cursor in self._prune_open_cursors():
             cursor._abort(error)
+
+    # Open statements
+
+    def _add_open_cursor(self, cursor: object, raw: apsw.Cursor) -> None:
+        """Hold the statement, because the garbage collector may free the cursor on any thread and at any moment."""
+        turns, close = self._turns, partial(close_statement, self._open_cursors, raw)
+        self._open_cursors[raw] = weakref.ref(cursor, lambda _: call_if_idle(turns, close))
+
+    def _prune_open_cursors(self) -> list[Any]:
+        """Close the open statements that have no cursor. Return the cursors of the others."""
+        cursors = []
+        for raw, reference in self._open_cursors.copy().items():
+            if (cursor := reference()) is None:
+                close_statement(self._open_cursors, raw)
+            else:
+                cursors.append(cursor)
+        return cursors
+
+    def _prepare_for_statement(self) -> None:
+        self._check_open()
+        if self._open_cursors and not self._is_running:
+            self._prune_open_cursors()
 
     # Closing and running statements
 
-    @in_turn
     def close(self) -> None:
         """Close the connection. An open transaction is rolled back."""
         self._check_thread()
+        if getcurrent() in self._turns and not self._is_closed:
+            raise sqlite3.ProgrammingError("a connection cannot be closed during one of its statements")
+        self._close_once()
+
+    @in_turn
+    def _close_once(self) -> None:
         if self._is_closed:
             return
         self._is_closed = True
@@ -144,7 +177,7 @@ class BaseConnection:
     @in_turn
     def _run_to_end(self, statement: Statement) -> None:
         """Run a statement without parameters, and discard its rows."""
-        self._check_open()
+        self._prepare_for_statement()
         tracer = self._new_tracer()
 
         def step() -> None:
@@ -238,6 +271,12 @@ class BaseConnection:
     def _commit_implicitly(self) -> None:
         if self._autocommit == LEGACY_TRANSACTION_CONTROL:
             self._end_transaction("COMMIT")
+
+
+def close_statement(open_cursors: dict[apsw.Cursor, Any], raw: apsw.Cursor) -> None:
+    """Close a statement of `_open_cursors`, and remove it."""
+    raw.close(True)
+    open_cursors.pop(raw, None)
 
 
 def _check_isolation_level(level: object) -> str | None:

@@ -13,7 +13,7 @@ from typing import Any, Self, TypeVar
 
 import apsw
 
-from geraft.db.adapter.base import BaseConnection
+from geraft.db.adapter.base import BaseConnection, close_statement
 from geraft.db.adapter.callbacks import Tracer
 from geraft.db.adapter.errors import copy_error, translate_error
 from geraft.db.adapter.row import standard_cursor
@@ -102,6 +102,8 @@ class Cursor:
             self._refusal = _RECURSIVE_USE
             statement = parse_statement(sql)
             bindings = adapt_parameters(parameters)
+            if connection._open_cursors:
+                connection._prepare_for_statement()
             if statement.is_dml and connection._needs_implicit_begin():
                 self._begin_and_run(self._start, statement, bindings)
             else:
@@ -204,7 +206,7 @@ class Cursor:
     @in_turn
     def _run_one_of_many(self, statement: Statement, bindings: Any, is_first: bool) -> int:
         connection = self._connection
-        connection._check_open()
+        connection._prepare_for_statement()
         if is_first and statement.is_dml and connection._needs_implicit_begin():
             return self._begin_and_run(self._write, statement, bindings)
         return (
@@ -253,7 +255,7 @@ class Cursor:
                     rows.extend(raw)
                 elif self._read_ahead(raw, rows):
                     self._open_statement = raw
-                    connection._open_cursors.add(self)
+                    connection._add_open_cursor(self, raw)
             elif statement.is_query:
                 columns = _describe_without_running(raw, statement, bindings)
         except BaseException as error:
@@ -346,7 +348,7 @@ class Cursor:
             self._is_stepping = True
             is_open = self._read_ahead(raw, self._rows, wanted)
         except BaseException:
-            self._fail()
+            self._fail(is_safe=True)
             raise
         finally:
             self._is_stepping = False
@@ -402,19 +404,23 @@ class Cursor:
             self._close_statement()
 
     @in_turn
-    def _fail(self) -> None:
+    def _fail(self, is_safe: bool = False) -> None:
         """End the result before its last row. Each further fetch raises an error."""
         self._error = self._error or sqlite3.OperationalError(_INTERRUPTED)
         self._spilled = None
-        self._close_statement()
+        self._close_statement(is_safe)
         self._rows.clear()
 
-    def _close_statement(self) -> None:
+    def _close_statement(self, is_safe: bool = True) -> None:
+        """Close the open statement. If this may be a signal handler during a step, leave that to the connection."""
         raw = self._open_statement
         if raw is not None:
-            self._connection._open_cursors.discard(self)
+            connection = self._connection
+            # No call separates these assignments, so a signal handler can't leave the statement with this cursor.
+            connection._open_cursors[raw] = _no_cursor
             self._open_statement = None
-            raw.close(True)
+            if is_safe or not connection._is_running:
+                close_statement(connection._open_cursors, raw)
 
     def _discard_rows(self) -> None:
         if self._open_statement is not None or self._spilled is not None:
@@ -426,6 +432,10 @@ class Cursor:
         self._discard_rows()
         self._description = self._converters = None
         self._rowcount = -1
+
+
+def _no_cursor() -> None:
+    return None
 
 
 def _row_error(error: Exception) -> Exception:

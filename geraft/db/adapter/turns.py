@@ -49,6 +49,19 @@ def in_turn(method: Method) -> Method:
     return cast(Method, call)
 
 
+def call_if_idle(turns: Turns, function: Callable[[], object]) -> None:
+    """Call the function in a turn, unless the connection is in use. Never wait."""
+    if turns:
+        return
+    caller = getcurrent()
+    try:
+        turns[caller] = fork_generation()
+        if len(turns) == 1:
+            function()
+    finally:
+        turns.pop(caller, None)
+
+
 def _wait_until_first(turns: Turns, caller: object) -> None:
     sleep = time.sleep if get_hub_if_exists() is None else gevent.sleep
     deadline = time.monotonic() + MAX_WAIT_SECONDS
