@@ -201,7 +201,8 @@ class Connection(SqliteConnection):
     def _follow_fork(self) -> None:
         if self._link.generation != fork_generation():
             self._lease = self._watch = None  # they are the parent's
-            if self._file.head is not None or self._file.written is not None:
+            was_running, self._is_running = self._is_running, False
+            if was_running or self._file.head is not None or self._file.written is not None:
                 if self._db.in_transaction:
                     self._failure = FORKED
                 self._is_abandoned = True
@@ -292,7 +293,7 @@ class Connection(SqliteConnection):
         """Run a statement of a user's function, within the version and the lease of the statement that calls it."""
         if not _is_called_by_sql():
             raise sqlite3.OperationalError(
-                "a signal handler or finalizer can't use the connection during one of its statements: open another one"
+                "a signal handler or finalizer can't use the connection during one of its statements"
             )
         try:
             if keyword not in ("COMMIT", "END", "RELEASE", "ROLLBACK"):

@@ -38,7 +38,7 @@ from geraft.pages.commands import (
     encode_request,
     turn_topic,
 )
-from geraft.pages.deltas import PAGE_BYTES, encode_difference, encode_whole
+from geraft.pages.deltas import PAGE_BYTES, encode_whole
 from geraft.pages.file import databases_path
 from geraft.pages.requests import asked_in_request
 from geraft.structures.store import Structures
@@ -213,12 +213,10 @@ class DatabaseLink:
         """Make the pages of the file the next version, durably on a majority, and end the lease."""
         base, written = file.head, file.written
         assert base is not None and written is not None, "the transaction holds the lease"
+        written.fill(range(base.page_count + 1, file.page_count + 1))  # SQLite skips pages that it has freed again
         count = written.count()
-        deltas = b""
-        if is_small := count <= self._pages_per_command:
-            deltas = b"".join(
-                encode_difference(number, file.committed_page(number), page) for number, page in written.items()
-            )
+        is_small = count <= self._pages_per_command
+        deltas = b"".join(file.differences()) if is_small else b""
         file.release_version()  # else the page store's WAL would grow by all staged pages
 
         def send(staged_count: int, deltas: bytes) -> Reply:

@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Iterator
 
 from geraft.files import write_all
-from geraft.pages.deltas import PAGE_BYTES
+from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES
 from geraft.threads.native import fork_generation
 
 MEMORY_BYTES_MAX = 4 * 1024 * 1024
@@ -53,6 +53,12 @@ class WrittenPages:
         self._recent[number] = page
         if len(self._recent) * PAGE_BYTES > MEMORY_BYTES_MAX:
             self._spill()
+
+    def fill(self, numbers: range) -> None:
+        """Add a page of zeros for each of these numbers that has no page."""
+        for number in numbers:
+            if number not in self._recent and self._is_in_file[number : number + 1] != b"\1":
+                self.put(number, EMPTY_PAGE)
 
     def truncate(self, page_count: int) -> None:
         """Forget the pages with higher numbers."""

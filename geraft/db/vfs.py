@@ -11,6 +11,7 @@ import os
 import secrets
 import sqlite3
 import weakref
+from collections.abc import Iterator
 from enum import Enum, auto
 from functools import partial
 from typing import Any
@@ -19,7 +20,7 @@ import apsw
 
 from geraft.db.spill import SpilledBytes, WrittenPages
 from geraft.errors import StorageFailed
-from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES
+from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES, encode_difference, encode_new
 from geraft.pages.file import find_stores
 from geraft.pages.reader import PageReader
 from geraft.pages.state import Head
@@ -132,7 +133,7 @@ class DatabaseFile(_VirtualFile):
     def has_commit(self) -> bool:
         """Return whether SQLite has committed changes. A rollback writes pages too, but keeps the change counter."""
         first = self.written.get(1) if self.written is not None else None
-        return first is not None and first[CHANGE_COUNTER] != self.committed_page(1)[CHANGE_COUNTER]
+        return first is not None and first[CHANGE_COUNTER] != self._committed_page(1)[CHANGE_COUNTER]
 
     def check_page_size(self) -> None:
         """Raise NotSupportedError if a VACUUM or a backup has filled the pages with ones of another size."""
@@ -143,7 +144,16 @@ class DatabaseFile(_VirtualFile):
                 " import` for a file with other pages, and set no page_size before a VACUUM"
             )
 
-    def committed_page(self, number: int) -> bytes:
+    def differences(self) -> Iterator[bytes]:
+        """Yield the written pages, encoded as differences to the version that is being read."""
+        assert self.head is not None and self.written is not None, "the transaction holds the lease"
+        for number, page in self.written.items():
+            if number > self.head.page_count:
+                yield encode_new(number, page)
+            else:
+                yield encode_difference(number, self._committed_page(number), page)
+
+    def _committed_page(self, number: int) -> bytes:
         """Return a page of the version that is being read."""
         if self.head is None:
             raise apsw.IOError("the transaction has ended")
@@ -196,7 +206,7 @@ class DatabaseFile(_VirtualFile):
         if index >= self.page_count:
             return b""
         page = self.written.get(index + 1) if self.written is not None else None
-        return (page or self.committed_page(index + 1))[at : at + amount]
+        return (page or self._committed_page(index + 1))[at : at + amount]
 
     def xWrite(self, data: bytes, offset: int) -> None:
         if self.is_discarded:

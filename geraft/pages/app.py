@@ -31,7 +31,6 @@ from geraft.pages.snapshots import decode_snapshot, encode_snapshot, encode_stat
 from geraft.pages.state import Database, Head, Writer
 from geraft.runtime.status import DatabaseStatus
 from geraft.simple import SnapshotRepository, TimedAppAdapter
-from geraft.threads.native import native_lock
 from geraft.watches.notifications import notify
 
 if TYPE_CHECKING:
@@ -58,8 +57,7 @@ class DatabasesApp(TimedAppAdapter):
         self._files = PageStores()
         self._read_entry: ReadEntry | None = None
         self._databases: dict[str, Database] = {}
-        self._lock = native_lock()
-        """Held while the applier changes the state and while other threads read it; never across a wait."""
+        """Other threads read the state without a lock, as a signal handler could make them hold one for long."""
 
     # The files
 
@@ -129,27 +127,25 @@ class DatabasesApp(TimedAppAdapter):
 
     def _reply(self, request: Request, *, is_accepted: bool) -> bytes:
         context = self.app.context
-        with self._lock:
-            database = self._databases.get(request.name) or Database()
-            head, place = database.head, database.place_of(request.token)
+        database = self._databases.get(request.name) or Database()
+        place = database.place_of(request.token)
+        head = database.head  # after the place: a new holder must see the commit of the last one
         level, generation = context.feature_level, context.generation
         return Reply(level, generation, head.version, head.entry_index, place, is_accepted).encode()
 
     def _geraft_databases(self) -> list[DatabaseStatus]:
         """Return the status of each database, by name. Any thread."""
         found = []
-        with self._lock:
-            for name, database in sorted(self._databases.items()):
-                head, holder = database.head, database.holder
-                described = b"" if holder is None else database.writers[holder].description
-                status = DatabaseStatus(
-                    name=name,
-                    size_bytes=head.page_count * PAGE_BYTES,
-                    commits=head.version,
-                    waiting_writers=max(len(database.writers) - 1, 0),
-                    holder=printable(described.decode(errors="replace")),
-                )
-                found.append(status)
+        for name, database in sorted(self._databases.copy().items()):
+            head, holder = database.head, database.writers.get(database.holder or b"")
+            status = DatabaseStatus(
+                name=name,
+                size_bytes=head.page_count * PAGE_BYTES,
+                commits=head.version,
+                waiting_writers=max(len(database.writers) - 1, 0),
+                holder="" if holder is None else printable(holder.description.decode(errors="replace")),
+            )
+            found.append(status)
         return found
 
     # The write lease
@@ -161,9 +157,8 @@ class DatabasesApp(TimedAppAdapter):
         if token not in database.writers and len(database.writers) >= WRITERS_MAX:
             raise Refused(f"{WRITERS_MAX} transactions wait for the database {name!r} already")
         until = self.app.context.elapsed_seconds + LEASE_SECONDS
-        with self._lock:
-            self._databases[name] = database
-            database.writers[token] = Writer(description, until)
+        self._databases[name] = database
+        database.writers[token] = Writer(description, until)
 
     def _renew(self, name: str, token: bytes) -> None:
         database = self._databases.get(name)
@@ -180,11 +175,10 @@ class DatabasesApp(TimedAppAdapter):
             if not self._is_ahead(name):
                 self._files.get(name).drop_staged()
             database.staged_count = database.staged_last = 0
-        with self._lock:
-            for token in tokens:
-                database.writers.pop(token, None)
-            if not database.writers and not database.head.version:
-                del self._databases[name]
+        for token in tokens:
+            database.writers.pop(token, None)
+        if not database.writers and not database.head.version:
+            del self._databases[name]
         if name not in self._databases and not self._is_ahead(name):
             self._files.remove(name)
         if database.holder not in (holder, None):
@@ -300,8 +294,7 @@ class DatabasesApp(TimedAppAdapter):
             self.app.restore(snapshot.structures)
         self._files.install(snapshot, snapshot_index or 0, self._read_entry)
         self._read_entry = None
-        with self._lock:
-            self._databases = snapshot.databases
+        self._databases = snapshot.databases
 
 
 def _close_all(readers: Iterable[PageReader]) -> None:

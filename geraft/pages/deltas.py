@@ -56,6 +56,11 @@ def encode_difference(number: int, old: bytes, new: bytes) -> bytes:
     return HEAD.pack(number, mask) + b"".join(blocks) if mask else b""
 
 
+def encode_new(number: int, page: bytes) -> bytes:
+    """Encode a page beyond the committed ones, also if it consists of zeros."""
+    return encode_difference(number, EMPTY_PAGE, page) or HEAD.pack(number, 1) + EMPTY_PAGE[:BLOCK_BYTES]
+
+
 def decode_deltas(encoded: bytes, at: int = 0) -> list[Delta]:
     """Decode the pages from this offset on. Raises ValueError unless they are complete and their numbers ascend."""
     deltas, last = [], 0

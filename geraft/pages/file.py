@@ -28,8 +28,8 @@ CREATE TABLE pages (number INTEGER PRIMARY KEY, slot, checksum);
 CREATE TABLE staged (number INTEGER PRIMARY KEY, slot, checksum);
 CREATE TABLE slots (slot INTEGER PRIMARY KEY, data);
 """
-"""`head` has one row, whose checksum is the sum of those in `pages`. A page without a row consists of zeros. The data
-is kept in slots, so that the commit of staged pages moves none of it."""
+"""`head` has one row, whose checksum is the sum of those in `pages`. The data is kept in slots, so
+that the commit of staged pages moves none of it."""
 FILE_NAME = re.compile(r"((?:[a-z0-9_-]|\+[a-z])+)\.(\d+)\.pages")
 DAMAGED = "-damaged"
 """Suffix of an empty file that marks a page store for the next start of the node, which rebuilds it."""

@@ -9,7 +9,6 @@ from typing import Any, Literal
 
 from geraft.errors import StorageError, StorageFailed
 from geraft.files import wait_for_disk
-from geraft.pages.deltas import EMPTY_PAGE
 from geraft.pages.file import StoreFile, checksum_of
 from geraft.pages.state import Head
 from geraft.threads.signal_handlers import passed_signal_handler
@@ -64,8 +63,11 @@ class PageReader(StoreFile):
                 self._query("ROLLBACK")
 
     def page(self, number: int) -> bytes:
+        """Return a page up to the version's page count. Writers send each new page, so a missing one is damage."""
         rows = self._query(READ_PAGE, number)
-        return self.verified(number, *rows[0]) if rows else EMPTY_PAGE
+        if not rows:
+            raise self.mark_damaged(f"page {number} is missing")
+        return self.verified(number, *rows[0])
 
     def all_pages(self) -> Iterator[Pages]:
         """Yield the pages that have a row, some at a time. Damage may be detected only after the last one."""

@@ -42,7 +42,9 @@ class Database:
 
     @property
     def holder(self) -> bytes | None:
-        return next(iter(self.writers), None)
+        for token in self.writers:  # unlike next(iter(...)), this lets no other thread change the dict in between
+            return token
+        return None
 
     def place_of(self, token: bytes) -> Place:
         if token not in self.writers:

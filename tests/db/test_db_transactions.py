@@ -248,6 +248,38 @@ def test_vacuum_to_another_page_size_is_not_committed(connect: Connect, page_byt
     assert (rows(connect()), rows(connect(), "PRAGMA integrity_check")) == ([(1, 1)], [("ok",)])
 
 
+def test_pages_that_sqlite_never_wrote_are_committed_too(connect: Connect) -> None:
+    connection, copy = connect(), sqlite3.connect(":memory:")
+    connection.executescript("BEGIN; INSERT INTO t VALUES (2, zeroblob(50000)); DELETE FROM t WHERE id = 2; COMMIT")
+    connect().backup(copy)  # reads each page
+    assert (rows(copy), rows(copy, "PRAGMA integrity_check")) == ([(1, 0)], [("ok",)])
+    copy.close()
+
+
+def test_page_that_has_vanished_is_not_read_as_zeros(store: Any, connect: Connect) -> None:
+    connection = connect()
+    connection.execute("UPDATE t SET v = randomblob(20000)")
+    with closing(sqlite3.connect(connection._file._reader.path, isolation_level=None)) as file:
+        file.execute("DELETE FROM pages WHERE number = (SELECT max(number) FROM pages)")
+    with pytest.raises(Unavailable, match="is missing"):
+        rows(connect())
+
+
+def test_reader_that_a_signal_handler_holds_up_does_not_stop_the_node(store: Any, name: str, connect: Connect) -> None:
+    connection, found = connect(), []
+
+    def handler(frame: Any, event: str, _: object) -> None:
+        if event == "call" and frame.f_code.co_name == "place_of":
+            found.append(status(store, name).commits)
+
+    sys.setprofile(handler)
+    try:
+        rows(connection)
+    finally:
+        sys.setprofile(None)
+    assert found == [2]
+
+
 def test_connection_works_after_a_backup_from_a_file_in_wal_mode(connect: Connect, tmp_path: Path) -> None:
     source, target = connect(), connect()
     source.execute("ATTACH ? AS other", (str(tmp_path / "other.db"),))
