@@ -59,10 +59,13 @@ def test_every_command_is_found() -> None:
 
 
 def test_no_command_asks_a_package_index_for_geraft() -> None:
-    settings = ConfigParser()
-    settings.read([ROOT / "setup.cfg", *ROOT.glob("plugins/*/setup.cfg")])
-    extras = "\n".join(settings["options.extras_require"].values())
-    ours = {*re.findall(r"^[\w.-]+", f"{settings['options']['install_requires']}\n{extras}", re.MULTILINE)}
+    extras = required = ""
+    for path in (ROOT / "setup.cfg", *ROOT.glob("plugins/*/setup.cfg")):
+        settings = ConfigParser()  # one for each file, as a plugin may have an extra of the same name
+        settings.read(path)
+        extras += "\n" + "\n".join(dict(settings).get("options.extras_require", {}).values())
+        required += "\n" + settings["options"]["install_requires"]
+    ours = {*re.findall(r"^[\w.-]+", f"{required}\n{extras}", re.MULTILINE)}
     for command, name in COMMANDS.items():
         for package in named_packages(command):
             project = re.split(r"[^\w.-]", package)[0]
