@@ -85,6 +85,12 @@ class WorkerProcess:
         self.read_journal()
         return sum(one["event"] == event for one in self.events)
 
+    def has_thawed(self) -> bool:
+        """Return whether the worker has gone on since it has stopped itself."""
+        self.read_journal()
+        calls = [one["event"] for one in self.events if one["event"] == "freezes" or "id" in one]
+        return calls[-1] != "freezes"
+
     def read_journal(self) -> None:
         with open(self.settings.journal, "rb") as journal:
             journal.seek(self._read_bytes)
@@ -149,6 +155,8 @@ class Bank:
                 victim.resume_at = time.monotonic() + LEASE_SECONDS + self._random.uniform(1, 2.5)
             self._counts[f"{fault.action} {fault.victim}"] += 1
             self._wait_until_transferred()
+            if fault == ("stop", "holder"):  # the next fault could keep the lease busy, which would refuse its commit
+                self._wait_until("the holder has ended its transaction", victim.has_thawed)
         self._wait_until("all workers run", lambda: len(self._running()) == len(self._workers))
         for worker in self._workers:
             worker.order("rest")

@@ -15,6 +15,7 @@ import signal
 import sys
 import threading
 import time
+from contextlib import suppress
 from random import Random
 from typing import Any, NamedTuple
 
@@ -24,15 +25,18 @@ import geraft
 import geraft.db
 from geraft import signals
 from geraft.db.link import PAGES_PER_COMMAND
-from geraft.pages.state import Database
+from geraft.pages.app import DatabasesApp
+from geraft.pages.state import Database, Head
 from geraft.structures import Structures
+from geraft.testing.cluster import wait_until
 
 CONFIG = geraft.Config(compaction_log_bytes=100_000, trailing_entries=10, state_check_entries=100)
 BALLAST_ROWS = PAGES_PER_COMMAND + 40
 """Each row fills a page, so a transaction that replaces all of them is staged."""
 STAGED_SHARE = 0.04
 THINK_SECONDS_MAX = 0.3
-"""Workers pause between calls. With an empty queue of writers, only the base version refuses a late commit."""
+"""Workers pause between calls, so that the queue of writers is often empty."""
+QUIET_WAIT_SECONDS = 3.0
 SCHEMA = (
     "CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER)",
     "CREATE TABLE transfers (position INTEGER PRIMARY KEY, id TEXT, source, target, amount, is_staged, source_balance)",
@@ -121,6 +125,9 @@ class Worker:
         if isinstance(node, geraft.RaftNode):  # attached processes get the signals of the owner too
             self.note(name)
 
+    def _holder(self) -> str:
+        return "".join(database.holder for database in self._store.node.status().databases)
+
     def _transfer(self, connection: geraft.db.Connection, id: str) -> None:
         """Compute the new balances in Python, so that a transaction on an outdated version loses an update."""
         random, execute = self._random, connection.execute
@@ -141,6 +148,8 @@ class Worker:
                 self._orders.remove("freeze")
                 self.note("freezes")
                 signal.raise_signal(signal.SIGSTOP)
+                with suppress(AssertionError):  # the worst moment: only the base version can refuse the commit now
+                    wait_until("no writer has the lease", lambda: not self._holder(), QUIET_WAIT_SECONDS)
             is_wanted = random.random() < 0.95
             execute("COMMIT" if is_wanted else "ROLLBACK")
         except geraft.db.ClusterError as error:
@@ -151,12 +160,14 @@ class Worker:
 
 
 def _ignore_base_version() -> None:
-    may_commit = Database.may_commit
+    """Make the node take each commit for one on the newest version."""
+    commit = DatabasesApp._commit
 
-    def broken(database: Database, token: bytes, version: int, base_token: bytes, staged_count: int) -> bool:
-        return may_commit(database, token, database.head.version, database.head.token, staged_count)
+    def broken(app: DatabasesApp, name: str, head: Head, base_token: bytes, *pages: Any) -> bool:
+        newest = app._databases.get(name, Database()).head
+        return commit(app, name, head._replace(version=newest.version + 1), newest.token, *pages)
 
-    Database.may_commit = broken  # type: ignore[method-assign]
+    DatabasesApp._commit = broken  # type: ignore[assignment, method-assign]
 
 
 if __name__ == "__main__":

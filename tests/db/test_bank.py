@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sqlite3
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -13,7 +15,7 @@ from bank_run import Bank, Fault, plan_faults
 @pytest.mark.linux
 def test_transfers_survive_a_stopped_holder_a_killed_leader_and_a_killed_machine(tmp_path: Path) -> None:
     with Bank(tmp_path, seed=1) as bank:
-        outcome = bank.run([Fault("kill", "leader"), Fault("stop", "holder"), Fault("kill", "machine")])
+        outcome = bank.run([Fault("stop", "holder"), Fault("kill", "leader"), Fault("kill", "machine")])
     assert outcome.violations == []
     assert outcome.counts["acknowledged"] >= 20
     assert outcome.counts["read"] and outcome.counts["snapshot_installed"]
@@ -35,11 +37,20 @@ def test_transfers_survive_200_kills_and_stops(tmp_path: Path) -> None:
 @pytest.mark.linux
 @pytest.mark.timeout(900)
 def test_checker_detects_nodes_that_ignore_the_base_version(tmp_path: Path) -> None:
-    """A holder that was stopped commits after later transactions, whenever no other writer has the lease just then."""
-    with Bank(tmp_path, seed=3, ignores_base_version=True) as bank:
-        outcome = bank.run([Fault("stop", "holder")] * 20)
-    print(len(outcome.violations), outcome.violations[:3])
-    assert any(violation.startswith("lost") for violation in outcome.violations)
+    """A holder that was stopped commits after later transactions, unless another writer is faster to take the lease."""
+    for seed in range(30):
+        (directory := tmp_path / str(seed)).mkdir()
+        try:
+            with Bank(directory, seed, ignores_base_version=True) as bank:
+                found = bank.run([Fault("stop", "holder")]).violations
+        except (AssertionError, sqlite3.DatabaseError) as error:  # SQLite may detect the damage before the checker
+            assert "malformed" in str(error)
+            found = ["malformed"]
+        kinds = Counter(violation.partition(":")[0] for violation in found)
+        print(kinds)
+        if kinds["lost"]:
+            return
+    pytest.fail("no acknowledged transfer was lost")
 
 
 def began(id: str, at: float) -> Event:
