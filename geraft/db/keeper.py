@@ -26,6 +26,7 @@ class Lease:
         self.name = name
         self.token = secrets.token_bytes(TOKEN_BYTES)
         self.renewed_at = monotonic()
+        self.is_granted = False
 
 
 class Owner(Protocol):
@@ -44,10 +45,11 @@ class Keeper:
     """For one process and one cluster. Any thread. It keeps no connection alive.
 
     send: writes commands, and waits for them at most for the given seconds.
+    commit: likewise for one command, without waiting until it is applied. It works while the leader's applier is busy.
     """
 
-    def __init__(self, send: Callable[[list[bytes], float], object]) -> None:
-        self._send = send
+    def __init__(self, send: Callable[[list[bytes], float], object], commit: Callable[[bytes, float], object]) -> None:
+        self._send, self._commit = send, commit
         self._leases: dict[Lease, weakref.ref[Owner]] = {}
         self._transactions: dict[object, weakref.ref[Owner]] = {}
         self._running = native_lock()
@@ -102,7 +104,12 @@ class Keeper:
                     commands.append(encode_request(Kind.RELEASE, lease.name, lease.token))
             elif now >= lease.renewed_at + RENEW_SECONDS:
                 lease.renewed_at = now
-                commands.append(encode_request(Kind.RENEW, lease.name, lease.token))
+                renewal = encode_request(Kind.RENEW, lease.name, lease.token)
+                if lease.is_granted:  # a waiting writer that loses its place only has to queue again
+                    with contextlib.suppress(GeraftError):
+                        self._commit(renewal, RENEW_SECONDS)
+                else:
+                    commands.append(renewal)
         if commands:
             with contextlib.suppress(GeraftError):  # a lease that is not released expires
                 self._send(commands, RENEW_SECONDS)

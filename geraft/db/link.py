@@ -74,7 +74,7 @@ class DatabaseLink:
         self.node, self.name = node, name
         self.directory = _directory_of(node)
         self.generation = fork_generation()
-        self.keeper = Keeper(node.apply_many)
+        self.keeper = Keeper(node.apply_many, node.commit)
         self._session = node.session()
         self._structures = Structures.over(node)
         self._seen = 0, 0, 0
@@ -188,6 +188,7 @@ class DatabaseLink:
                 reply = wait_for(look, topic, deadline, self._structures, answered=False) if timeout_seconds else None
         if reply is None:
             raise Locked(f"database is locked: other transactions held the write lease for {timeout_seconds:g} s")
+        lease.is_granted = True
         return reply
 
     def check_writable(self) -> None:

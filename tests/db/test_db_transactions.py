@@ -8,6 +8,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
@@ -23,6 +24,7 @@ from geraft.errors import ConfigError
 from geraft.kv import KeyValueApp
 from geraft.objects.app import ObjectApp
 from geraft.pages.commands import Kind, encode_request
+from geraft.pages.store import PageStore
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
 from geraft.web import answer_to
@@ -208,6 +210,29 @@ def test_lease_is_renewed_while_the_transaction_is_open(store: Any, name: str, c
     with pytest.raises(Locked):
         connect(timeout=keeper.LEASE_SECONDS + 0.5).execute("UPDATE t SET v = 2")
     holder.commit()
+
+
+@pytest.mark.long  # waits for three leases
+def test_lease_of_an_attached_process_is_renewed_while_the_applier_is_busy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stage, pauses = PageStore.stage, [keeper.LEASE_SECONDS * 3]
+
+    def slow_stage(*arguments: Any) -> None:
+        if pauses:
+            time.sleep(pauses.pop())  # as the checkpoint of a large WAL
+        stage(*arguments)
+
+    monkeypatch.setattr(PageStore, "stage", slow_stage)
+    program = (
+        "import sys, geraft, geraft.db, geraft.structures\n"
+        "with geraft.open(sys.argv[1], geraft.structures.Structures, role='attach') as store:\n"
+        "    geraft.db.connect(store).execute('CREATE TABLE t AS SELECT zeroblob(3000000) AS v')"
+    )
+    with geraft.open(tmp_path, Structures, id="n1", members=MEMBERS) as store:
+        subprocess.run([sys.executable, "-c", program, tmp_path], check=True, timeout=120)
+        with closing(geraft.db.connect(store)) as connection:
+            assert (pauses, connection.execute("SELECT length(v) FROM t").fetchall()) == ([], [(3000000,)])
 
 
 def test_dropped_connection_passes_the_lease_on(store: Any, name: str, connect: Connect) -> None:
