@@ -190,13 +190,15 @@ class Connection(SqliteConnection):
         self._file.needs_reset = False
 
     def _execute_own(self, sql: str) -> None:
-        """Run a statement that the program's authorizer must neither deny nor skip."""
+        """Run a statement that the program's authorizer and progress handler must neither stop nor skip."""
         authorizer = self._db.authorizer
         try:
             self._db.authorizer = None
+            self._db.set_progress_handler(None)
             self._db.execute(sql, can_cache=False)
         finally:
             self._db.authorizer = authorizer
+            self._db.set_progress_handler(*self._progress_handler)
 
     def _follow_fork(self) -> None:
         if self._link.generation != fork_generation():

@@ -446,3 +446,19 @@ def test_nothing_is_written_to_another_app(tmp_path: Path) -> None:
         with closing(geraft.db.connect(node)) as connection, pytest.raises(sqlite3.NotSupportedError):
             connection.execute("CREATE TABLE t (x)")
         assert list(node.feed(after=0, timeout_seconds=0.05)) == []
+
+
+def test_progress_handler_does_not_abort_the_clean_up(connect: Connect) -> None:
+    def interrupt() -> None:
+        connection.set_progress_handler(lambda: True, 1)
+        raise KeyboardInterrupt
+
+    connection = connect()
+    connection.create_function("interrupt", 0, interrupt)
+    connection.executescript("BEGIN IMMEDIATE; UPDATE t SET v = 1")
+    with pytest.raises(KeyboardInterrupt):
+        connection.execute("SELECT interrupt()")
+    connection.rollback()
+    assert connect(timeout=1).execute("UPDATE t SET v = v + 2 RETURNING v").fetchall() == [(2,)]
+    with pytest.raises(sqlite3.OperationalError, match="interrupted"):
+        connection.execute("SELECT * FROM t")

@@ -39,6 +39,9 @@ class SqliteConnection(BaseConnection):
     ProgrammingError = sqlite3.ProgrammingError
     NotSupportedError = sqlite3.NotSupportedError
 
+    # The program's progress handler and its interval, which APSW does not report.
+    _progress_handler: tuple[Callable[[], bool] | None, int] = (None, 1)
+
     def cursor(self, factory: Callable[[Any], Cursor] = Cursor) -> Cursor:
         self._check_usable()
         cursor = factory(self)
@@ -104,9 +107,11 @@ class SqliteConnection(BaseConnection):
     def set_progress_handler(self, progress_handler: Callback | None, n: int) -> None:
         self._check_usable()
         if progress_handler is None or index(n) < 1:
-            self._db.set_progress_handler(None)
+            handler, n = None, 1
         else:
-            self._db.set_progress_handler(callbacks.wrap_progress_handler(progress_handler), n)
+            handler = callbacks.wrap_progress_handler(progress_handler)
+        self._db.set_progress_handler(handler, n)
+        self._progress_handler = handler, n
 
     def set_trace_callback(self, trace_callback: Callback | None) -> None:
         self._check_usable()

@@ -47,8 +47,7 @@ class SpilledRows:
             data = self._in_memory.popleft()
         elif self._file is not None and self._in_file:
             offset, length = self._in_file.popleft()
-            self._file.seek(offset)
-            data = self._file.read(length)
+            data = os.pread(self._file.fileno(), length, offset)  # A forked child shares the file's position.
         else:
             return []
         rows: list[RawRow] = marshal.loads(data)
