@@ -95,7 +95,7 @@ class PageStores:
 
     def close(self) -> None:
         for store in self.stores.values():
-            wait_for_disk(store.close)
+            store.end()
         self.stores = {}
         if self._temporary is not None:
             self._temporary.cleanup()

@@ -87,11 +87,12 @@ class StoreFile:
     also for new connections, and a checkpoint could overwrite the pages that it reads.
     """
 
+    is_open = False
+
     def __init__(self, path: str, *, is_writable: bool) -> None:
         """Raises StorageError."""
         self.path = path
         self.lock = unpatched("_thread", "RLock")()
-        self.is_open = False
         with self.lock:
             key = id(self)
             _files[key] = weakref.ref(self, lambda _, forget=_files.pop: forget(key, None))  # type: ignore[misc]
@@ -113,7 +114,9 @@ class StoreFile:
                 self.is_open = False
                 self.connection.close()
 
-    __del__ = close
+    def __del__(self) -> None:
+        if self.is_open:
+            self.close()
 
     def call(self, run: Callable[..., Any], *arguments: Any) -> Any:
         """Run a function that uses the connection, while other greenlets go on. Raises StorageError."""

@@ -13,12 +13,13 @@ from typing import Any, Literal
 
 from geraft.errors import StorageFailed
 from geraft.files import make_directory, make_private, sync, wait_for_disk
+from geraft.pages.checkpoints import Checkpoints
 from geraft.pages.deltas import EMPTY_PAGE, WHOLE, Delta
 from geraft.pages.file import DAMAGED, FORMAT, SCHEMA, StoreFile, checksum_of, remove_store
 from geraft.pages.reader import READ_HEAD, READ_PAGE, Pages
 from geraft.pages.state import Head
 
-WAL_BYTES_KEPT = 8 * 1024 * 1024
+SETTINGS = "synchronous = NORMAL", "secure_delete = OFF", "wal_autocheckpoint = 0", f"journal_size_limit = {8 * 2**20}"
 DELETED_AT_ONCE = 4096
 UNFINISHED = "-new"
 """Suffix of a page store that is being built."""
@@ -36,6 +37,7 @@ class PageStore(StoreFile):
         """Open an existing file."""
         super().__init__(path, is_writable=True)
         self.head, self.checksum = Head(), 0
+        self._checkpoints = Checkpoints()
         try:
             self.call(self._prepare)
         except BaseException:
@@ -48,7 +50,7 @@ class PageStore(StoreFile):
             raise StorageFailed(f"{self.path} is marked as damaged, or has another format", path=self.path)
         if execute("PRAGMA journal_mode = WAL").fetchall() != [("wal",)]:
             raise StorageFailed(f"the file system of {self.path} does not support SQLite's WAL mode", path=self.path)
-        for setting in ("synchronous = NORMAL", "secure_delete = OFF", f"journal_size_limit = {WAL_BYTES_KEPT}"):
+        for setting in SETTINGS:
             execute(f"PRAGMA {setting}").fetchall()
         self._read_head()
 
@@ -69,7 +71,9 @@ class PageStore(StoreFile):
             finally:
                 self.connection.rollback()
 
-        return self.call(transaction)
+        result = self.call(transaction)
+        self._checkpoints.after_write(self)
+        return result
 
     def stage(self, deltas: Sequence[Delta]) -> None:
         """Store pages of the next commit, which have higher numbers than those staged before."""
@@ -140,9 +144,14 @@ class PageStore(StoreFile):
         self.connection.execute(f"DELETE FROM slots WHERE slot IN (SELECT slot FROM {table} WHERE {where})", parameters)
         return self.connection.execute(f"DELETE FROM {table} WHERE {where}", parameters).rowcount
 
+    def end(self) -> None:
+        """Close the file, once a checkpoint in the background has ended."""
+        wait_for_disk(self._checkpoints.wait_until_ended)
+        wait_for_disk(self.close)
+
     def remove(self) -> None:
         """Delete the file. Readers finish their transactions in it, and then look for a newer one. Raises OSError."""
-        wait_for_disk(self.close)
+        self.end()
         wait_for_disk(remove_store, self.path)
 
 

@@ -1,0 +1,67 @@
+"""Checkpoints: moves the WAL of a page store into its file, without a long pause of the applier.
+
+A reader holds checkpoints back, so a snapshot or a long query leaves a large backlog. SQLite's automatic checkpoint
+would copy all of it within the next commit.
+
+SQLite before 3.51.3 can lose pages if a write starts the WAL again while another connection begins a checkpoint. The
+WAL starts again only when all of it is copied. So a checkpoint begins only after a write, and only one runs at a time.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+
+from geraft.errors import GeraftError
+from geraft.pages.file import StoreFile
+from geraft.threads.native import native_lock, start_native_thread
+
+INTERVAL_ROWS = 1000
+"""Changed rows between two attempts. A row adds about one page to the WAL."""
+BACKLOG_ROWS_MAX = 4 * INTERVAL_ROWS
+"""A larger backlog is copied in the background. The applier copies the rest, as only then can the WAL start again."""
+END_SECONDS = 60.0
+
+
+class Checkpoints:
+    """For the applier's thread."""
+
+    def __init__(self) -> None:
+        self._tried_at = self._copied = 0
+        """The writer's count of changed rows at the last attempt, and the count up to which the file has them."""
+        self._in_background = native_lock()
+
+    def after_write(self, writer: StoreFile) -> None:
+        """Begin a checkpoint if one is due on the connection that writes the file.
+
+        Its failure is no error: the WAL keeps the pages.
+        """
+        changed = writer.connection.total_changes
+        if changed < self._tried_at + INTERVAL_ROWS or self._in_background.locked():
+            return
+        self._tried_at = changed
+        if changed - self._copied <= BACKLOG_ROWS_MAX:
+            with suppress(GeraftError):
+                self._copy(writer, changed)
+            return
+        self._in_background.acquire()
+        try:
+            start_native_thread(lambda: self._copy_in_background(writer.path, changed), name="geraft checkpoint")
+        except GeraftError:
+            self._in_background.release()
+
+    def wait_until_ended(self) -> None:
+        """Block the thread until no checkpoint runs, so that the next writer of the file may begin its own."""
+        if self._in_background.acquire(True, END_SECONDS):
+            self._in_background.release()
+
+    def _copy_in_background(self, path: str, changed: int) -> None:
+        try:
+            with suppress(GeraftError), closing(StoreFile(path, is_writable=True)) as file:
+                self._copy(file, changed)
+        finally:
+            self._in_background.release()
+
+    def _copy(self, file: StoreFile, changed: int) -> None:
+        is_busy, frames, copied = file.call(lambda: file.connection.execute("PRAGMA wal_checkpoint").fetchall()[0])
+        if not is_busy:
+            self._copied = changed - (frames - copied)

@@ -1,0 +1,57 @@
+"""The WAL of a page store stays short, and the applier never copies a long one."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from geraft.pages import checkpoints
+from geraft.pages.deltas import PAGE_BYTES, WHOLE, Delta
+from geraft.pages.reader import PageReader
+from geraft.pages.state import Head
+from geraft.pages.store import NewPageStore, PageStore
+from geraft.testing.cluster import wait_until
+
+PAGES = 10
+
+
+@pytest.fixture
+def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[PageStore]:
+    monkeypatch.setattr(checkpoints, "INTERVAL_ROWS", 50)
+    monkeypatch.setattr(checkpoints, "BACKLOG_ROWS_MAX", 200)
+    with closing(NewPageStore(str(tmp_path / "a.1.pages"), Head()).finish()) as opened:
+        yield opened
+
+
+def append_pages(store: PageStore) -> None:
+    version, _, _, count = store.head
+    deltas = [Delta(count + 1 + at, WHOLE, os.urandom(PAGE_BYTES)) for at in range(PAGES)]
+    store.commit(Head(version + 1, bytes(16), version + 1, count + PAGES), deltas, 0)
+
+
+def test_wal_starts_again_under_a_stream_of_commits(store: PageStore) -> None:
+    for _ in range(50):
+        append_pages(store)
+    assert os.path.getsize(store.path + "-wal") < 10 * PAGES * PAGE_BYTES
+
+
+def test_backlog_of_a_long_reader_is_not_copied_by_the_writer(store: PageStore) -> None:
+    with closing(PageReader(store.path)) as reader:
+        append_pages(store)
+        reader.begin()
+        for _ in range(50):
+            append_pages(store)
+    size_bytes = store.head.page_count * PAGE_BYTES
+    sizes_at_own_checkpoints = []
+
+    def trace(sql: str) -> None:
+        if "wal_checkpoint" in sql:
+            sizes_at_own_checkpoints.append(os.path.getsize(store.path))
+
+    store.connection.set_trace_callback(trace)
+    wait_until("the writer makes checkpoints again", lambda: append_pages(store) or sizes_at_own_checkpoints)
+    assert sizes_at_own_checkpoints[0] > size_bytes
