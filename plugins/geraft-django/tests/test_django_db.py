@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 from wsgiref.util import setup_testing_defaults
 
 import pytest
@@ -168,6 +169,13 @@ def test_persistent_connection_with_a_failed_transaction_is_replaced(counter: No
         with pytest.raises(OperationalError, match="idle"):
             connection.commit()
         assert get_by_wsgi("/read") == b"[1, 1, 1]"
+
+
+def test_features_can_be_patched_as_in_other_backends(counter: None) -> None:
+    for name in ("supports_json_field", "supports_aggregate_order_by_clause"):
+        with patch.object(connection.features, name, False):
+            assert getattr(connection.features, name) is False
+        assert getattr(connection.features, name) is True
 
 
 def test_reads_and_checks_do_not_wait_for_a_writer(counter: None) -> None:

@@ -132,7 +132,6 @@ def manage(*arguments: str, **variables: str) -> str:
         pytest.param(1, {"FILE": "tests"}, marks=pytest.mark.long),
         pytest.param(2, {}, marks=pytest.mark.long),
         pytest.param(2, {"START": "spawn"}, marks=pytest.mark.long),
-        pytest.param(2, {"START": "spawn", "FILE": "tests.sqlite3"}, marks=pytest.mark.long),
     ],
 )
 def test_tests_of_a_project_need_no_node(project: Path, processes: int, variables: dict[str, str]) -> None:

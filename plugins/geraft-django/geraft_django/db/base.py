@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from functools import partial
+from functools import cached_property, partial
 from types import ModuleType
 from typing import Any
 
@@ -36,11 +36,11 @@ from geraft_django.db.pool import PooledConnection
 class DatabaseFeatures(features.DatabaseFeatures):  # type: ignore[misc]
     """Corrects the features that Django derives from the SQLite of the standard library, which only tests use."""
 
-    @property
+    @cached_property
     def supports_aggregate_order_by_clause(self) -> bool:
         return bool(self.connection.get_database_version() >= (3, 44))
 
-    @property
+    @cached_property
     def supports_json_field(self) -> bool:
         """Django tries it in a transaction, which would wait for the write lease. SQLite has JSON since 3.38."""
         return bool(self.connection.get_database_version() >= (3, 38) or super().supports_json_field)
