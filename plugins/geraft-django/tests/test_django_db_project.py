@@ -47,6 +47,7 @@ DATABASES = {
     "reports": {"ENGINE": "geraft_django.db", "NAME": "default", "TEST": {"MIRROR": "default"}},
 }
 """,
+    "patching.py": "from gevent import monkey; monkey.patch_all()",
     "shop/__init__.py": "",
     "shop/models.py": """
 from django.db import models
@@ -173,6 +174,7 @@ def answer_of(url: str) -> str:
         "-m gunicorn -b {address} -w 2 --threads 4 --preload -e QUERY_AT_IMPORT=1 shop.wsgi",
         "-m gunicorn -b {address} -w 2 --preload shop.wsgi",
         "-m gunicorn -b {address} -w 2 -k gevent shop.wsgi",
+        "-m gunicorn -b {address} -w 2 -k gevent --preload -c patching.py -e QUERY_AT_IMPORT=1 shop.wsgi",
         "-m uvicorn --host {host} --port {port} --workers 2 --factory django.core.asgi:get_asgi_application",
     ],
 )
