@@ -6,6 +6,7 @@ The program catches it and goes on, which is the worst that a program can do. `f
 from __future__ import annotations
 
 import errno
+import gc
 import inspect
 import os
 import signal
@@ -218,10 +219,12 @@ class Injector:
 
     def __enter__(self) -> None:
         self._earlier = signal.signal(signal.SIGUSR1, self._handle_signal)
+        gc.disable()  # else callbacks would also come from the finalizers of earlier connections
         sys.setprofile(self._visit)
 
     def __exit__(self, *error: object) -> None:
         sys.setprofile(None)
+        gc.enable()
         signal.signal(signal.SIGUSR1, self._earlier)
 
     def _handle_signal(self, *arguments: object) -> None:
