@@ -12,7 +12,7 @@ check      that worker runs PRAGMA integrity_check, and compares the rows with t
 
 Meanwhile a worker writes to a dict every 20 ms. It also inserts a row as often, except in the first two steps, which
 hold the write lease. Memory is the peak resident size (VmHWM). The sizes of files are sampled ten times a second. All
-files are below the current directory, and are deleted at the end; allow for 16 times the size of the database.
+files are below the current directory, and are deleted at the end; allow for 25 times the size of the database.
 The exit status is 1 if the data differs, or if a process has used more than 300 MB.
 """
 
@@ -42,7 +42,7 @@ MB = 1_000_000
 MEMORY_BYTES_MAX = 300 * MB
 ROWS_PER_MB = MB / 1024
 """A page of 4 KiB holds four rows."""
-DISK_FACTOR = 16
+DISK_FACTOR = 25
 SAMPLE_SECONDS = 0.1
 STEP_SECONDS = 3600
 NEW_ID = "n4"
