@@ -24,7 +24,8 @@ from geraft.security.tls import Tls
 from geraft.simple import SimpleRaftApp, to_raft_app
 from geraft.storage import LOG_NAMES, FileStorage, RaftStorage, RocksdbStorage, SqliteStorage
 from geraft.storage.disk import DiskStorage
-from geraft.threads.native import fork_generation
+from geraft.threads.native import fork_generation, monotonic
+from geraft.transport.grpc_mode import sleep
 from geraft.transport.listening_sockets import bind
 
 App = SimpleRaftApp | RaftApp
@@ -33,6 +34,8 @@ Handle = TypeVar("Handle", bound=AppHandle)
 
 URL_MARKER = "founded-by-url"
 """Name of an empty file which says that a database URL may run the node: it is alone, and its class is Structures."""
+URL_SECONDS = 5.0
+"""How long an attached process waits for the one that has just started the node to delete that file."""
 
 
 @overload
@@ -182,11 +185,29 @@ def open(
         abilities=partial(abilities_of, apps.kind),
     ).start()
     if role != "attach" and (len(founders) > 1 or getattr(apps.kind, "_geraft_name", "") != "Structures"):
-        with suppress(OSError):
-            os.unlink(os.path.join(directory, URL_MARKER))
+        _take_from_url(node, os.path.join(directory, URL_MARKER))
     if handle is not None:
         return handle.of_node(node)
     return node if apps.kind is None else object_on_node(node, apps.kind)
+
+
+def _take_from_url(node: OpenedNode, marker: str) -> None:
+    """Keep database URLs from running a node that now has other members or another class.
+
+    Raises ConfigError if one runs it: that node would stay alone, while the other members found a second cluster.
+    """
+    deadline = monotonic() + URL_SECONDS
+    while node.raft_node is None and os.path.exists(marker):
+        if monotonic() > deadline:
+            error = ConfigError(
+                f"a program has founded a cluster of one node by a database URL, and still runs it ({node!r}). Stop"
+                " that program, and start this one first"
+            )
+            node.stop()
+            raise error
+        sleep(URL_SECONDS / 100)
+    with suppress(OSError):
+        os.unlink(marker)
 
 
 class _AppSource:

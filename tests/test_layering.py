@@ -222,11 +222,11 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "opening": {
         *("app", "node", "objects", "plugins", "security", "simple", "storage", "threads.native"),
-        *("transport.listening_sockets", *PLAIN),
+        *("transport.grpc_mode", "transport.listening_sockets", *PLAIN),
     },
     "sites": {"client", "config", "errors", "names", "node", "opening", "security", "storage.store_lock"},
     "webhook": {"common.logs", "errors", "feeds", "names", "node", "pages.commands", "words"},
-    "web": {"calls.requests", "common.logs", "errors", "plugins", "runtime.status"},
+    "web": {"calls.requests", "common.logs", "errors", "pages.requests", "plugins", "runtime.status"},
     "service": {"app", "common.forks", "node", "security", "storage.base", "threads", "transport", *PLAIN},
     "kv": {
         "app",

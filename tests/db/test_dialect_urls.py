@@ -123,6 +123,18 @@ def test_member_without_its_list_founds_no_other_cluster(tmp_path: Path, make_en
 
 
 @pytest.mark.parametrize(("kind", "members"), [(Shop, ()), (Structures, ("n1", "n2"))])
+def test_member_of_a_cluster_does_not_attach_to_the_lone_node_of_a_url(
+    tmp_path: Path, make_engine: MakeEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("geraft.opening.URL_SECONDS", 0.1)
+    (directory := tmp_path / "n1").mkdir()
+    count(make_engine(directory))
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    for _ in range(2):  # the first attempt must leave the marker
+        with pytest.raises(ConfigError, match="Stop that program"):
+            geraft.open(directory, Structures, members=members)
+
+
 def test_url_no_longer_runs_its_node_after_a_change_of_class_or_members(
     tmp_path: Path, make_engine: MakeEngine, kind: Any, members: tuple[str, ...]
 ) -> None:
