@@ -35,6 +35,7 @@ from geraft.errors import (
     WrongCluster,
     WrongKind,
 )
+from geraft.pages.requests import may_have_committed
 from geraft.plugins import complaints
 
 if TYPE_CHECKING:
@@ -91,10 +92,12 @@ def answer_to(error: BaseException) -> Answer | None:
     """Return the HTTP answer for an error; None if it is a bug in the program.
 
     503 with Retry-After: nothing happened, so browsers, clients and load balancers may retry. 504: the operation may
-    have happened. 409: the application refused it, with its own message, or there was a conflict with others. Leave
-    bugs, such as an argument of the wrong type or a command that raised KeyError, to the framework, which logs a
-    traceback and answers with status 500.
+    have happened. 409: the application refused it, with its own message, there was a conflict with others, or the
+    request has committed a transaction of geraft.db before it failed. Leave bugs, such as an argument of the wrong type
+    or a command that raised KeyError, to the framework, which logs a traceback and answers with status 500.
     """
+    if isinstance(error, NothingHappened | StartRefused | StorageError) and may_have_committed():
+        error = PartlyApplied(str(error))
     if isinstance(error, Refused):
         return None if isinstance(error, WrongKind | FeatureLevelTooLow) else Answer(409, {}, str(error))
     for kind, status, seconds, sentence in ANSWERS:

@@ -166,6 +166,19 @@ def test_writer_gives_up_at_its_timeout_and_leaves_the_queue(store: Any, name: s
     assert status(store, name).waiting_writers == 0
 
 
+def test_request_that_has_committed_is_not_answered_as_if_nothing_happened(connect: Connect) -> None:
+    connection = connect()
+    geraft.db.begin_request()
+    try:
+        connection.executescript("BEGIN; DELETE FROM t; ROLLBACK")
+        assert answer_to(Locked("")).status == 503
+        connection.execute("DELETE FROM t")
+        assert (answer_to(Locked("")).status, answer_to(Locked("")).headers) == (409, {})
+    finally:
+        geraft.db.end_request()
+    assert answer_to(Locked("")).status == 503
+
+
 def test_open_result_neither_hides_commits_nor_loses_rows(connect: Connect) -> None:
     first, second = connect(), connect()
     first.execute(f"{ROWS.format(1000)} INSERT INTO t SELECT NULL, 0 FROM rows")
