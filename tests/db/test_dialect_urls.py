@@ -122,7 +122,6 @@ def test_member_without_its_list_founds_no_other_cluster(tmp_path: Path, make_en
         assert count(make_engine(tmp_path / "n2")) == 3
 
 
-@pytest.mark.parametrize(("kind", "members"), [(Shop, ()), (Structures, ("n1", "n2"))])
 def test_member_of_a_cluster_does_not_attach_to_the_lone_node_of_a_url(
     tmp_path: Path, make_engine: MakeEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,6 +134,7 @@ def test_member_of_a_cluster_does_not_attach_to_the_lone_node_of_a_url(
             geraft.open(directory, Structures, members=members)
 
 
+@pytest.mark.parametrize(("kind", "members"), [(Shop, ()), (Structures, ("n1", "n2"))])
 def test_url_no_longer_runs_its_node_after_a_change_of_class_or_members(
     tmp_path: Path, make_engine: MakeEngine, kind: Any, members: tuple[str, ...]
 ) -> None:
