@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import json
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator
@@ -28,9 +29,18 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.handlers.asgi import ASGIHandler
 from django.core.handlers.wsgi import WSGIHandler
 from django.core.management import CommandError, call_command
-from django.db import IntegrityError, OperationalError, ProgrammingError, connection, connections, transaction
+from django.db import (
+    IntegrityError,
+    OperationalError,
+    ProgrammingError,
+    close_old_connections,
+    connection,
+    connections,
+    transaction,
+)
 from django.http import HttpRequest, HttpResponse
 from django.test import Client, override_settings
+from django.test.utils import CaptureQueriesContext
 from django.urls import path
 from geraft_django import store
 
@@ -203,7 +213,13 @@ def writing_middleware(get_response: Callable[[HttpRequest], HttpResponse]) -> C
     return write
 
 
-urlpatterns = [path("read", read_thrice), path("write", write)]
+def fail_after_commit(request: HttpRequest) -> HttpResponse:
+    add_one()
+    connections["second"].cursor().execute("SELECT 1")
+    raise geraft.db.Unavailable("no leader")
+
+
+urlpatterns = [path("partly", fail_after_commit), path("read", read_thrice), path("write", write)]
 
 
 def get_by_wsgi(url: str) -> bytes:
@@ -286,12 +302,42 @@ def test_failed_commit_is_answered_by_its_class(
     assert Client(raise_request_exception=False).get("/write").status_code == status
 
 
+@pytest.mark.parametrize("get", [get_by_wsgi, get_by_asgi])
+def test_request_remembers_its_commit_when_it_uses_another_database(
+    counter: None, monkeypatch: pytest.MonkeyPatch, get: Callable[[str], bytes]
+) -> None:
+    monkeypatch.setitem(connections.settings, "second", dict(connection.settings_dict))
+    try:
+        assert json.loads(get("/partly"))["status"] == 409
+    finally:
+        connections["second"].close()
+        del connections["second"]
+
+
+def test_log_of_queries_does_not_ask_the_leader(questions: list[object]) -> None:
+    first = underlying()
+    with CaptureQueriesContext(connection) as logged:
+        questions.clear()
+        run("UPDATE counter SET n = %s WHERE n != %s", [5, "it's"])
+    assert (logged[0]["sql"], questions) == ("UPDATE counter SET n = 5 WHERE n != 'it''s'", [])
+    connection.close()
+    assert underlying() is first
+
+
+def test_end_of_a_failed_request_does_not_ask_the_leader(questions: list[object]) -> None:
+    with pytest.raises(OperationalError):
+        run("SELECT missing")
+    questions.clear()
+    close_old_connections()
+    assert questions == []
+
+
 # Reuse of connections -------------------------------------------------------------------------------------------------
 
 
 def underlying() -> Any:
     with connection.cursor() as cursor:
-        return cursor.connection
+        return cursor._connection
 
 
 def test_closed_connection_serves_another_thread_with_the_newest_data(counter: None) -> None:
@@ -328,6 +374,7 @@ def test_open_connections_are_never_shared(counter: None) -> None:
         lambda: (run("BEGIN IMMEDIATE"), run("UPDATE counter SET n = 100")),
         lambda: connection.cursor().executescript("SELECT 1; PRAGMA foreign_keys = OFF"),
         lambda: connection.connection.create_function("secret", 0, str),
+        lambda: connection.cursor().connection.execute("PRAGMA foreign_keys = OFF"),
         lambda: setattr(connection.connection, "text_factory", bytes),
     ],
 )

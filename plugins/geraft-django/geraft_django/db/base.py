@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Iterable
+from contextlib import closing
 from functools import cached_property, partial
 from types import ModuleType
 from typing import Any
@@ -11,7 +13,7 @@ import django
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import request_finished, request_started
 from django.db import connections
-from django.db.backends.sqlite3 import _functions, base, features
+from django.db.backends.sqlite3 import _functions, base, features, operations
 from django.utils.asyncio import async_unsafe
 
 from geraft import ReplicatedObject
@@ -46,12 +48,20 @@ class DatabaseFeatures(features.DatabaseFeatures):  # type: ignore[misc]
         return bool(self.connection.get_database_version() >= (3, 38) or super().supports_json_field)
 
 
+class DatabaseOperations(operations.DatabaseOperations):  # type: ignore[misc]
+    def _quote_params_for_last_executed_query(self, params: Iterable[Any]) -> tuple[str, ...]:
+        """Quote without the cluster. With DEBUG this follows each statement, and an error would hide its outcome."""
+        with closing(sqlite3.connect(":memory:")) as plain:
+            return tuple(plain.execute("SELECT quote(?)", [value]).fetchone()[0] for value in params)
+
+
 class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
     """While the settings name a test database, this class behaves like its base class."""
 
     client_class = DatabaseClient
     creation_class = DatabaseCreation
     features_class = DatabaseFeatures
+    ops_class = DatabaseOperations
 
     _is_request_pending = False
     """Whether a request has started in this thread, and has not used the database yet."""
@@ -106,7 +116,7 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
     def ensure_connection(self) -> None:
         if self._is_request_pending:
             # Under ASGI the receivers of request_started run in a copy of the context, which the view does not get.
-            self._is_request_pending = False
+            _clear_pending_request()  # another database must not begin it again, and so forget its commits
             geraft.db.begin_request()
         super().ensure_connection()
 
@@ -117,11 +127,8 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
 
     def is_usable(self) -> bool:
         """A failed transaction refuses all statements. Django then closes the connection at the end of the request."""
-        try:
-            self.create_cursor().execute("VALUES (1)").close()  # unlike SELECT, it does not ask the leader
-        except sqlite3.Error:
-            return False
-        return True
+        # A statement would ask the leader, and block the worker while there is none.
+        return options.is_plain(self.settings_dict) or not (self.errors_occurred and self.connection.in_transaction)
 
 
 def _on_request_started(**_: Any) -> None:
@@ -130,10 +137,14 @@ def _on_request_started(**_: Any) -> None:
             connections[alias]._is_request_pending = True
 
 
-def _on_request_finished(**_: Any) -> None:
+def _clear_pending_request() -> None:
     for wrapper in connections.all(initialized_only=True):
         if isinstance(wrapper, DatabaseWrapper):
             wrapper._is_request_pending = False
+
+
+def _on_request_finished(**_: Any) -> None:
+    _clear_pending_request()
     geraft.db.end_request()
 
 

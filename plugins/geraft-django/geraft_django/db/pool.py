@@ -24,9 +24,7 @@ import geraft.db
 
 IDLE_MAX = 8
 """Idle connections of one database in a process. Each has a page cache of up to 2 MB."""
-STATELESS = re.compile(
-    r"[\s(]*(?:SELECT|INSERT|UPDATE|DELETE|WITH|VALUES|BEGIN|SAVEPOINT|RELEASE|ROLLBACK)\b", re.IGNORECASE
-)
+STATELESS = re.compile(r"[\s(]*(?:SELECT|INSERT|UPDATE|DELETE|WITH|BEGIN|SAVEPOINT|RELEASE|ROLLBACK)\b", re.IGNORECASE)
 """Statements that leave nothing in the connection when their transaction has ended."""
 STATELESS_ATTRIBUTES = frozenset({"commit", "rollback", "in_transaction", "isolation_level", "getlimit"})
 
@@ -36,25 +34,29 @@ _idle: geraft.PerProcess[dict[Hashable, deque[geraft.db.Connection]]] = geraft.P
 class FormatCursor(geraft.db.Cursor):
     """A cursor with Django's placeholders, %s and %(name)s. Django's own class works with sqlite3 only."""
 
-    on_state: Callable[[], None]
+    pooled: PooledConnection
     convert_query = SQLiteCursorWrapper.convert_query
+
+    @property
+    def connection(self) -> PooledConnection:
+        return self.pooled
 
     def execute(self, query: str, params: Any = None) -> Any:
         if not STATELESS.match(query):
-            self.on_state()
+            self.pooled.prevent_reuse()
         if params is None:
             return super().execute(query)
         return super().execute(self._converted(query, params), params)
 
     def executemany(self, query: str, param_list: Iterable[Any]) -> Any:
         if not STATELESS.match(query):
-            self.on_state()
+            self.pooled.prevent_reuse()
         rows = iter(param_list)
         first = list(islice(rows, 1))
         return super().executemany(self._converted(query, first[0] if first else ()), chain(first, rows))
 
     def executescript(self, script: str) -> Any:
-        self.on_state()
+        self.pooled.prevent_reuse()
         return super().executescript(script)
 
     def _converted(self, query: str, params: Any) -> str:
@@ -83,7 +85,7 @@ class PooledConnection:
 
     def format_cursor(self) -> FormatCursor:
         cursor = cast(FormatCursor, self._open().cursor(FormatCursor))
-        cursor.on_state = self.prevent_reuse
+        cursor.pooled = self
         self._cursors.add(cursor)
         return cursor
 
