@@ -181,6 +181,13 @@ def test_persistent_connection_with_a_failed_transaction_is_replaced(counter: No
         assert get_by_wsgi("/read") == b"[1, 1, 1]"
 
 
+def test_transaction_is_usable_after_a_wrong_statement(counter: None) -> None:
+    with transaction.atomic():
+        with pytest.raises(OperationalError):
+            run("SELECT missing")
+        assert connection.is_usable()
+
+
 def test_features_can_be_patched_as_in_other_backends(counter: None) -> None:
     for name in ("supports_json_field", "supports_aggregate_order_by_clause"):
         with patch.object(connection.features, name, False):

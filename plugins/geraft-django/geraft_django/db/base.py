@@ -128,7 +128,7 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
     def is_usable(self) -> bool:
         """A failed transaction refuses all statements. Django then closes the connection at the end of the request."""
         # A statement would ask the leader, and block the worker while there is none.
-        return options.is_plain(self.settings_dict) or not (self.errors_occurred and self.connection.in_transaction)
+        return not isinstance(self.connection, PooledConnection) or self.connection.is_usable()
 
 
 def _on_request_started(**_: Any) -> None:

@@ -89,6 +89,9 @@ class PooledConnection:
         self._cursors.add(cursor)
         return cursor
 
+    def is_usable(self) -> bool:
+        return self._connection is not None and self._connection._failure is None
+
     def prevent_reuse(self) -> None:
         self._is_reusable = False
 
