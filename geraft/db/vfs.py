@@ -61,6 +61,10 @@ class _VirtualFile:
     xCheckReservedLock = bool
     xSync = bool
 
+    _apsw = apsw
+    """Keeps the module alive while a file is open. APSW frees the names of the callbacks with its module, so a
+    connection that is collected after it, as the interpreter exits, would crash the process."""
+
 
 class DatabaseFile(_VirtualFile):
     """The main file of one connection. directory: that of the node's page stores."""
