@@ -76,12 +76,13 @@ class Answer(NamedTuple):
         return "application/problem+json", json.dumps(problem) + "\n"
 
 
+PARTLY_DONE = "Only a part of this was done. Check before you try again."
 ANSWERS: tuple[tuple[type[GeraftError], int, int, str], ...] = (
     (CommandTooLarge, 413, 0, "This is too large to store. Nothing was changed."),
     (NothingHappened, 503, RETRY_SECONDS, "This failed. Nothing was changed: try again in a moment."),
     (OutcomeUnknown, 504, 0, "It is not known whether this was done or still will be. Check before you try again."),
     (LeaseLost, 409, 0, "Someone else may have worked on this at the same time. Check before you try again."),
-    (PartlyApplied, 409, 0, "Only a part of this was done. Check before you try again."),
+    (PartlyApplied, 409, 0, PARTLY_DONE),
     (StartRefused, 503, REPAIR_SECONDS, "This failed. Nothing was changed: try again later."),
     (StorageError, 503, REPAIR_SECONDS, "This failed. Nothing was changed: try again later."),
 )
@@ -96,14 +97,14 @@ def answer_to(error: BaseException) -> Answer | None:
     request has committed a transaction of geraft.db before it failed. Leave bugs, such as an argument of the wrong type
     or a command that raised KeyError, to the framework, which logs a traceback and answers with status 500.
     """
-    if isinstance(error, NothingHappened | StartRefused | StorageError) and may_have_committed():
-        error = PartlyApplied(str(error))
     if isinstance(error, Refused):
         return None if isinstance(error, WrongKind | FeatureLevelTooLow) else Answer(409, {}, str(error))
     for kind, status, seconds, sentence in ANSWERS:
         if isinstance(error, kind):
-            headers = {"Retry-After": str(seconds)} if seconds else {}
             needs_repair = isinstance(error, WrongCluster) or issubclass(kind, StartRefused | StorageError)
+            if status == HTTPStatus.SERVICE_UNAVAILABLE and may_have_committed():
+                return Answer(409, {}, PARTLY_DONE, needs_repair=needs_repair)
+            headers = {"Retry-After": str(seconds)} if seconds else {}
             return Answer(status, headers, sentence, needs_repair=needs_repair)
     return None
 

@@ -20,7 +20,7 @@ import geraft
 import geraft.db
 from geraft import Config, MemoryStorage, RaftNode, to_raft_app
 from geraft.db import Connection, Locked, TransactionAborted, Unavailable, keeper, link
-from geraft.errors import ConfigError
+from geraft.errors import ConfigError, StorageFailed
 from geraft.kv import KeyValueApp
 from geraft.objects.app import ObjectApp
 from geraft.pages.commands import Kind, encode_request
@@ -174,6 +174,7 @@ def test_request_that_has_committed_is_not_answered_as_if_nothing_happened(conne
         assert answer_to(Locked("")).status == 503
         connection.execute("DELETE FROM t")
         assert (answer_to(Locked("")).status, answer_to(Locked("")).headers) == (409, {})
+        assert answer_to(StorageFailed("")).needs_repair
     finally:
         geraft.db.end_request()
     assert answer_to(Locked("")).status == 503

@@ -8,7 +8,7 @@ from typing import Any, cast
 from flask import Flask, Response, request
 from werkzeug.exceptions import default_exceptions
 
-from geraft.errors import GeraftError
+from geraft.errors import GeraftError, NothingHappened
 from geraft.names import printable
 from geraft.web import answer_to
 
@@ -22,7 +22,7 @@ def answer_errors(app: Flask) -> None:
             raise error  # an error in the program: status 500, a traceback in the log, the debugger
         if found.needs_repair:
             app.logger.error("%s: %s", type(error).__name__, error, exc_info=error)
-        elif found.status >= 500:
+        elif found.status >= 500 or isinstance(error, NothingHappened):  # that is 409 after a commit of the request
             app.logger.warning("%s: %s", type(error).__name__, printable(str(error)))  # the message may quote a visitor
         if app.debug and found.sentence != str(error):
             found = found._replace(sentence=f"{found.sentence} ({type(error).__name__}: {error})")
