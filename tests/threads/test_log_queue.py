@@ -46,6 +46,8 @@ class Held(logging.Handler):
 @pytest.fixture
 def held() -> Iterator[Held]:
     handler, logger = Held(), logging.getLogger("geraft")
+    # Threads of earlier tests may still log, such as one that tries to end the leases of a stopped cluster.
+    handler.addFilter(lambda record: record.name in ("geraft", "geraft.test_of_the_queue", log_queue.__name__))
     logger.addHandler(handler)
     logger.setLevel(logging.INFO)
     yield handler
