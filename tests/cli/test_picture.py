@@ -126,5 +126,5 @@ def test_databases_are_those_of_the_node_that_has_applied_most() -> None:
     earlier, later = ({"name": "shop", "commits": commits} for commits in (4, 5))
     nodes = [gone("n1"), node("n2", databases=(earlier,)), node("n3", last_applied=101, databases=(later,))]
     assert picture_of(ClusterSample(10.0, nodes), None)["databases"] == [later]
-    assert picture_of(SOUND, None)["databases"] == []
-    assert picture_of(ClusterSample(10.0, [gone("n1")]), None)["databases"] == []
+    assert "databases" not in picture_of(SOUND, None)
+    assert "databases" not in picture_of(ClusterSample(10.0, [gone("n1")]), None)

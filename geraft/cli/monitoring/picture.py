@@ -63,7 +63,8 @@ def picture_of(now: ClusterSample, before: ClusterSample | None) -> Figures:
         "answering": len(answering),
         "slow": slow,
         "members": members,
-        "databases": databases_of(now.nodes),
+        # Only if there are any: the API of a released geraft-web lists its keys.
+        **({"databases": databases} if (databases := databases_of(now.nodes)) else {}),
     }
 
 

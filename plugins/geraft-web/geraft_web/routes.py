@@ -176,7 +176,8 @@ ROUTES = (
         "read",
         "How the cluster and each member is: roles, terms, lag, rates, latencies, databases, and what is wrong.",
         _status,
-        ("cluster_id", "app", "state", "explanation", "leader_id", "term", "answering", "slow", "members", "databases"),
+        ("cluster_id", "app", "state", "explanation", "leader_id", "term", "answering", "slow", "members"),
+        may_answer=("databases",),
     ),
     Route("GET", "/v1/members", "read", "The members and the leader.", lambda a: changes.members_of(a.client), MEMBERS),
     Route(

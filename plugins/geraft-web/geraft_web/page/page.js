@@ -178,7 +178,7 @@ function showStatus(status) {
     if (!rows.has(member.id)) rows.set(member.id, newRow(member.id));
     showMember(rows.get(member.id), member, status, most);
   }
-  showDatabases(status.databases);
+  showDatabases(status.databases ?? []);
 }
 
 function showDatabases(databases) {
