@@ -35,7 +35,7 @@ BALLAST_ROWS = PAGES_PER_COMMAND + 40
 """Each row fills a page, so a transaction that replaces all of them is staged."""
 STAGED_SHARE = 0.04
 THINK_SECONDS_MAX = 0.3
-"""Workers pause between calls, so that the queue of writers is often empty."""
+"""The longest pause of a worker between two calls."""
 QUIET_WAIT_SECONDS = 3.0
 SCHEMA = (
     "CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER)",
@@ -118,7 +118,7 @@ class Worker:
             except geraft.db.ClusterError as error:
                 logging.info("%r", error)
                 connection.rollback()
-            time.sleep(self._random.uniform(0, THINK_SECONDS_MAX))
+            time.sleep(self._random.uniform(0, THINK_SECONDS_MAX))  # so that the queue of writers is often empty
         self.note("rests")
 
     def _note_signal(self, name: str, node: Any) -> None:
