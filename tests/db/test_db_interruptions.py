@@ -141,6 +141,8 @@ def find_faults(run: Run, other: geraft.db.Connection) -> Iterator[str]:
         connection.rollback()
     elif connection is not None:
         connection.close()
+        if connection._file.head is not None:  # the garbage collector would roll it back during a later run
+            yield "the closed connection still has its transaction"
     other.execute("BEGIN IMMEDIATE")  # raises Locked unless the lease was passed on
     counts = dict(zip(PARTS, other.execute(READ).fetchone(), strict=True))
     found = {part for part in PARTS if counts[part]}

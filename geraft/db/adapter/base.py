@@ -39,6 +39,8 @@ class BaseConnection:
     # The directory for temporary files. None is the system's.
     _spill_directory: str | os.PathLike[str] | None = None
     _is_closed = True
+    # An exception from a signal handler can end `close` between setting `_is_closed` and this attribute.
+    _is_released = True
     # A subclass sets this while SQLite may be inside a VFS that is written in Python. A signal handler or the garbage
     # collector can run there, and closing a statement would then crash SQLite.
     _is_running = False
@@ -75,7 +77,7 @@ class BaseConnection:
         self._turns = {}
         self._db = call_translating(apsw.Connection, path, vfs=vfs, statementcachesize=cache_size)
         self._db.set_busy_timeout(timeout_ms)
-        self._is_closed = False
+        self._is_closed = self._is_released = False
         if self._autocommit is False:
             self._run_sql("BEGIN")
 
@@ -98,7 +100,7 @@ class BaseConnection:
         return self._db.in_transaction
 
     def _close(self) -> None:
-        """Release the database. `close` calls this method once."""
+        """Release the database. After an exception, the next `close` calls this method again."""
         self._db.close()
 
     def _drain_cursors(self) -> None:
@@ -143,17 +145,18 @@ class BaseConnection:
         self._check_thread()
         if getcurrent() in self._turns and not self._is_closed:
             raise sqlite3.ProgrammingError("a connection cannot be closed during one of its statements")
-        self._close_once()
+        self._release()
 
     @in_turn
-    def _close_once(self) -> None:
-        if self._is_closed:
+    def _release(self) -> None:
+        if self._is_released:
             return
         self._is_closed = True
         try:
             self._abort_cursors(sqlite3.ProgrammingError("Cannot operate on a closed database."))
         finally:
             call_translating(self._close)
+        self._is_released = True
 
     def _check_thread(self) -> None:
         if self._thread_id is not None and self._thread_id != native_ident():
