@@ -128,6 +128,25 @@ class Bank:
         return len(transfers), sum(balances.get(key) != cents for key, cents in expected.items())
 
 
+class FloorBank(Bank):
+    """The work on a local SQLite file, with as many calls to the cluster as geraft.db needs, but with no pages."""
+
+    def __init__(self) -> None:
+        from geraft_django import store
+
+        super().__init__()
+        self._calls = store().dict("calls")
+
+    def request(self) -> None:
+        self._calls.get("version")
+        super().request()
+
+    def transfer(self) -> None:
+        self._calls["lease"] = 1
+        super().transfer()
+        self._calls["version"] = 1
+
+
 class Shop:
     """The work of large_database.py, which creates the tables of these models."""
 
@@ -202,4 +221,6 @@ def run_node(database: dict[str, Any], site: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    main({"node": run_node, "bank": serve_methods(Bank), "shop": serve_methods(Shop)})
+    main(
+        {"node": run_node, "bank": serve_methods(Bank), "floor": serve_methods(FloorBank), "shop": serve_methods(Shop)}
+    )

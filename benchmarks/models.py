@@ -7,6 +7,9 @@ their reads are linearizable. SQLite is one file in WAL mode with `synchronous =
 PostgreSQL has a primary and two standbys on loopback, and a commit waits until one of them has synced it. Its workers
 use psycopg 3 over TCP without TLS, with Django's defaults. All files are below the current directory.
 
+The floor is what geraft would reach if its pages cost nothing: plain SQLite without syncs, with one linearizable read of
+a dict for each request, and two writes to it for each transfer. It has one process, as these writes are no lock.
+
 A request makes ten reads between the signals request_started and request_finished: by primary key, by a unique column,
 with a join, of ten rows, and a count, each twice. A transfer is one atomic() that reads two of 1,000 accounts with
 select_for_update(), saves both, and inserts a record. At the end, the records must match the answered transfers in
@@ -40,7 +43,7 @@ from web_worker import Process, Processes, free_ports
 
 from geraft.testing.cluster import free_addresses
 
-GERAFT, SQLITE, POSTGRESQL = "geraft", "SQLite", "PostgreSQL"
+GERAFT, FLOOR, SQLITE, POSTGRESQL = "geraft", "floor", "SQLite", "PostgreSQL"
 GERAFT_DATABASE = {"ENGINE": "geraft_django.db"}
 WAIT_SECONDS = 60.0
 MISSING = "" if all(map(find_spec, ("django", "geraft_django", "apsw"))) else "make .venv/peers"
@@ -132,10 +135,10 @@ def start_postgresql(processes: Processes, folder: Path, programs: Path) -> dict
     return {"ENGINE": "django.db.backends.postgresql", **address}
 
 
-def sqlite_database(folder: Path) -> dict[str, Any]:
-    pragmas = "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL"
+def sqlite_database(path: Path, synchronous: str) -> dict[str, Any]:
+    pragmas = f"PRAGMA journal_mode = WAL; PRAGMA synchronous = {synchronous}"
     options = {"init_command": pragmas, "transaction_mode": "IMMEDIATE", "timeout": WAIT_SECONDS}
-    return {"ENGINE": "django.db.backends.sqlite3", "NAME": str(folder / "db.sqlite3"), "OPTIONS": options}
+    return {"ENGINE": "django.db.backends.sqlite3", "NAME": str(path), "OPTIONS": options}
 
 
 def transfer(workers: list[Process], seconds: float) -> tuple[int, float, float]:
@@ -163,6 +166,8 @@ def measure_rounds(workers: dict[str, list[Process]], rounds: int, seconds: floa
                 figures[row][name].append(workers[name][0].ask("time_requests", max_age_seconds, seconds / 2))
         for row in (ONE, MANY):
             for name in names:
+                if row == MANY and name == FLOOR:
+                    continue
                 count, rate, longest_ms = transfer(workers[name][: 1 if row == ONE else None], seconds)
                 answered[name] += count
                 figures[row][name].append(rate)
@@ -178,15 +183,17 @@ def measure_rounds(workers: dict[str, list[Process]], rounds: int, seconds: floa
 def measure(rounds: int, seconds: float, process_count: int, postgresql: Path | None) -> Figures:
     with tempfile.TemporaryDirectory(dir=".", ignore_cleanup_errors=True) as name, Processes() as processes:
         folder = Path(name).resolve()
-        settings: dict[str, tuple[object, ...]] = {SQLITE: (sqlite_database(folder),)}
+        settings: dict[str, tuple[object, ...]] = {SQLITE: (sqlite_database(folder / "db.sqlite3", "FULL"),)}
         if postgresql is not None:
             settings[POSTGRESQL] = (start_postgresql(processes, folder / "postgresql", postgresql),)
         cluster = Cluster(processes, folder)
-        settings[GERAFT] = GERAFT_DATABASE, cluster.site(cluster.follower, "attach")
+        site = cluster.site(cluster.follower, "attach")
+        settings[GERAFT] = GERAFT_DATABASE, site
         workers = {
             database: [start_process(processes, "bank", *arguments) for _ in range(process_count)]
             for database, arguments in settings.items()
         }
+        workers[FLOOR] = [start_process(processes, "floor", sqlite_database(folder / "floor.sqlite3", "OFF"), site)]
         figures = measure_rounds(workers, rounds, seconds)
         if cluster.count_elections():
             raise SystemExit("the leader has changed during the measurement: run it again on an idle machine")
@@ -201,11 +208,13 @@ def print_target(title: str, dividends: list[float], divisors: list[float], leas
 
 
 def print_figures(figures: Figures, process_count: int) -> None:
-    names = [name for name in (GERAFT, POSTGRESQL, SQLITE) if name in figures[ONE]]
+    names = [name for name in (GERAFT, FLOOR, POSTGRESQL, SQLITE) if name in figures[ONE]]
     print(f"{'Django, medians':36}" + "".join(f"{name:>12}" for name in names))
     for row, columns in figures.items():
         digits = 2 if row in (PERSISTENT, RECONNECTING) else 0
-        cells = "".join(f"{statistics.median(columns[name]):12.{digits}f}" for name in names)
+        cells = "".join(
+            f"{statistics.median(columns[name]):12.{digits}f}" if name in columns else " " * 12 for name in names
+        )
         print(f"  {row.replace('several', str(process_count)):34}{cells}")
     print("speed of geraft, median of the rounds (least to most)")
     if POSTGRESQL in names:
@@ -213,6 +222,10 @@ def print_figures(figures: Figures, process_count: int) -> None:
             print_target(f"{title}, to PostgreSQL", figures[row][POSTGRESQL], figures[row][GERAFT], 1.5)
         print_target("transfers of one process, to PostgreSQL", figures[ONE][GERAFT], figures[ONE][POSTGRESQL], 0.5)
     print_target(f"transfers of {process_count} processes, to one", figures[MANY][GERAFT], figures[ONE][GERAFT], 1)
+    if POSTGRESQL in names:
+        print("speed of the floor")
+        print_target("requests, to PostgreSQL", figures[PERSISTENT][POSTGRESQL], figures[PERSISTENT][FLOOR], 1.5)
+        print_target("transfers of one process, to PostgreSQL", figures[ONE][FLOOR], figures[ONE][POSTGRESQL], 0.5)
     print("each answered transfer is recorded once, and all balances follow from the records")
 
 
