@@ -84,7 +84,7 @@ class Sampler(threading.Thread):
     def run(self) -> None:
         while True:
             self.sample()
-            time.sleep(SAMPLE_SECONDS)
+            time.sleep(SAMPLE_SECONDS)  # files have no peak size that could be read at the end
 
     def sample(self) -> None:
         for name, pid in self.pids.copy().items():

@@ -7,8 +7,8 @@ their reads are linearizable. SQLite is one file in WAL mode with `synchronous =
 PostgreSQL has a primary and two standbys on loopback, and a commit waits until one of them has synced it. Its workers
 use psycopg 3 over TCP without TLS, with Django's defaults. All files are below the current directory.
 
-The floor is what geraft would reach if its pages cost nothing: plain SQLite without syncs, with one linearizable read of
-a dict for each request, and two writes to it for each transfer. It has one process, as these writes are no lock.
+The floor is what geraft would reach if its pages cost nothing: plain SQLite without syncs, with one linearizable read
+of a dict for each request, and two writes to it for each transfer. It has one process, as these writes are no lock.
 
 A request makes ten reads between the signals request_started and request_finished: by primary key, by a unique column,
 with a join, of ten rows, and a count, each twice. A transfer is one atomic() that reads two of 1,000 accounts with
