@@ -106,6 +106,11 @@ class Connection(SqliteConnection):
     def __repr__(self) -> str:
         return f"<geraft.db.Connection to {self._link.name!r} of node {self._link.node.id}>"
 
+    @property
+    def needs_rollback(self) -> bool:
+        """Whether the transaction has failed, so that each statement raises until a rollback. Sends no message."""
+        return self._failure is not None
+
     # What the adapter calls
 
     def _is_in_transaction(self) -> bool:

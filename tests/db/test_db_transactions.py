@@ -213,7 +213,9 @@ def test_idle_transaction_is_ended_and_refuses_statements_until_rollback(connect
     for sql in ("INSERT INTO t VALUES (3, 0)", "COMMIT"):
         with pytest.raises(TransactionAborted, match="idle"):
             idle.execute(sql)
+    assert idle.needs_rollback
     idle.rollback()
+    assert not idle.needs_rollback
     assert rows(idle) == [(1, 0), (2, 0)]
 
 

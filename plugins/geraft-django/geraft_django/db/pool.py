@@ -90,7 +90,7 @@ class PooledConnection:
         return cursor
 
     def is_usable(self) -> bool:
-        return self._connection is not None and self._connection._failure is None
+        return self._connection is not None and not self._connection.needs_rollback
 
     def prevent_reuse(self) -> None:
         self._is_reusable = False
