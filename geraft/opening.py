@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any, Literal, TypeVar, overload
 
@@ -15,6 +14,7 @@ from geraft.names import check_id, checked_addresses, checked_members, is_loopba
 from geraft.node.opened_node import AppUsed, OpenedNode
 from geraft.node.own_id import own_id
 from geraft.node.raft_node import RaftNode
+from geraft.node.url_marker import remove_url_marker
 from geraft.objects.abilities import abilities_of
 from geraft.objects.factory import app_from_factory, object_on_node
 from geraft.objects.replicated import ReplicatedObject
@@ -24,18 +24,12 @@ from geraft.security.tls import Tls
 from geraft.simple import SimpleRaftApp, to_raft_app
 from geraft.storage import LOG_NAMES, FileStorage, RaftStorage, RocksdbStorage, SqliteStorage
 from geraft.storage.disk import DiskStorage
-from geraft.threads.native import fork_generation, monotonic
-from geraft.transport.grpc_mode import sleep
+from geraft.threads.native import fork_generation
 from geraft.transport.listening_sockets import bind
 
 App = SimpleRaftApp | RaftApp
 Object = TypeVar("Object", bound=ReplicatedObject)
 Handle = TypeVar("Handle", bound=AppHandle)
-
-URL_MARKER = "founded-by-url"
-"""Name of an empty file which says that a database URL may run the node: it is alone, and its class is Structures."""
-URL_SECONDS = 5.0
-"""How long an attached process waits for the one that has just started the node to delete that file."""
 
 
 @overload
@@ -185,29 +179,10 @@ def open(
         abilities=partial(abilities_of, apps.kind),
     ).start()
     if role != "attach" and (len(founders) > 1 or getattr(apps.kind, "_geraft_name", "") != "Structures"):
-        _take_from_url(node, os.path.join(directory, URL_MARKER))
+        remove_url_marker(node, directory)
     if handle is not None:
         return handle.of_node(node)
     return node if apps.kind is None else object_on_node(node, apps.kind)
-
-
-def _take_from_url(node: OpenedNode, marker: str) -> None:
-    """Keep database URLs from running a node that now has other members or another class.
-
-    Raises ConfigError if one runs it: that node would stay alone, while the other members found a second cluster.
-    """
-    deadline = monotonic() + URL_SECONDS
-    while node.raft_node is None and os.path.exists(marker):
-        if monotonic() > deadline:
-            error = ConfigError(
-                f"a program has founded a cluster of one node by a database URL, and still runs it ({node!r}). Stop"
-                " that program, and start this one first"
-            )
-            node.stop()
-            raise error
-        sleep(URL_SECONDS / 100)
-    with suppress(OSError):
-        os.unlink(marker)
 
 
 class _AppSource:

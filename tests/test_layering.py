@@ -175,7 +175,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "db": {"db", "errors", "files", "node", "objects", "pages", "structures", "threads", "watches.notifications"},
     "db.url_nodes": {
-        *("common.logs", "db", "errors", "files", "names", "node", "opening", "simple", "sites", "storage"),
+        *("common.logs", "db", "errors", "names", "node", "opening", "simple", "sites", "storage"),
         *("structures", "threads", "transport.grpc_mode"),
     },
     "db.adapter": {"db.adapter", "threads.native"},
@@ -222,7 +222,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "opening": {
         *("app", "node", "objects", "plugins", "security", "simple", "storage", "threads.native"),
-        *("transport.grpc_mode", "transport.listening_sockets", *PLAIN),
+        *("transport.listening_sockets", *PLAIN),
     },
     "sites": {"client", "config", "errors", "names", "node", "opening", "security", "storage.store_lock"},
     "webhook": {"common.logs", "errors", "feeds", "names", "node", "pages.commands", "words"},

@@ -14,10 +14,9 @@ from geraft import opening
 from geraft.common.logs import Logger
 from geraft.db.errors import Unavailable
 from geraft.errors import ConfigError
-from geraft.files import FILE_MODE
 from geraft.names import check_id
 from geraft.node.opened_node import OpenedNode
-from geraft.opening import URL_MARKER
+from geraft.node.url_marker import URL_MARKER, create_url_marker
 from geraft.simple import SimpleRaftApp
 from geraft.sites import NODE_FINDERS, Site, SiteNode, members_in
 from geraft.storage.identity_file import read_identity
@@ -129,10 +128,7 @@ class UrlNode(NamedTuple):
         check_id(site.node_id())
         log.warning("%s is empty, so a new cluster of one node begins there", self.directory)
         if site.app is Structures:
-            try:
-                os.close(os.open(os.path.join(self.directory, URL_MARKER), os.O_WRONLY | os.O_CREAT, FILE_MODE))
-            except OSError as error:
-                raise ConfigError(f"can't write to the directory of the URL: {error}") from None
+            create_url_marker(self.directory)
         return _node_of(site.open())
 
     def _attach(self, site: Site, lock_path: str) -> OpenedNode:

@@ -17,7 +17,7 @@ import geraft.db
 import geraft.sites
 from geraft.db import url_nodes
 from geraft.errors import ConfigError
-from geraft.opening import URL_MARKER
+from geraft.node.url_marker import URL_MARKER
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 
@@ -125,7 +125,7 @@ def test_member_without_its_list_founds_no_other_cluster(tmp_path: Path, make_en
 def test_member_of_a_cluster_does_not_attach_to_the_lone_node_of_a_url(
     tmp_path: Path, make_engine: MakeEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("geraft.opening.URL_SECONDS", 0.1)
+    monkeypatch.setattr("geraft.node.url_marker.OWNER_SECONDS", 0.1)
     (directory := tmp_path / "n1").mkdir()
     count(make_engine(directory))
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
