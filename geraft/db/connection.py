@@ -123,12 +123,13 @@ class Connection(SqliteConnection):
         return self._guard(lambda step, _: step(), step, "")
 
     def _close(self) -> None:
+        self._follow_fork()
         if self._is_running:
             raise sqlite3.ProgrammingError("the connection was closed during one of its statements")
-        self._follow_fork()
         lease, self._lease = self._lease, None
         self._file.is_discarded = True
         self._db.close()
+        self._file.xClose()  # SQLite calls it only once, and an exception may have ended that call
         if lease is not None:
             self._link.release(lease)
 

@@ -307,6 +307,7 @@ def test_exception_at_the_last_entry_of_each_function(store: Structures, other: 
         ("small", "geraft.pages.app:DatabasesApp.process_read", "call"),
         ("small", "geraft.pages.reader:_inode_of", "c_return"),
         ("closed", "geraft.db.connection:Connection._close", "call"),
+        ("closed", "geraft.db.vfs:DatabaseFile.xClose", "call"),
     ],
 )
 def test_exception_in_the_query_in_a_look_at_the_file_and_in_close(

@@ -70,6 +70,43 @@ print(value(connection), *connection.execute("PRAGMA integrity_check").fetchone(
     assert run(tmp_path, program) == ["0", "0", "True", "2", "ok"]
 
 
+def test_forked_child_closes_a_connection_on_which_a_thread_of_its_parent_waits(tmp_path: Path) -> None:
+    program = """
+import threading, time
+waiting = geraft.db.connect(store, isolation_level=None, check_same_thread=False)
+connection.execute("BEGIN IMMEDIATE")
+(thread := threading.Thread(target=waiting.execute, args=["UPDATE t SET v = 1"])).start()
+while not store.node.status().databases[0].waiting_writers:
+    time.sleep(0.01)  # polls; the time limit of the process ends it
+if not (child := os.fork()):
+    waiting.close()
+    print("closed", flush=True)
+    os._exit(0)
+os.waitpid(child, 0)
+connection.rollback()
+thread.join()
+print(value(connection))
+"""
+    assert run(tmp_path, program) == ["closed", "1"]
+
+
+def test_signal_handler_may_close_a_connection_that_is_being_closed(tmp_path: Path) -> None:
+    """The handler runs in a callback of the VFS, while SQLite closes a statement."""
+    program = """
+connection.execute("WITH n (i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT 500) INSERT INTO t SELECT i FROM n")
+rows = connection.execute("SELECT v FROM t")
+signal.signal(signal.SIGUSR1, lambda *_: print(connection.close()))
+def visit(frame, event, _):
+    if (frame.f_code.co_name, event) == ("xUnlock", "call"):
+        sys.setprofile(None)
+        signal.raise_signal(signal.SIGUSR1)
+sys.setprofile(visit)
+connection.close()
+print(value(connect()))
+"""
+    assert run(tmp_path, program) == ["None", "0"]
+
+
 def test_version_that_a_forked_child_reads_is_not_overwritten(tmp_path: Path) -> None:
     """The child must take its own file locks, although its parent held the same ones at the fork."""
     program = """

@@ -143,7 +143,9 @@ class BaseConnection:
     def close(self) -> None:
         """Close the connection. An open transaction is rolled back."""
         self._check_thread()
-        if getcurrent() in self._turns and not self._is_closed:
+        if getcurrent() in self._turns:
+            if self._is_closed:
+                return  # a signal handler or finalizer has interrupted `close`, which continues afterwards
             raise sqlite3.ProgrammingError("a connection cannot be closed during one of its statements")
         self._release()
 
