@@ -16,6 +16,7 @@ from django.http import HttpRequest, HttpResponse
 
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError
+from geraft.pages.requests import request_block
 from geraft.web import answer_to
 from geraft_django.opened import visits
 
@@ -47,13 +48,13 @@ class GeraftMiddleware:
     def __call__(self, request: HttpRequest) -> HttpResponse | Awaitable[HttpResponse]:
         if self._asynchronous:
             return self._acall(request)
-        with visits.visit(_mark_of(request)) as visit:
+        with request_block(), visits.visit(_mark_of(request)) as visit:
             response = self._answered(request, self.get_response(request))
             _give(response, visit.mark())
         return response
 
     async def _acall(self, request: HttpRequest) -> HttpResponse:
-        with visits.visit(_mark_of(request)) as visit:
+        with request_block(), visits.visit(_mark_of(request)) as visit:
             response = self._answered(request, await self.get_response(request))
             _give(response, await sync_to_async(visit.mark)())
         return response

@@ -9,7 +9,7 @@ import sqlite3
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ import pytest
 pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 pytest.importorskip("apsw", reason="make .venv/dev installs it")
 
+from asgiref.sync import sync_to_async
 from asgiref.testing import ApplicationCommunicator
 from django.conf import settings
 from django.contrib.sessions.models import Session
@@ -226,7 +227,39 @@ def fail_after_commit(request: HttpRequest) -> HttpResponse:
     raise geraft.db.Unavailable("no leader")
 
 
-urlpatterns = [path("partly", fail_after_commit), path("read", read_thrice), path("write", write)]
+async def fail_after_commit_of_a_task(request: HttpRequest) -> HttpResponse:
+    await asyncio.gather(sync_to_async(add_one)())
+    raise geraft.db.Unavailable("no leader")
+
+
+async def fail_after_commit_of_a_thread(request: HttpRequest) -> HttpResponse:
+    await sync_to_async(closing_connections, thread_sensitive=False)(add_one)
+    raise geraft.db.Unavailable("no leader")
+
+
+def fail_after_commit_without_the_backend(request: HttpRequest) -> HttpResponse:
+    with closing(geraft.db.connect(store(), isolation_level=None)) as direct:
+        direct.execute("UPDATE counter SET n = n + 1")
+    raise geraft.db.Unavailable("no leader")
+
+
+def fail(request: HttpRequest) -> HttpResponse:
+    raise geraft.db.Unavailable("no leader")
+
+
+def committing_middleware(get_response: Callable[[HttpRequest], HttpResponse]) -> Callable[[HttpRequest], HttpResponse]:
+    return lambda request: write(request) and get_response(request)
+
+
+urlpatterns = [
+    path("partly", fail_after_commit),
+    path("task", fail_after_commit_of_a_task),
+    path("thread", fail_after_commit_of_a_thread),
+    path("direct", fail_after_commit_without_the_backend),
+    path("fail", fail),
+    path("read", read_thrice),
+    path("write", write),
+]
 
 
 def get_by_wsgi(url: str) -> bytes:
@@ -266,11 +299,15 @@ def questions(counter: None, monkeypatch: pytest.MonkeyPatch) -> list[object]:
 
 
 @pytest.mark.parametrize("get", [get_by_wsgi, get_by_asgi])
-def test_only_the_first_read_of_a_request_asks(questions: list[object], get: Callable[[str], bytes]) -> None:
+@pytest.mark.parametrize("has_middleware", [True, False])
+def test_only_the_first_read_of_a_request_asks(
+    questions: list[object], get: Callable[[str], bytes], has_middleware: bool
+) -> None:
     for n in (1, 2):
         add_one()
         questions.clear()
-        assert (get("/read"), len(questions)) == (str([n] * 3).encode(), 1)
+        with override_settings(MIDDLEWARE=settings.MIDDLEWARE if has_middleware else []):
+            assert (get("/read"), len(questions)) == (str([n] * 3).encode(), 1)
     questions.clear()
     read_thrice(HttpRequest())
     assert len(questions) == 3, "outside of a request each read asks"
@@ -319,6 +356,21 @@ def test_request_remembers_its_commit_when_it_uses_another_database(
     finally:
         connections["second"].close()
         del connections["second"]
+
+
+@pytest.mark.parametrize("get", [get_by_wsgi, get_by_asgi])
+@pytest.mark.parametrize("url", ["/task", "/thread", "/direct"])
+def test_request_remembers_a_commit_from_anywhere_in_its_view(
+    counter: None, get: Callable[[str], bytes], url: str
+) -> None:
+    assert [json.loads(get(each))["status"] for each in (url, "/fail")] == [409, 503]
+    assert stored("SELECT n FROM counter") == [(1,)]
+
+
+@pytest.mark.parametrize("get", [get_by_wsgi, get_by_asgi])
+def test_request_remembers_the_commit_of_an_earlier_middleware(counter: None, get: Callable[[str], bytes]) -> None:
+    with override_settings(MIDDLEWARE=[f"{__name__}.committing_middleware", settings.MIDDLEWARE[0]]):
+        assert json.loads(get("/fail"))["status"] == 409
 
 
 def test_log_of_queries_does_not_ask_the_leader(questions: list[object]) -> None:
