@@ -178,7 +178,8 @@ def open(
         app=f"object {apps.kind._geraft_name}" if apps.kind is not None else "",
         abilities=partial(abilities_of, apps.kind),
     ).start()
-    if role != "attach" and (len(founders) > 1 or getattr(apps.kind, "_geraft_name", "") != "Structures"):
+    is_alone = len(founders) <= 1 and not join
+    if role != "attach" and not (is_alone and getattr(apps.kind, "_geraft_name", "") == "Structures"):
         remove_url_marker(node, directory)
     if handle is not None:
         return handle.of_node(node)

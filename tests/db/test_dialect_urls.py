@@ -129,9 +129,10 @@ def test_member_of_a_cluster_does_not_attach_to_the_lone_node_of_a_url(
     (directory := tmp_path / "n1").mkdir()
     count(make_engine(directory))
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
-    for _ in range(2):  # the first attempt must leave the marker
+    joining: dict[str, Any] = {"join": [members["n2"]], "listen": members["n1"]}
+    for options in ({"members": members}, joining):  # the first attempt must leave the marker
         with pytest.raises(ConfigError, match="Stop that program"):
-            geraft.open(directory, Structures, members=members)
+            geraft.open(directory, Structures, **options)
 
 
 @pytest.mark.parametrize(("kind", "members"), [(Shop, ()), (Structures, ("n1", "n2"))])
