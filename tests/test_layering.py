@@ -173,7 +173,10 @@ MAY_IMPORT: dict[str, set[str]] = {
         *("app", "common.forks", "common.logs", "errors", "files", "names", "objects.app", "pages", "runtime.status"),
         *("simple", "threads.native", "threads.signal_handlers", "watches.notifications"),
     },
-    "db": {"db", "errors", "files", "node", "objects", "pages", "structures", "threads", "watches.notifications"},
+    "db": {
+        *("db", "errors", "files", "node", "objects", "pages", "storage.node_files", "structures", "threads"),
+        "watches.notifications",
+    },
     "db.url_nodes": {
         *("common.logs", "db", "errors", "names", "node", "opening", "simple", "sites", "storage"),
         *("structures", "threads", "transport.grpc_mode"),

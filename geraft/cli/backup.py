@@ -17,6 +17,7 @@ from geraft.cli.command import AddressParam, Failed, client_of, cluster_options,
 from geraft.client.backups import LEADER_SECONDS, Backup
 from geraft.errors import GeraftError, NotLeader
 from geraft.files import new_file
+from geraft.storage.node_files import check_no_node_file
 
 
 @click.command()
@@ -118,6 +119,7 @@ def backup(
                 f"{destination or path} is a directory: name a file in it, or keep several backups there with"
                 f" file://{path}"
             )
+        check_no_node_file(path)
         if os.path.lexists(path) and not force:
             raise Failed(f"{destination} exists: choose another name, or replace it with --force")
         if made := write(path):

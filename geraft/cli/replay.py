@@ -18,6 +18,7 @@ from geraft.cli.command import AppFactoryParam, Failed, explain_state_errors, fo
 from geraft.cli.data import print_data, structures_over
 from geraft.cli.log import open_log_store
 from geraft.files import new_file
+from geraft.storage.node_files import check_no_node_file
 
 if TYPE_CHECKING:
     from geraft.app import RaftApp
@@ -104,6 +105,8 @@ def replay(
         raise click.UsageError(
             "--snapshot-to needs a SimpleRaftApp or a DiskRaftApp: others may be unable to save a snapshot at any entry"
         )
+    if snapshot_to is not None:
+        check_no_node_file(snapshot_to)
     asked = _request(request, request_base64)
     with contextlib.ExitStack() as stack:
         storage, state = stack.enter_context(open_log_store(place))

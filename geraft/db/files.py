@@ -20,6 +20,7 @@ from geraft.db.connection import Connection
 from geraft.errors import Refused
 from geraft.files import new_file, sync
 from geraft.pages.deltas import PAGE_BYTES
+from geraft.storage.node_files import check_no_node_file
 
 STEP_PAGES = 1024
 """Pages that are copied between two reports of progress, and between two syncs of an export."""
@@ -88,7 +89,8 @@ def export_file(
     store, name, consistency: as for connect. on_progress: gets the stage "writing".
 
     The file appears once it is complete and synced, and only its owner can read it. Raises FileExistsError if it exists
-    and overwrite is false, Refused if nothing was ever written to the database, and the errors of a read.
+    and overwrite is false or if it is a file of a node, Refused if nothing was ever written to the database, and the
+    errors of a read.
     """
     report = on_progress or _ignore
     target = os.path.abspath(path)
@@ -126,6 +128,7 @@ def _check_empty(has_tables: bool, name: str) -> None:
 
 def _check_target(path: str, overwrite: bool) -> None:
     """Raise FileExistsError unless an export may get this path."""
+    check_no_node_file(path)
     if os.path.lexists(path) and not stat.S_ISREG(os.lstat(path).st_mode):
         raise FileExistsError(f"{path} exists and is no regular file: choose another name")
     if os.path.lexists(path) and not overwrite:

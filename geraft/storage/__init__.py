@@ -10,6 +10,7 @@ segment.py         the format of one of these files
 rocksdb.py         RocksdbStorage, which needs the extra `rocksdb`
 
 disk.py            the common part of all stores on disk, also after a failed write
+node_files.py      the files of a data directory, which no command may write its output to
 ownership.py       keeps a store usable for its owner while root or another user has it open
 store_lock.py      lock files and claims: one process per store
 identity_file.py   a copy of a store's identity, for other processes

@@ -6,6 +6,8 @@ import os
 import shutil
 import sqlite3
 import stat
+import subprocess
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -247,6 +249,26 @@ def test_export_has_one_version_while_writes_go_on(store: Structures, name: str,
         export_file(store, target, name, on_progress=write)
     assert commits_of(store, name) == 3
     assert content_of(sqlite3.connect(target)) == content_of(sqlite3.connect(source))
+
+
+def test_no_command_writes_its_output_over_a_file_of_a_node(store: Structures, name: str, tmp_path: Path) -> None:
+    import_file(store, make_file(tmp_path / "db"), name)
+    store.node.take_snapshot()
+    directory = Path(store.node.lock_path).parent
+    (link := tmp_path / "link").symlink_to(directory)
+    own = [link / path.relative_to(directory) for path in directory.rglob("*") if path.is_file()]
+    assert {path.parent.name for path in own} >= {"link", "snapshots", "databases"}
+    for path in (*own, link / "log.db-journal", link / "databases" / "other.1.pages"):
+        with pytest.raises(FileExistsError, match="belongs to the node"):
+            export_file(store, path, name, overwrite=True)
+    replay = ["replay", str(directory), "geraft.structures:Structures", "--snapshot-to"]
+    for arguments in (["backup", "--seeds", store.node.address, "--force"], replay):
+        command = [sys.executable, "-m", "geraft", *arguments, str(link / "log.db-wal")]
+        refused = subprocess.run(command, capture_output=True, text=True, timeout=60)
+        assert (refused.returncode, refused.stderr.count("\n")) == (1, 1) and "belongs to the node" in refused.stderr
+    for path in (directory / "log-copy", tmp_path / "log.db", tmp_path / "log.db"):
+        export_file(store, path, name, overwrite=True)
+    (directory / "log-copy").unlink()
 
 
 def test_export_replaces_a_file_only_on_request(store: Structures, name: str, tmp_path: Path) -> None:
