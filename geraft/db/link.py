@@ -41,7 +41,7 @@ from geraft.pages.commands import (
 )
 from geraft.pages.deltas import PAGE_BYTES, encode_whole
 from geraft.pages.file import databases_path
-from geraft.pages.requests import WebRequest, present_request
+from geraft.pages.requests import present_request
 from geraft.structures.store import Structures
 from geraft.threads.native import fork_generation, fork_lock, monotonic
 from geraft.threads.signal_handlers import passed_signal_handler
@@ -117,7 +117,7 @@ class DatabaseLink:
         """Return the version that a read has to see: it includes every commit answered before, unless is_stale."""
         if is_stale:  # a node without any commit may be new or rebuilding its file: then begin_reading asks
             return max(self.seen_version, 1)
-        asked_at, now = (present_request.get() or WebRequest()).asked_at, monotonic()
+        asked_at, now = present_request().asked_at, monotonic()
         if now > asked_at.get(self, -math.inf) + REQUEST_SECONDS:
             with _translating_errors():
                 self._query()
@@ -222,16 +222,17 @@ class DatabaseLink:
 
         def send(staged_count: int, deltas: bytes) -> Reply:
             body = COMMIT_HEAD.pack(base.version, base.token, file.page_count, staged_count) + deltas
-            request = present_request.get() or WebRequest()
-            had_committed, request.may_have_committed = request.may_have_committed, True
+            commits = present_request().commits
+            commits.add(lease.token)
             try:
                 reply = self._write(Kind.COMMIT, lease, body, LARGE_SECONDS if staged_count else COMMIT_SECONDS)
             except (OutcomeUnknown, AnswerLost) as error:
                 raise CommitUnknown(f"it is not known whether the transaction is committed: {error}") from error
             except GeraftError:
-                request.may_have_committed = had_committed
+                commits.discard(lease.token)
                 raise
-            request.may_have_committed = had_committed or reply.is_accepted
+            if not reply.is_accepted:
+                commits.discard(lease.token)
             return reply
 
         with _translating_errors():

@@ -11,57 +11,56 @@ from contextvars import ContextVar
 
 
 class WebRequest:
-    """What a request has done with the databases."""
+    """What a request has done with the databases. Tasks and threads with a copy of its context share this object."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_block: bool = False) -> None:
         self.asked_at: dict[object, float] = {}
         """The time at which it has asked for the newest version of each database."""
-        self.may_have_committed = False
-        self.is_in_block = False
-        """Whether the block of request_block still runs."""
+        self.commits: set[bytes] = set()
+        """The tokens of the transactions that it has committed, or may have."""
+        self.is_block = is_block
+        """Whether request_block has begun it."""
+        self.has_ended = False
+        """A task may outlive the request, and its copy of the context still has this object."""
 
 
-present_request: ContextVar[WebRequest | None] = ContextVar("geraft_web_request", default=None)
+_request: ContextVar[WebRequest | None] = ContextVar("geraft_web_request", default=None)
+
+
+def present_request() -> WebRequest:
+    """Return the request of this context. Outside of one, each call counts as a request of its own."""
+    request = _request.get()
+    return WebRequest() if request is None or request.has_ended else request
 
 
 def begin_request() -> None:
     """Begin a request in this thread, greenlet or task. The plugins for Django and Flask do that themselves."""
-    present_request.set(WebRequest())
+    _request.set(WebRequest())
 
 
 def end_request() -> None:
     """End the request: each read asks for the newest version again."""
-    present_request.set(None)
+    present_request().has_ended = True
 
 
 @contextmanager
 def request_block() -> Iterator[None]:
-    """Run the block as one request, which the tasks and threads that get a copy of its context share.
-
-    It counts the commits of a request that has begun before the block.
-    """
-    outer, request = present_request.get(), WebRequest()
-    request.may_have_committed, request.is_in_block = may_have_committed(), True
+    """Run the block as one request. It shares its commits with a request that has begun before the block."""
+    outer, request = _request.get(), WebRequest(is_block=True)
+    request.commits = present_request().commits
     try:
-        present_request.set(request)
+        _request.set(request)
         yield
     finally:
-        request.is_in_block = False
-        present_request.set(outer)
-
-
-def is_in_request_block() -> bool:
-    request = present_request.get()
-    return request is not None and request.is_in_block
+        request.has_ended = True
+        _request.set(outer)
 
 
 def ask_again() -> None:
     """Have the next read of the request ask again: a caller that gets a lock must see what the last holder wrote."""
-    if (request := present_request.get()) is not None:
-        request.asked_at.clear()
+    present_request().asked_at.clear()
 
 
 def may_have_committed() -> bool:
     """Return whether the present request may have changed a database, so that it must not simply be repeated."""
-    request = present_request.get()
-    return request is not None and request.may_have_committed
+    return bool(present_request().commits)

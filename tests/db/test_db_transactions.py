@@ -10,7 +10,8 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
+from contextvars import copy_context
 from pathlib import Path
 from typing import Any
 
@@ -20,10 +21,11 @@ import geraft
 import geraft.db
 from geraft import Config, MemoryStorage, RaftNode, to_raft_app
 from geraft.db import Connection, Locked, TransactionAborted, Unavailable, keeper, link
-from geraft.errors import ConfigError, StorageFailed
+from geraft.errors import ConfigError, NoLeader, StorageFailed
 from geraft.kv import KeyValueApp
 from geraft.objects.app import ObjectApp
 from geraft.pages.commands import Kind, encode_request
+from geraft.pages.requests import may_have_committed, request_block
 from geraft.pages.store import PageStore
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
@@ -204,6 +206,50 @@ def test_refused_commit_leaves_no_page_and_no_schema_behind(store: Any, connect:
     assert (rows(loser), rows(loser, "SELECT y FROM kept")) == ([(1, 2)], [])
     with pytest.raises(sqlite3.OperationalError, match="no such table"):
         rows(loser, "SELECT * FROM lost")
+
+
+@pytest.mark.parametrize("is_block", [False, True])
+def test_task_that_outlives_its_request_asks_for_each_read(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, is_block: bool
+) -> None:
+    connection, asked = connect(), []
+    with ExitStack() as request:
+        if is_block:
+            request.enter_context(request_block())
+        else:
+            geraft.db.begin_request()
+            request.callback(geraft.db.end_request)
+        rows(connection)
+        task = copy_context()
+    query = connection._link._query
+    monkeypatch.setattr(connection._link, "_query", lambda: asked.append(query()))
+    for _ in range(2):
+        task.run(rows, connection)
+    assert len(asked) == 2
+
+
+def test_failed_commit_does_not_hide_a_parallel_one_of_its_request(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    failing, other = connect(), connect()
+    failing.executescript("BEGIN; UPDATE t SET v = 1")
+    write, is_parallel = failing._link._write, False
+
+    def fail_to_commit(kind: Kind, lease: Any, *arguments: Any, **options: Any) -> Any:
+        monkeypatch.setattr(failing._link, "_write", write)
+        write(Kind.RELEASE, lease)
+        if is_parallel:
+            other.execute("UPDATE t SET v = 2")
+        raise NoLeader("the commit was not sent")
+
+    for is_parallel in (False, True):
+        monkeypatch.setattr(failing._link, "_write", fail_to_commit)
+        with request_block():
+            with pytest.raises(geraft.db.Unavailable):
+                failing.commit()
+            assert may_have_committed() is is_parallel
+        failing.rollback()
+        failing.executescript("BEGIN; UPDATE t SET v = 1")
 
 
 def test_idle_transaction_is_ended_and_refuses_statements_until_rollback(connect: Connect) -> None:

@@ -18,7 +18,7 @@ from django.utils.asyncio import async_unsafe
 
 from geraft import ReplicatedObject
 from geraft.errors import GeraftError
-from geraft.pages.requests import is_in_request_block
+from geraft.pages.requests import present_request
 from geraft.structures import Structures
 from geraft_django import conf, opened
 from geraft_django.db import options
@@ -118,7 +118,7 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
         if self._is_request_pending:
             # Under ASGI the receivers of request_started run in a copy of the context, which the view does not get.
             _clear_pending_request()  # another database must not begin it again, and so forget its commits
-            if not is_in_request_block():  # that of GeraftMiddleware
+            if not present_request().is_block:  # that of GeraftMiddleware
                 geraft.db.begin_request()
         super().ensure_connection()
 
