@@ -180,7 +180,7 @@ def open(
     ).start()
     is_alone = len(founders) <= 1 and not join
     if role != "attach" and not (is_alone and getattr(apps.kind, "_geraft_name", "") == "Structures"):
-        remove_url_marker(node, directory)
+        remove_url_marker(node, directory, is_joining=bool(join))
     if handle is not None:
         return handle.of_node(node)
     return node if apps.kind is None else object_on_node(node, apps.kind)

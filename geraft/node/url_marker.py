@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from geraft.errors import ConfigError
+from geraft.errors import ConfigError, GeraftError
 from geraft.files import FILE_MODE
 from geraft.node.opened_node import OpenedNode
 from geraft.threads.native import monotonic
@@ -27,22 +27,41 @@ def create_url_marker(directory: str) -> None:
         raise ConfigError(f"can't write to the directory of the URL: {error}") from None
 
 
-def remove_url_marker(node: OpenedNode, directory: str) -> None:
+def remove_url_marker(node: OpenedNode, directory: str, *, is_joining: bool) -> None:
     """Keep database URLs from running a node that now has other members or another class.
 
-    Stops the node and raises ConfigError if a URL runs it: that node would stay alone, while the other members found a
-    second cluster.
+    Stops the node and raises ConfigError if it would stay alone, and so take writes that are meant for a cluster.
     """
     marker = os.path.join(directory, URL_MARKER)
+    try:
+        if not is_joining:
+            _wait_for_owner(node, marker)
+        elif os.path.exists(marker):
+            _check_joined(node, directory)
+    except GeraftError:
+        node.stop()
+        raise
+    with suppress(OSError):
+        os.unlink(marker)
+
+
+def _wait_for_owner(node: OpenedNode, marker: str) -> None:
+    """Raise ConfigError if a URL runs the node: the other members would found a second cluster."""
     deadline = monotonic() + OWNER_SECONDS
     while node.raft_node is None and os.path.exists(marker):
         if monotonic() > deadline:
-            error = ConfigError(
+            raise ConfigError(
                 f"a program has founded a cluster of one node by a database URL, and still runs it ({node!r}). Stop"
                 " that program, and start this one first"
             )
-            node.stop()
-            raise error
         sleep(OWNER_SECONDS / 100)
-    with suppress(OSError):
-        os.unlink(marker)
+
+
+def _check_joined(node: OpenedNode, directory: str) -> None:
+    """Raise ConfigError if the node is alone. Its start has not checked that if no seed answered, or if it attached."""
+    cluster = node.cluster_info()
+    if [member.id for member in (*cluster.members, *cluster.learners)] == [node.id]:
+        raise ConfigError(
+            f"a database URL has founded a cluster of one node in {directory}, which can't join another one: export"
+            " its databases if you need them, and join with an empty directory"
+        )

@@ -30,6 +30,12 @@ class Shop(Structures):
     pass
 
 
+@pytest.fixture(autouse=True)
+def no_sites(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide the Flask sites of earlier tests, which the garbage collector may not have freed yet."""
+    monkeypatch.setattr("geraft.db.url_nodes.NODE_FINDERS", [])
+
+
 @pytest.fixture
 def make_engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeEngine]:
     monkeypatch.setattr("geraft.sites.LONE_ADDRESS", free_addresses(1)[0])
@@ -129,10 +135,27 @@ def test_member_of_a_cluster_does_not_attach_to_the_lone_node_of_a_url(
     (directory := tmp_path / "n1").mkdir()
     count(make_engine(directory))
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
-    joining: dict[str, Any] = {"join": [members["n2"]], "listen": members["n1"]}
-    for options in ({"members": members}, joining):  # the first attempt must leave the marker
+    for _ in range(2):  # the first attempt must leave the marker
         with pytest.raises(ConfigError, match="Stop that program"):
-            geraft.open(directory, Structures, **options)
+            geraft.open(directory, Structures, members=members)
+
+
+def test_node_that_a_url_has_founded_joins_no_other_cluster(tmp_path: Path, make_engine: MakeEngine) -> None:
+    own, (silent, second) = geraft.sites.LONE_ADDRESS, free_addresses(2)
+    (directory := tmp_path / "n1").mkdir()
+    engine: Any = make_engine(f"{directory}?id=n1")
+    for is_running in (True, False):
+        count(engine)
+        if not is_running:
+            engine.dispose()
+            engine.dialect.stop_node()
+        with pytest.raises(ConfigError, match="can't join another one"):
+            geraft.open(directory, Structures, join=[silent], listen=own)
+    count(engine)
+    with geraft.open(tmp_path / "n2", Structures, id="n2", join=[own], listen=second) as joined:
+        joined.node.read_index()
+        geraft.open(directory, Structures, join=[second], listen=own).node.stop()  # this is its own cluster
+    assert URL_MARKER not in os.listdir(directory)
 
 
 @pytest.mark.parametrize(("kind", "members"), [(Shop, ()), (Structures, ("n1", "n2"))])
