@@ -11,19 +11,20 @@ from geraft.storage.base import LOG_NAMES
 LOGS = "|".join(map(re.escape, LOG_NAMES.values()))
 NODE_FILE = re.compile(
     rf"(?:{LOGS})(?:-wal|-shm|-journal|\.lock|\.identity|\.joining|\.sock|\.processes)?(?:/.+)?"
-    r"|snapshots/snapshot-\d+|databases/.+\.pages(?:-\w+)?"
+    r"|snapshots/snapshot-\d+|databases/.+\.pages(?:-\w+)?|data\.db(?:-wal|-shm|-journal)?"
 )
 """Paths relative to a data directory."""
 
 
 def check_no_node_file(path: str | os.PathLike[str]) -> None:
     """Raise FileExistsError if the output of a command would replace a file of a node, or be taken for one."""
-    real = Path(os.path.realpath(path))
-    for directory in real.parents:
-        if NODE_FILE.fullmatch(real.relative_to(directory).as_posix()) and _is_data_directory(directory):
-            raise FileExistsError(f"{os.fspath(path)} belongs to the node of {directory}: choose another name")
+    for target in (Path(os.path.abspath(path)), Path(os.path.realpath(path))):  # a link may lead in or out
+        for directory in target.parents:
+            if NODE_FILE.fullmatch(target.relative_to(directory).as_posix()) and _is_data_directory(directory):
+                raise FileExistsError(f"{os.fspath(path)} belongs to the node of {directory}: choose another name")
 
 
 def _is_data_directory(directory: Path) -> bool:
-    has_log = any(os.path.exists(directory / name) for name in LOG_NAMES.values())
-    return has_log and os.path.isdir(directory / "snapshots")
+    """Return whether it has a log with its lock or identity file. Other programs use the name "log" too."""
+    suffixes = ".lock", "/lock", ".identity"
+    return any(os.path.isfile(directory / f"{name}{suffix}") for name in LOG_NAMES.values() for suffix in suffixes)

@@ -258,7 +258,12 @@ def test_no_command_writes_its_output_over_a_file_of_a_node(store: Structures, n
     (link := tmp_path / "link").symlink_to(directory)
     own = [link / path.relative_to(directory) for path in directory.rglob("*") if path.is_file()]
     assert {path.parent.name for path in own} >= {"link", "snapshots", "databases"}
-    for path in (*own, link / "log.db-journal", link / "databases" / "other.1.pages"):
+    (tmp_path / "into").symlink_to(directory / "snapshots")
+    (tmp_path / "n2").mkdir()
+    (tmp_path / "n2" / "log.identity").touch()
+    (tmp_path / "n2" / "log").symlink_to(tmp_path)  # a log on another disk
+    others = "link/log.db-journal", "link/databases/a.1.pages", "link/data.db", "into/snapshot-1", "n2/log/00000001.log"
+    for path in (*own, *(tmp_path / other for other in others)):
         with pytest.raises(FileExistsError, match="belongs to the node"):
             export_file(store, path, name, overwrite=True)
     replay = ["replay", str(directory), "geraft.structures:Structures", "--snapshot-to"]
@@ -266,7 +271,9 @@ def test_no_command_writes_its_output_over_a_file_of_a_node(store: Structures, n
         command = [sys.executable, "-m", "geraft", *arguments, str(link / "log.db-wal")]
         refused = subprocess.run(command, capture_output=True, text=True, timeout=60)
         assert (refused.returncode, refused.stderr.count("\n")) == (1, 1) and "belongs to the node" in refused.stderr
-    for path in (directory / "log-copy", tmp_path / "log.db", tmp_path / "log.db"):
+    for unrelated in ("log", "snapshots"):
+        (tmp_path / unrelated).mkdir()
+    for path in (directory / "log-copy", tmp_path / "log" / "copy", tmp_path / "log.db", tmp_path / "log.db"):
         export_file(store, path, name, overwrite=True)
     (directory / "log-copy").unlink()
 
