@@ -171,11 +171,11 @@ class _ReadsOf:
 
 def _write(target: Path, pieces: Iterable[bytes]) -> None:
     """Write a file atomically, readable for its owner only; or write to a pipe or device."""
-    path = os.path.realpath(target)
-    if os.path.exists(path) and not os.path.isfile(path):
-        with open(path, "wb") as out:
+    if os.path.exists(target) and not os.path.isfile(target):  # the pipe behind /dev/stdout has no real path
+        with open(target, "wb") as out:
             out.writelines(pieces)
         return
+    path = os.path.realpath(target)
     temporary = f"{path}.{secrets.token_hex(8)}.temporary"
     with new_file(path, temporary) as descriptor, os.fdopen(descriptor, "wb", closefd=False) as out:
         out.writelines(pieces)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import importlib
 import json
+import os
 import sqlite3
 from pathlib import Path
 
@@ -64,3 +65,14 @@ def test_replay_applies_repeated_session_writes_once(store: Path, tmp_path: Path
     done = CliRunner().invoke(main, ["replay", str(store), "tally:Tally", "--snapshot-to", str(state)])
     assert done.exit_code == 0, done.output
     assert json.loads(state.read_bytes()) == {"first": 1, "second": 1}
+
+
+def test_replay_writes_its_snapshot_to_a_pipe(store: Path) -> None:
+    reading, writing = os.pipe()
+    with open(reading, "rb") as pipe:
+        with open(writing, "wb"):
+            done = CliRunner().invoke(
+                main, ["replay", str(store), "tally:Tally", "--snapshot-to", f"/dev/fd/{writing}"]
+            )
+        assert done.exit_code == 0, done.output
+        assert json.load(pipe) == {"first": 1, "second": 1}
