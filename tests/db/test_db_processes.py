@@ -140,7 +140,7 @@ def add():
     for _ in range(5):
         own.execute("BEGIN IMMEDIATE")
         before = value(own)
-        gevent.sleep(0.001)
+        gevent.sleep(0.001)  # lets the other greenlets try to write in between
         own.execute("UPDATE t SET v = ?", (before + 1,))
         own.commit()
         connection.execute("UPDATE t SET v = v + 1")
