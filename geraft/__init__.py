@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from geraft.node.raft_node import RaftNode
     from geraft.objects import ReplicatedObject, command, query, register_type
     from geraft.opening import open
-    from geraft.runtime.measurements import Measurements
-    from geraft.runtime.status import ClusterInfo, NodeStatus, PeerStatus
+    from geraft.runtime.reports.measurements import Measurements
+    from geraft.runtime.reports.status import ClusterInfo, NodeStatus, PeerStatus
     from geraft.security.tls import Tls
     from geraft.service import make_raft_service, raft_server_options
     from geraft.simple import (
@@ -94,8 +94,8 @@ if not TYPE_CHECKING:
             "geraft.node.opened_node": ["OpenedNode"],
             "geraft.threads.per_process": ["PerProcess"],
             "geraft.calls.requests": ["Consistency"],
-            "geraft.runtime.measurements": ["Measurements"],
-            "geraft.runtime.status": ["ClusterInfo", "NodeStatus", "PeerStatus"],
+            "geraft.runtime.reports.measurements": ["Measurements"],
+            "geraft.runtime.reports.status": ["ClusterInfo", "NodeStatus", "PeerStatus"],
             "geraft.security.tls": ["Tls"],
             "geraft.service": ["make_raft_service", "raft_server_options"],
             "geraft.simple": [

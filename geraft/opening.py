@@ -25,7 +25,7 @@ from geraft.simple import SimpleRaftApp, to_raft_app
 from geraft.storage import LOG_NAMES, FileStorage, RaftStorage, RocksdbStorage, SqliteStorage
 from geraft.storage.disk import DiskStorage
 from geraft.threads.native import fork_generation
-from geraft.transport.listening_sockets import bind
+from geraft.transport.serving.listening_sockets import bind
 
 App = SimpleRaftApp | RaftApp
 Object = TypeVar("Object", bound=ReplicatedObject)

@@ -30,10 +30,10 @@ from geraft.storage.base import RaftStorage
 from geraft.threads.hub import HubThread, acquire_hub
 from geraft.threads.native import fork_generation
 from geraft.threads.user_hub import run_in_user_hub
-from geraft.transport.grpc_mode import GreenletExecutor, ThreadExecutor
-from geraft.transport.grpc_server import server_options
-from geraft.transport.limits import ServerLimits
-from geraft.transport.server import REFUSALS_MAX
+from geraft.transport.protocol.grpc_mode import GreenletExecutor, ThreadExecutor
+from geraft.transport.serving.grpc_server import server_options
+from geraft.transport.serving.limits import ServerLimits
+from geraft.transport.serving.server import REFUSALS_MAX
 
 T = TypeVar("T")
 

@@ -40,7 +40,7 @@ from geraft.plugins import complaints
 
 if TYPE_CHECKING:
     from geraft.calls.requests import Consistency
-    from geraft.runtime.status import NodeStatus
+    from geraft.runtime.reports.status import NodeStatus
 
 log = Logger(__name__)
 

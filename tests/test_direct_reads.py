@@ -24,9 +24,9 @@ from geraft.node.attached_routes import DirectoryRoute
 from geraft.pb import geraft_pb2 as pb
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.threads.native import _own_threads, own_thread_name
-from geraft.transport import direct_reads, direct_reads_server
-from geraft.transport.direct_reads import REQUEST, DirectReads
-from geraft.transport.frames import HEAD, PREFACE, frame
+from geraft.transport.clients import direct_reads, direct_reads_server
+from geraft.transport.clients.direct_reads import REQUEST, DirectReads
+from geraft.transport.protocol.frames import HEAD, PREFACE, frame
 
 pytestmark = pytest.mark.interpreter
 
@@ -72,7 +72,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(direct_reads, "HELLO_SECONDS", LIMIT_SECONDS)
     monkeypatch.setattr(direct_reads, "ANSWER_SECONDS", LIMIT_SECONDS)
     monkeypatch.setattr(direct_reads_server, "SEND_SECONDS", LIMIT_SECONDS)
-    monkeypatch.setattr("geraft.runtime.inline_reads.SOON_SECONDS", LIMIT_SECONDS)
+    monkeypatch.setattr("geraft.runtime.reads.inline_reads.SOON_SECONDS", LIMIT_SECONDS)
 
 
 @contextmanager
@@ -177,7 +177,7 @@ def test_stale_read_waits_for_a_silent_node_only_once(node: OpenedNode, monkeypa
 def test_node_declines_a_read_for_which_its_state_is_too_old(
     app: Probe, node: OpenedNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("geraft.runtime.inline_reads.SOON_SECONDS", 0.01)
+    monkeypatch.setattr("geraft.runtime.reads.inline_reads.SOON_SECONDS", 0.01)
     reads = DirectReads(socket_in(tmp_path), 2**24)
     assert reads.read(b"too early", Consistency.REACHED, 10**6, LIMIT_SECONDS) is None
     assert reads.read(b"stale", Consistency.STALE, 0, LIMIT_SECONDS) == DIRECT
@@ -317,7 +317,7 @@ PATCHED = """
 import geraft.testing.patched
 import os, sys, gevent, geraft
 from geraft.threads.user_hub import own_greenlet_name
-from geraft.transport import direct_reads
+from geraft.transport.clients import direct_reads
 
 direct_reads.HELLO_SECONDS = direct_reads.ANSWER_SECONDS = 60.0
 

@@ -21,7 +21,7 @@ import json, subprocess, sys
 import geraft
 from geraft import plugins, signals, tracing
 from geraft.kv import KeyValueApp, put
-from geraft.runtime import measurements
+from geraft.runtime.reports import measurements
 from geraft.testing.cluster import wait_until
 from geraft.threads.native import _own_threads
 

@@ -61,8 +61,8 @@ def test_client_loads_neither_core_nor_stores_nor_servers() -> None:
     assert not loaded & {
         "geraft.core.raft",
         "geraft.node.raft_node",
-        "geraft.transport.server",
-        "geraft.runtime.node_loop",
+        "geraft.transport.serving.server",
+        "geraft.runtime.loop.node_loop",
     }
     assert not loaded & {"grpc", "sqlite3", "_sqlite3", "blinker", "rich", "geraft.storage.file", "geraft.simple"}
 
@@ -127,7 +127,7 @@ def test_served_node_loads_only_what_it_needs() -> None:
     loaded = loaded_by(
         f"{when_it_runs}geraft.signals.node_started.connect(end)\n{command('serve', *node)}",
     )
-    assert "geraft.runtime.node_loop" in loaded
+    assert "geraft.runtime.loop.node_loop" in loaded
     assert {name for name in loaded if name.startswith("geraft.cli.")} == {"geraft.cli.command", "geraft.cli.serve"}
     assert not loaded & {
         "geraft.storage.sqlite",

@@ -69,6 +69,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "app",
         "calls.requests",
         "common.forks",
+        "common.moved_modules",
         "common.versions",
         "feeds.items",
         "files",
@@ -84,6 +85,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "runtime": {
         "app",
         "calls.requests",
+        "common.moved_modules",
         "common.versions",
         "core",
         "feeds",
@@ -112,8 +114,8 @@ MAY_IMPORT: dict[str, set[str]] = {
         "common.forks",
         "feeds",
         "rights",
-        "runtime.measurements",
-        "runtime.status",
+        "runtime.reports.measurements",
+        "runtime.reports.status",
         "security",
         "threads",
         "threads.per_process",
@@ -136,10 +138,9 @@ MAY_IMPORT: dict[str, set[str]] = {
         "node",
         "plugins",
         "runtime",
-        "runtime.measurements",
-        "runtime.shared_runtime",
-        "runtime.status",
-        "runtime.signal_buffer",
+        "runtime.reports.measurements",
+        "runtime.startup.shared_runtime",
+        "runtime.reports.status",
         "security",
         "signals",
         "storage",
@@ -150,7 +151,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "threads.per_process",
         "tracing",
         "transport",
-        "transport.grpc_mode",
+        "transport.protocol.grpc_mode",
         *PLAIN,
     },
     "sql": {
@@ -170,7 +171,17 @@ MAY_IMPORT: dict[str, set[str]] = {
         "threads.native",
     },
     "pages": {
-        *("app", "common.forks", "common.logs", "errors", "files", "names", "objects.app", "pages", "runtime.status"),
+        *(
+            "app",
+            "common.forks",
+            "common.logs",
+            "errors",
+            "files",
+            "names",
+            "objects.app",
+            "pages",
+            "runtime.reports.status",
+        ),
         *("simple", "threads.native", "threads.signal_handlers", "watches.notifications"),
     },
     "db": {
@@ -179,7 +190,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "db.url_nodes": {
         *("common.logs", "db", "errors", "names", "node", "opening", "simple", "sites", "storage"),
-        *("structures", "threads", "transport.grpc_mode"),
+        *("structures", "threads", "transport.protocol.grpc_mode"),
     },
     "db.adapter": {"db.adapter", "threads.native"},
     "watches": {"errors", "threads", "watches"},
@@ -208,6 +219,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "client.retry",
         "common.lazy",
         "common.logs",
+        "common.moved_modules",
         "common.versions",
         "errors",
         "objects",
@@ -225,11 +237,11 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "opening": {
         *("app", "node", "objects", "plugins", "security", "simple", "storage", "threads.native"),
-        *("transport.listening_sockets", *PLAIN),
+        *("transport.serving.listening_sockets", *PLAIN),
     },
     "sites": {"client", "config", "errors", "names", "node", "opening", "security", "storage.store_lock"},
     "webhook": {"common.logs", "errors", "feeds", "names", "node", "pages.commands", "words"},
-    "web": {"calls.requests", "common.logs", "errors", "pages.requests", "plugins", "runtime.status"},
+    "web": {"calls.requests", "common.logs", "errors", "pages.requests", "plugins", "runtime.reports.status"},
     "service": {"app", "common.forks", "node", "security", "storage.base", "threads", "transport", *PLAIN},
     "kv": {
         "app",
@@ -451,9 +463,9 @@ def test_cycle_is_detected() -> None:
         ("geraft.core.raft", "from ..storage import base"),
         ("geraft.storage.sqlite", "from geraft.core import raft"),
         ("geraft.storage.sqlite", "from geraft.threads.native import start_native_thread"),
-        ("geraft.transport.server", "from geraft.runtime import node_loop"),
-        ("geraft.threads.hub", "from geraft.transport import wire"),
-        ("geraft.runtime.node_loop", "import geraft.node.raft_node"),
+        ("geraft.transport.serving.server", "from geraft.runtime.loop import node_loop"),
+        ("geraft.threads.hub", "from geraft.transport.protocol import wire"),
+        ("geraft.runtime.loop.node_loop", "import geraft.node.raft_node"),
         ("geraft.kv.app", "from geraft import RaftNode"),
         ("geraft.client", "from geraft.cli import main"),
         ("geraft.unheard_of", "import os"),
@@ -464,7 +476,7 @@ def test_import_in_the_wrong_direction_is_detected(module: str, source: str) -> 
         "geraft.replicated.encoding",
         "geraft.core.raft",
         "geraft.storage.base",
-        "geraft.runtime.node_loop",
+        "geraft.runtime.loop.node_loop",
         "geraft.node.raft_node",
     }
     assert complaints(source, module, known)
@@ -490,15 +502,19 @@ def test_code_on_native_threads_uses_nothing_that_gevent_patches() -> None:
         "geraft.objects.app",
     )
     # These modules import only exceptions from there, for their callers.
-    never_there += ("geraft.structures.queues", "geraft.structures.barriers", "geraft.structures.queue_groups")
-    never_there += ("geraft.webhook", "geraft.structures.workers")  # run on threads of the application
+    never_there += (
+        "geraft.structures.queueing.queues",
+        "geraft.structures.coordination.barriers",
+        "geraft.structures.queueing.queue_groups",
+    )
+    never_there += ("geraft.webhook", "geraft.structures.queueing.workers")  # run on threads of the application
     never_there += ("geraft.doctor",)  # a command of its own
     never_there += ("geraft.threads.native",)  # reads a flag at the end of the interpreter, and takes no lock
     users = {module for module, path in modules().items() if patched.search(path.read_text())}
     # These modules return futures of gRPC, on the only hub that gRPC has in such a process.
     assert {user for user in users if not user.startswith(never_there)} == {
-        "geraft.transport.dialer",
-        "geraft.transport.grpc_mode",
+        "geraft.transport.protocol.dialer",
+        "geraft.transport.protocol.grpc_mode",
         "geraft.service",
     }
 

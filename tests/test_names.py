@@ -20,8 +20,9 @@ from geraft.recovery import recover
 from geraft.replicated.encoding import BadRecord, decode_batch, encode_batch
 from geraft.simple import MemoryRepository, to_raft_app
 from geraft.storage.base import Identity
-from geraft.transport import admin_requests, failures, wire
-from geraft.transport.wire import BadMessage
+from geraft.transport.clients import admin_requests
+from geraft.transport.protocol import failures, wire
+from geraft.transport.protocol.wire import BadMessage
 
 WRONG_ADDRESSES = {
     "http://10.0.0.1:7001": "leave out http://",

@@ -28,7 +28,7 @@ from geraft.errors import ConfigError, StorageForeign, StorageLocked
 from geraft.kv import KeyValueApp, commands
 from geraft.storage import FileStorage, RaftStorage, RocksdbStorage
 from geraft.testing.cluster import wait_until
-from geraft.transport import dialer
+from geraft.transport.protocol import dialer
 
 ROOT = Path(__file__).resolve().parent.parent
 

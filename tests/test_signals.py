@@ -19,7 +19,7 @@ import pytest
 from geraft import Config, MakeSnapshot, MemoryRepository, MemoryStorage, RaftNode, signals, to_raft_app
 from geraft.errors import SnapshotFailed, StorageFailed
 from geraft.kv import KeyValueApp, commands
-from geraft.runtime import node_signals
+from geraft.runtime.reports import node_signals
 from geraft.testing.cluster import free_addresses, wait_until
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"

@@ -232,7 +232,7 @@ class GroupParam(click.ParamType[str]):
     name = "name"
 
     def convert(self, value: Any, parameter: click.Parameter | None, context: click.Context | None) -> str:
-        from geraft.transport.groups import check_group
+        from geraft.transport.protocol.groups import check_group
 
         convert_or_fail(self, partial(check_group, value), parameter, context)
         return str(value)

@@ -32,7 +32,7 @@ SIZES: dict[str, Callable[[Structures, str], int]] = {
 
 
 def _pages(read: Callable[..., Any], name: str) -> Iterator[Any]:
-    from geraft.structures.pages import read_pages
+    from geraft.structures.base.pages import read_pages
 
     return read_pages(partial(read, name), itemgetter(0))
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     import rich.progress
 
     from geraft.client import Client
-    from geraft.runtime.status import NodeStatus
+    from geraft.runtime.reports.status import NodeStatus
 
 VALUE_BYTES = 100
 KEYS_PER_PAGE = 1000

@@ -23,7 +23,7 @@ from geraft.storage.node_files import check_no_node_file
 if TYPE_CHECKING:
     from geraft.app import RaftApp
     from geraft.core.snapshots import Snapshot
-    from geraft.runtime.applier import Applier
+    from geraft.runtime.applying.applier import Applier
     from geraft.simple import SimpleRaftApp
     from geraft.storage.base import RaftStorage
 
@@ -214,7 +214,7 @@ def apply_log(app: RaftApp, storage: RaftStorage, snapshot: Snapshot | None, las
 
     The app must hold the state of the snapshot. An exception of process_write raises Failed instead of being retried.
     """
-    from geraft.runtime.applier import Applier, ApplierEvents, ApplyWork, SnapshotMaker
+    from geraft.runtime.applying.applier import Applier, ApplierEvents, ApplyWork, SnapshotMaker
 
     first_index = snapshot.index + 1 if snapshot is not None else 1
 

@@ -322,7 +322,7 @@ def serve(
     from geraft.config import Config
     from geraft.kv import KeyValueApp
     from geraft.node.raft_node import RaftNode
-    from geraft.transport.groups import check_group
+    from geraft.transport.protocol.groups import check_group
 
     for group in groups:
         check_group(group)

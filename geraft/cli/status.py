@@ -18,7 +18,7 @@ from geraft.cli.monitoring.picture import databases_of
 from geraft.common.versions import describe_cluster_level, describe_releases
 from geraft.doctor.clocks import summarize_clocks
 from geraft.errors import AccessDenied, GeraftError, UnknownGroup, Unreachable
-from geraft.runtime.status import counted
+from geraft.runtime.reports.status import counted
 
 if TYPE_CHECKING:
     from geraft.client import Client

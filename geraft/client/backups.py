@@ -16,11 +16,11 @@ from geraft.calls.requests import timeout_in_ms
 from geraft.client.gateway import Gateway, Metadata
 from geraft.errors import NodeStopped, NoLeader, NotLeader, SnapshotFailed, Unreachable
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.status import ClusterInfo
+from geraft.runtime.reports.status import ClusterInfo
 from geraft.threads.native import monotonic
-from geraft.transport.failures import error_from_rpc
-from geraft.transport.grpc_mode import sleep
-from geraft.transport.lazy_grpc import grpc
+from geraft.transport.protocol.failures import error_from_rpc
+from geraft.transport.protocol.grpc_mode import sleep
+from geraft.transport.protocol.lazy_grpc import grpc
 
 MAGIC = b"geraft backup 1\n"
 HEAD = struct.Struct("<II")  # length of the head, and its CRC-32

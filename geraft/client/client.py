@@ -28,9 +28,9 @@ from geraft.security.tls import Tls
 from geraft.threads.native import monotonic, start_native_thread
 from geraft.threads.per_process import ProcessLocal
 from geraft.threads.waiters import check_timeout
-from geraft.transport.audit_log import ON_BEHALF_OF_KEY
-from geraft.transport.groups import check_group
-from geraft.transport.lazy_grpc import grpc
+from geraft.transport.clients.audit_log import ON_BEHALF_OF_KEY
+from geraft.transport.protocol.groups import check_group
+from geraft.transport.protocol.lazy_grpc import grpc
 
 
 def _close_dropped(gateway: Gateway) -> None:

@@ -27,8 +27,8 @@ from geraft.errors import ConfigError, GeraftError, NodeStopped
 from geraft.feeds.feed import Feed, drop_request
 from geraft.feeds.items import FeedPage, FeedRequest, FeedSource
 from geraft.names import check_id, checked_address
-from geraft.runtime.measurements import Measurements
-from geraft.runtime.status import ClusterInfo, NodeStatus
+from geraft.runtime.reports.measurements import Measurements
+from geraft.runtime.reports.status import ClusterInfo, NodeStatus
 from geraft.threads.native import monotonic
 from geraft.threads.per_process import ProcessBound, ProcessLocal
 from geraft.threads.waiters import check_timeout

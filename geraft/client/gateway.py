@@ -41,22 +41,22 @@ from geraft.security.tls import Tls
 from geraft.threads.hub import HubThread, acquire_client_hub, release_hub
 from geraft.threads.native import fork_generation, monotonic, native_lock
 from geraft.threads.waiters import Waiter, fail, finish
-from geraft.transport import failures, wire
-from geraft.transport.call_client import CallStream, CheckServer, GrpcCallStream
-from geraft.transport.call_client_frames import (
+from geraft.transport.clients.call_client import CallStream, CheckServer, GrpcCallStream
+from geraft.transport.clients.call_client_frames import (
     RECEIVING_SECONDS,
     FramedCallStream,
     FramesUnsupported,
     OnClusterInfo,
     ask_who_leads,
 )
-from geraft.transport.dialer import TURN_SECONDS, Dialer
-from geraft.transport.groups import group_metadata
-from geraft.transport.grpc_mode import GrpcMode, interpreter_is_ending, mode_for, sleep
-from geraft.transport.lazy_grpc import grpc
-from geraft.transport.rpcs import store_metadata, store_name
-from geraft.transport.seeds import shows_leader
-from geraft.transport.wire import BadMessage
+from geraft.transport.clients.seeds import shows_leader
+from geraft.transport.protocol import failures, wire
+from geraft.transport.protocol.dialer import TURN_SECONDS, Dialer
+from geraft.transport.protocol.groups import group_metadata
+from geraft.transport.protocol.grpc_mode import GrpcMode, interpreter_is_ending, mode_for, sleep
+from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.rpcs import store_metadata, store_name
+from geraft.transport.protocol.wire import BadMessage
 
 log = Logger(__name__)
 

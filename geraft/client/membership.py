@@ -22,12 +22,12 @@ from geraft.errors import (
 )
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic
-from geraft.transport.admin_requests import encode_admin_request
-from geraft.transport.grpc_mode import sleep
+from geraft.transport.clients.admin_requests import encode_admin_request
+from geraft.transport.protocol.grpc_mode import sleep
 
 if TYPE_CHECKING:
     from geraft.client.gateway import Gateway, Metadata
-    from geraft.runtime.status import ClusterInfo
+    from geraft.runtime.reports.status import ClusterInfo
 
 RETRY_SECONDS = 0.02
 RETRY_SECONDS_MAX = 0.1

@@ -11,8 +11,8 @@ from geraft.errors import GeraftError, NodeStopped
 if TYPE_CHECKING:
     from geraft.calls.requests import AdminRequest, Call, CallKind, Consistency, SessionWrite
     from geraft.feeds.items import FeedPage, FeedRequest
-    from geraft.runtime.measurements import Measurements
-    from geraft.runtime.status import ClusterInfo, NodeStatus
+    from geraft.runtime.reports.measurements import Measurements
+    from geraft.runtime.reports.status import ClusterInfo, NodeStatus
 
 T = TypeVar("T")
 

@@ -14,13 +14,13 @@ from geraft.errors import NodeStopped, NothingHappened, ReadTimeout
 from geraft.node.candidates import why_none_runs
 from geraft.storage.store_lock import holder_of
 from geraft.threads.native import monotonic
-from geraft.transport.direct_reads import DirectReads
+from geraft.transport.clients.direct_reads import DirectReads
 
 if TYPE_CHECKING:
     from geraft.feeds.items import FeedPage, FeedRequest
-    from geraft.runtime.lifecycle import Lifecycle
-    from geraft.runtime.measurements import Measurements
-    from geraft.runtime.status import ClusterInfo, NodeStatus
+    from geraft.runtime.reports.measurements import Measurements
+    from geraft.runtime.reports.status import ClusterInfo, NodeStatus
+    from geraft.runtime.startup.lifecycle import Lifecycle
     from geraft.storage.disk import DiskStorage
 
 HOME_READ_SECONDS = 1.0

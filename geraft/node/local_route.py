@@ -32,12 +32,12 @@ from geraft.errors import (
     Rejected,
 )
 from geraft.feeds.items import FeedPage, FeedRequest
-from geraft.runtime.callers import LeaderRequest
-from geraft.runtime.measurements import Measurements
+from geraft.runtime.loop.callers import LeaderRequest
 from geraft.runtime.node_runtime import NodeRuntime
-from geraft.runtime.status import ClusterInfo, NodeStatus
+from geraft.runtime.reports.measurements import Measurements
+from geraft.runtime.reports.status import ClusterInfo, NodeStatus
 from geraft.threads.native import monotonic
-from geraft.transport.audit_log import describe_admin_request
+from geraft.transport.clients.audit_log import describe_admin_request
 
 CALLED_BY_APP = (
     "the app called its own node while it applies a command or handles a snapshot: the call would wait for itself, or"

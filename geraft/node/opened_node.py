@@ -33,7 +33,7 @@ from geraft.storage.store_lock import FileLock, claim_with_lock, drop_claim, hol
 from geraft.threads.backends import ThreadBackend, user_code_backend
 from geraft.threads.native import fork_generation, monotonic, native_lock, start_native_thread
 from geraft.threads.waiters import check_timeout
-from geraft.transport.grpc_mode import sleep
+from geraft.transport.protocol.grpc_mode import sleep
 
 log = Logger(__name__)
 

@@ -17,7 +17,7 @@ from geraft.errors import ConfigError
 from geraft.names import checked_address, checked_dial, checked_member_address
 from geraft.node.plugin_pages import GroupPages
 from geraft.node.raft_node import RaftNode
-from geraft.runtime.shared_runtime import SharedRuntime
+from geraft.runtime.startup.shared_runtime import SharedRuntime
 from geraft.security.secret import credentials_from
 from geraft.security.tls import Tls
 from geraft.storage.base import RaftStorage
@@ -26,8 +26,8 @@ from geraft.threads.per_process import ProcessBound
 from geraft.threads.pool import ThreadPool
 from geraft.threads.uwsgi import run_at_exit
 from geraft.threads.waiters import Waiter, check_timeout, finish
-from geraft.transport.groups import check_group
-from geraft.transport.server import HostedHandler
+from geraft.transport.protocol.groups import check_group
+from geraft.transport.serving.server import HostedHandler
 
 if TYPE_CHECKING:
     import grpc

@@ -32,17 +32,17 @@ from geraft.node.local_route import LocalRoute
 from geraft.node.node_methods import NodeMethods
 from geraft.node.plugin_pages import Pages
 from geraft.plugins import load_plugins_once
-from geraft.runtime.lifecycle import Phase
 from geraft.runtime.node_runtime import NodeRuntime
-from geraft.runtime.settings import NodeSpec
-from geraft.runtime.shared_runtime import SharedRuntime
+from geraft.runtime.startup.lifecycle import Phase
+from geraft.runtime.startup.settings import NodeSpec
+from geraft.runtime.startup.shared_runtime import SharedRuntime
 from geraft.security.secret import credentials_from
 from geraft.security.tls import Tls
 from geraft.storage.base import RaftStorage
 from geraft.threads.uwsgi import run_at_exit
 from geraft.threads.waiters import check_timeout
-from geraft.transport.audit_log import describe_tuning
-from geraft.transport.server import HostedHandler
+from geraft.transport.clients.audit_log import describe_tuning
+from geraft.transport.serving.server import HostedHandler
 
 if TYPE_CHECKING:
     import grpc

@@ -15,11 +15,11 @@ from geraft import signals
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError, NodeStopped, NothingHappened
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.signal_dispatcher import SHARED_SIGNALS, STATE_SIGNALS
+from geraft.runtime.reports.signal_dispatcher import SHARED_SIGNALS, STATE_SIGNALS
 from geraft.threads.backends import ThreadBackend
 from geraft.threads.native import fork_generation, native_lock
 from geraft.threads.queues import CooperativeLock
-from geraft.transport.grpc_mode import sleep
+from geraft.transport.protocol.grpc_mode import sleep
 
 log = Logger(__name__)
 

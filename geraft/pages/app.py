@@ -29,7 +29,7 @@ from geraft.pages.file import databases_path
 from geraft.pages.reader import PageReader
 from geraft.pages.snapshots import decode_snapshot, encode_snapshot, encode_state
 from geraft.pages.state import Database, Head, Writer
-from geraft.runtime.status import DatabaseStatus
+from geraft.runtime.reports.status import DatabaseStatus
 from geraft.simple import SnapshotRepository, TimedAppAdapter
 from geraft.watches.notifications import notify
 

@@ -10,8 +10,8 @@ from geraft.core.effects import CompactLog, LoadEntries, Persist, RecordSnapshot
 from geraft.core.entries import EntryBatch
 from geraft.core.events import EntriesLoaded, LogCompacted, Persisted, SnapshotRecorded
 from geraft.errors import StorageError, StorageFailed
-from geraft.runtime.measurements import LatencyHistogram, TraceSpans
-from geraft.runtime.raft_driver import PeerTransport
+from geraft.runtime.loop.raft_driver import PeerTransport
+from geraft.runtime.reports.measurements import LatencyHistogram, TraceSpans
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic
 from geraft.threads.pool import ThreadPool

@@ -15,20 +15,26 @@ from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.core.snapshots import Snapshot
 from geraft.errors import ConfigError
-from geraft.runtime.feeds import NodeFeeds
-from geraft.runtime.inline_reads import InlineReader
-from geraft.runtime.joining import ClusterJoin
-from geraft.runtime.lifecycle import Lifecycle, StartDeadline
-from geraft.runtime.listed_entry import ListedEntry
-from geraft.runtime.member_list import MovedMembers, check_member_list, is_undecided, prepare_store
-from geraft.runtime.node_components import NodeComponents
-from geraft.runtime.report import StatusReporter, explain_lost
-from geraft.runtime.rivals import RivalWatch, check_cluster_at, check_is_no_copy, check_is_no_second_restore, members_at
+from geraft.runtime.loop.ticker import CommitNoticeTimer, Ticker
+from geraft.runtime.reads.feeds import NodeFeeds
+from geraft.runtime.reads.inline_reads import InlineReader
+from geraft.runtime.reports.report import StatusReporter, explain_lost
+from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
 from geraft.runtime.services import NodeServices
-from geraft.runtime.settings import NodeSpec, SettingsTuner, component_settings
-from geraft.runtime.shared_runtime import SharedRuntime
-from geraft.runtime.signal_dispatcher import SignalDispatcher
-from geraft.runtime.ticker import CommitNoticeTimer, Ticker
+from geraft.runtime.startup.joining import ClusterJoin
+from geraft.runtime.startup.lifecycle import Lifecycle, StartDeadline
+from geraft.runtime.startup.listed_entry import ListedEntry
+from geraft.runtime.startup.member_list import MovedMembers, check_member_list, is_undecided, prepare_store
+from geraft.runtime.startup.node_components import NodeComponents
+from geraft.runtime.startup.rivals import (
+    RivalWatch,
+    check_cluster_at,
+    check_is_no_copy,
+    check_is_no_second_restore,
+    members_at,
+)
+from geraft.runtime.startup.settings import NodeSpec, SettingsTuner, component_settings
+from geraft.runtime.startup.shared_runtime import SharedRuntime
 from geraft.storage.base import RaftStorage, StoredState
 from geraft.storage.newcomer_mark import NewcomerMark
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
@@ -36,11 +42,11 @@ from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.native import native_ident
 from geraft.threads.stalls import WatchedHub, stall_detector
 from geraft.threads.uwsgi import check_threads_enabled
-from geraft.transport.grpc_mode import mode_for
-from geraft.transport.http_server import WsgiApplication
-from geraft.transport.listening_sockets import check_address_free
-from geraft.transport.seeds import SeedClient
-from geraft.transport.server import HostedHandler
+from geraft.transport.clients.http_server import WsgiApplication
+from geraft.transport.clients.seeds import SeedClient
+from geraft.transport.protocol.grpc_mode import mode_for
+from geraft.transport.serving.listening_sockets import check_address_free
+from geraft.transport.serving.server import HostedHandler
 from geraft.transport.transport import Transport
 
 log = Logger(__name__)

@@ -29,21 +29,21 @@ from geraft.names import printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import encode_configuration
 from geraft.rights import AccessRules
-from geraft.runtime.feeds import NodeFeeds
-from geraft.runtime.inline_reads import InlineReader, answer_read_question
-from geraft.runtime.lifecycle import Lifecycle
-from geraft.runtime.measurements import encode_measurements
-from geraft.runtime.node_components import NodeComponents
-from geraft.runtime.report import StatusReporter
-from geraft.runtime.settings import NodeSpec, SettingsTuner
-from geraft.runtime.status import encode_status
+from geraft.runtime.reads.feeds import NodeFeeds
+from geraft.runtime.reads.inline_reads import InlineReader, answer_read_question
+from geraft.runtime.reports.measurements import encode_measurements
+from geraft.runtime.reports.report import StatusReporter
+from geraft.runtime.reports.status import encode_status
+from geraft.runtime.startup.lifecycle import Lifecycle
+from geraft.runtime.startup.node_components import NodeComponents
+from geraft.runtime.startup.settings import NodeSpec, SettingsTuner
 from geraft.threads.backends import ThreadBackend
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, fail
-from geraft.transport.audit_log import ACT_CHARACTERS_MAX
-from geraft.transport.http_server import WsgiApplication
-from geraft.transport.keepalive import QuiesceNote
-from geraft.transport.member_support import MemberSupport
+from geraft.transport.clients.audit_log import ACT_CHARACTERS_MAX
+from geraft.transport.clients.http_server import WsgiApplication
+from geraft.transport.members.keepalive import QuiesceNote
+from geraft.transport.members.member_support import MemberSupport
 from geraft.transport.services import Services
 
 log = Logger(__name__)

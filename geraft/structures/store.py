@@ -7,27 +7,27 @@ from datetime import timedelta, tzinfo
 from typing import Any, Literal, TypeVar
 
 from geraft.objects.methods import on_caller
-from geraft.structures.barriers import Barrier, DoubleBarrier
-from geraft.structures.caches import Cache, CacheCommands
-from geraft.structures.claim_state import ClaimCommands
-from geraft.structures.claims import LEASE_SECONDS
-from geraft.structures.counters import Counter, CounterCommands
-from geraft.structures.dict_state import DictCommands
-from geraft.structures.dicts import Dict
-from geraft.structures.elections import Election, Party
-from geraft.structures.events import Event, EventCommands
-from geraft.structures.flags import REFRESH_SECONDS, Flags
-from geraft.structures.limiters import LimiterCommands, RateLimiter
-from geraft.structures.lists import List, ListCommands
-from geraft.structures.locks import Lock, RLock, RWLock, Semaphore
-from geraft.structures.once import LATE_SECONDS, Once, OnceCommands
-from geraft.structures.queue_exchange import ExchangeCommands
-from geraft.structures.queue_state import QueueCommands
-from geraft.structures.queues import LEASE_SECONDS as QUEUE_LEASE_SECONDS
-from geraft.structures.queues import Queue
-from geraft.structures.sets import Set, SetCommands
-from geraft.structures.sorted_sets import SortedSet, SortedSetCommands
-from geraft.structures.transactions import TRANSACTION_SECONDS, Transaction, TransactionCommands, transact
+from geraft.structures.collections.caches import Cache, CacheCommands
+from geraft.structures.collections.counters import Counter, CounterCommands
+from geraft.structures.collections.dict_state import DictCommands
+from geraft.structures.collections.dicts import Dict
+from geraft.structures.collections.events import Event, EventCommands
+from geraft.structures.collections.flags import REFRESH_SECONDS, Flags
+from geraft.structures.collections.limiters import LimiterCommands, RateLimiter
+from geraft.structures.collections.lists import List, ListCommands
+from geraft.structures.collections.sets import Set, SetCommands
+from geraft.structures.collections.sorted_sets import SortedSet, SortedSetCommands
+from geraft.structures.collections.transactions import TRANSACTION_SECONDS, Transaction, TransactionCommands, transact
+from geraft.structures.coordination.barriers import Barrier, DoubleBarrier
+from geraft.structures.coordination.claim_state import ClaimCommands
+from geraft.structures.coordination.claims import LEASE_SECONDS
+from geraft.structures.coordination.elections import Election, Party
+from geraft.structures.coordination.locks import Lock, RLock, RWLock, Semaphore
+from geraft.structures.coordination.once import LATE_SECONDS, Once, OnceCommands
+from geraft.structures.queueing.queue_exchange import ExchangeCommands
+from geraft.structures.queueing.queue_state import QueueCommands
+from geraft.structures.queueing.queues import LEASE_SECONDS as QUEUE_LEASE_SECONDS
+from geraft.structures.queueing.queues import Queue
 
 R = TypeVar("R")
 

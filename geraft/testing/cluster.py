@@ -27,7 +27,7 @@ from geraft.client import Client
 from geraft.common.platform import stands_still
 from geraft.errors import GeraftError
 from geraft.kv import put
-from geraft.runtime.status import NodeStatus
+from geraft.runtime.reports.status import NodeStatus
 from geraft.security.secret import FILE_VARIABLE, VARIABLE
 from geraft.testing import fork_server
 from geraft.testing.certificates import Certificates

@@ -19,7 +19,7 @@ from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import ConfigError, Refused
 from geraft.objects.app import ObjectApp
 from geraft.objects.replicated import ReplicatedObject
-from geraft.runtime.status import NodeStatus
+from geraft.runtime.reports.status import NodeStatus
 
 Object = TypeVar("Object", bound=ReplicatedObject)
 

@@ -13,7 +13,7 @@ from geraft.core.membership import Configuration, Member
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
-from geraft.runtime.raft_driver import raft_from, time_of_last_entry
+from geraft.runtime.loop.raft_driver import raft_from, time_of_last_entry
 from geraft.storage.base import Identity
 from geraft.storage.memory import Image, MemoryStorage
 

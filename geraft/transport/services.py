@@ -16,8 +16,8 @@ from geraft.feeds.items import FeedPage, FeedRequest
 from geraft.pb import geraft_pb2 as pb
 from geraft.rights import AccessRules
 from geraft.threads.waiters import Waiter
-from geraft.transport.keepalive import QuiesceNote
-from geraft.transport.member_support import MemberSupport
+from geraft.transport.members.keepalive import QuiesceNote
+from geraft.transport.members.member_support import MemberSupport
 
 
 class Services(Protocol):

@@ -16,27 +16,27 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.security.tls import Tls
 from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic, native_lock
-from geraft.transport import port
-from geraft.transport.authorization import authorizer_for
-from geraft.transport.call_server_frames import FramedCallService
-from geraft.transport.dialer import Dialer
-from geraft.transport.direct_reads_server import DirectReadService
-from geraft.transport.grpc_mode import mode_for, sleep
-from geraft.transport.health import HealthService, NodeHealth
-from geraft.transport.http_server import HttpServer
-from geraft.transport.keepalive import ProcessKeepalive
-from geraft.transport.lazy_grpc import grpc
-from geraft.transport.limits import WATCH_SECONDS, ServerLimits
-from geraft.transport.liveness import PeerExitDetector
-from geraft.transport.multiplexer import GroupServer, Multiplexer
-from geraft.transport.peer import PeerLink
-from geraft.transport.peer_inbound import FramedPeerService
-from geraft.transport.peer_streams import GrpcPeerConnection, PeerConnection, PeerConnectionOwner
-from geraft.transport.peer_streams_frames import FramedPeerConnection
-from geraft.transport.port import FrameRouter, ServeFrames
-from geraft.transport.read_questions import OnReadIndex
-from geraft.transport.server import SERVICE, HostedHandler, HostedServer, RaftHandlers, RaftServer
+from geraft.transport.clients.call_server_frames import FramedCallService
+from geraft.transport.clients.direct_reads_server import DirectReadService
+from geraft.transport.clients.health import HealthService, NodeHealth
+from geraft.transport.clients.http_server import HttpServer
+from geraft.transport.members.keepalive import ProcessKeepalive
+from geraft.transport.members.liveness import PeerExitDetector
+from geraft.transport.members.multiplexer import GroupServer, Multiplexer
+from geraft.transport.members.peer import PeerLink
+from geraft.transport.members.peer_inbound import FramedPeerService
+from geraft.transport.members.peer_streams import GrpcPeerConnection, PeerConnection, PeerConnectionOwner
+from geraft.transport.members.peer_streams_frames import FramedPeerConnection
+from geraft.transport.members.read_questions import OnReadIndex
+from geraft.transport.protocol.dialer import Dialer
+from geraft.transport.protocol.grpc_mode import mode_for, sleep
+from geraft.transport.protocol.lazy_grpc import grpc
 from geraft.transport.services import Services, SnapshotSink
+from geraft.transport.serving import port
+from geraft.transport.serving.authorization import authorizer_for
+from geraft.transport.serving.limits import WATCH_SECONDS, ServerLimits
+from geraft.transport.serving.port import FrameRouter, ServeFrames
+from geraft.transport.serving.server import SERVICE, HostedHandler, HostedServer, RaftHandlers, RaftServer
 
 log = Logger(__name__)
 

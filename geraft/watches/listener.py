@@ -2,7 +2,7 @@
 
 Notifications reach only the process whose node applies the change, and a follower applies it some milliseconds later
 than the leader. So a caller that has found nothing leaves a request with the leader, which needs no thread on either
-side (runtime/topic_waits.py).
+side (runtime/reads/topic_waits.py).
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from geraft.cli.cluster import LocalCluster
 from geraft.client import Client
 from geraft.errors import OutcomeUnknown
 from geraft.kv import decode_value, get, put
-from geraft.runtime.status import ClusterInfo
+from geraft.runtime.reports.status import ClusterInfo
 from geraft.storage import LOG_NAMES
 from geraft.testing.cluster import PATIENT, NodeProcess, free_addresses, wait_until, write_surely
 

@@ -6,7 +6,7 @@ import pytest
 
 from geraft.client import gateway, retry, session
 from geraft.security.tls import Tls
-from geraft.transport.dialer import Dialer, channel_options
+from geraft.transport.protocol.dialer import Dialer, channel_options
 
 LATE_MS = 20_000
 

@@ -12,8 +12,8 @@ from geraft.calls.requests import Call
 from geraft.kv import KeyValueApp, put
 from geraft.simple import MemoryRepository, to_raft_app
 from geraft.testing.cluster import free_addresses, wait_until
-from geraft.transport import call_client_frames, crowd
-from geraft.transport.call_client_frames import FramedCallStream
+from geraft.transport.clients import call_client_frames, crowd
+from geraft.transport.clients.call_client_frames import FramedCallStream
 
 WRITE = put("a", b"1")
 

@@ -15,10 +15,10 @@ from transport_harness import CLUSTER, Peer
 from geraft.client import Client, gateway
 from geraft.errors import ConfigError, GeraftError, NodeFull, NothingHappened, Unreachable
 from geraft.testing.cluster import free_addresses
-from geraft.transport import port
-from geraft.transport.call_server_frames import FramedCallService
-from geraft.transport.frames import FrameConnection
-from geraft.transport.wire import BadMessage
+from geraft.transport.clients.call_server_frames import FramedCallService
+from geraft.transport.protocol.frames import FrameConnection
+from geraft.transport.protocol.wire import BadMessage
+from geraft.transport.serving import port
 
 
 @pytest.fixture

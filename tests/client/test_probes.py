@@ -21,9 +21,9 @@ from geraft.testing.certificates import Certificates
 from geraft.testing.cluster import free_addresses
 from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic
-from geraft.transport import dialer
-from geraft.transport.call_client_frames import OnClusterInfo
-from geraft.transport.tls_socket import TlsSocket
+from geraft.transport.clients.call_client_frames import OnClusterInfo
+from geraft.transport.protocol import dialer
+from geraft.transport.protocol.tls_socket import TlsSocket
 
 FAST, SLOW = "127.0.0.1:1", "127.0.0.1:2"
 

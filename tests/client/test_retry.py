@@ -10,7 +10,7 @@ import pytest
 from geraft.client import retry
 from geraft.client.retry import retry_until
 from geraft.errors import GeraftError, LeaseLost, NodeStopped, NoLeader, OutcomeUnknown, Refused, SessionExpired
-from geraft.structures.claims import retry_idempotent
+from geraft.structures.coordination.claims import retry_idempotent
 from geraft.threads.native import monotonic
 
 

@@ -12,8 +12,8 @@ from uuid import UUID
 
 from geraft.errors import FeatureLevelTooLow, WrongKind
 from geraft.structures import Structures, Transaction
-from geraft.structures.queues import messages_of
-from geraft.structures.takes import Take
+from geraft.structures.queueing.queues import messages_of
+from geraft.structures.queueing.takes import Take
 from geraft.testing.memory import BEGAN_AT
 
 VALUES = [

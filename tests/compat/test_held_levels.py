@@ -24,7 +24,7 @@ from geraft.errors import FeatureLevelTooLow
 from geraft.objects.calls import BATCH, read_call
 from geraft.objects.values import unseal
 from geraft.structures import Structures
-from geraft.structures.levels import INTRODUCED
+from geraft.structures.base.levels import INTRODUCED
 from geraft.testing.cluster import free_addresses
 from geraft.testing.memory import MemoryCluster
 

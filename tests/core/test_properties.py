@@ -324,7 +324,7 @@ def test_each_step_of_a_change_is_safe_and_the_change_ends(now: Configuration, w
 
 
 # Any event, in any role -----------------------------------------------------------------------------------------------
-# Fields are arbitrary within what transport/wire.py lets through, which is checked in tests/transport.
+# Fields are arbitrary within what transport/protocol/wire.py lets through, which is checked in tests/transport.
 
 
 def a_term(rng: random.Random) -> int:

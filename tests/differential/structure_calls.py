@@ -13,7 +13,7 @@ from differential.values import KEY_FAMILIES, WORDS, Values
 from geraft.app import RaftApp
 from geraft.objects.values import unpack
 from geraft.structures import Structures
-from geraft.structures.pages import is_last
+from geraft.structures.base.pages import is_last
 
 Arguments = tuple[Any, ...]
 

@@ -11,8 +11,8 @@ from geraft.core.snapshots import Snapshot
 from geraft.feeds.items import FeedItem
 from geraft.replicated.encoding import encode_session_write
 from geraft.replicated.sessions import SessionTable
-from geraft.runtime.feeds import AppliedLog
-from geraft.runtime.recent_entries import RecentEntries
+from geraft.runtime.reads.feeds import AppliedLog
+from geraft.runtime.reads.recent_entries import RecentEntries
 from geraft.storage import MemoryStorage
 from geraft.storage.base import Identity
 

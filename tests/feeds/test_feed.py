@@ -11,7 +11,7 @@ from feed_nodes import PATIENT, Consumer, Words, cluster, in_order, single, take
 from geraft import Client, Config, MemoryRepository, MemoryStorage, RaftHost, SqliteStorage, to_raft_app
 from geraft.errors import ConfigError, FeedTaken, Refused
 from geraft.feeds import Compacted, FeedItem
-from geraft.runtime import recent_entries as recent
+from geraft.runtime.reads import recent_entries as recent
 from geraft.testing.cluster import free_addresses, wait_until
 
 

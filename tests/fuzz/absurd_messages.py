@@ -69,7 +69,7 @@ from geraft.core.snapshots import Snapshot
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import BadRecord, decode_snapshot, encode_snapshot
 from geraft.testing.virtual import VirtualServer, bootstrap_batch, configuration_of
-from geraft.transport import wire
+from geraft.transport.protocol import wire
 
 T = TypeVar("T")
 

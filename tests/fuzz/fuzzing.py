@@ -63,19 +63,22 @@ from geraft.testing import scenarios
 from geraft.testing.objects import Calls
 from geraft.testing.objects import record as record_calls
 from geraft.threads.waiters import finish
-from geraft.transport import call_server, call_server_frames, feed_rpcs, multiplexer, port, wire
-from geraft.transport.authorization import Authorizer
-from geraft.transport.call_server import CallService
-from geraft.transport.call_server_frames import FramedCallService
-from geraft.transport.failures import error_from_failure, failure_from_error
-from geraft.transport.frames import PREFACE, FrameReader, frame
-from geraft.transport.grpc_mode import NativeMode, NativeOutbox
-from geraft.transport.keepalive import ProcessKeepalive
-from geraft.transport.limits import ConcurrencyLimit, ServerLimits
-from geraft.transport.multiplexer import ProcessLink
-from geraft.transport.peer import PeerLink
-from geraft.transport.peer_inbound import FramedPeerService, InboundStreamRegistry, PeerInbox
-from geraft.transport.port import FrameRouter
+from geraft.transport.clients import call_server, call_server_frames, feed_rpcs
+from geraft.transport.clients.call_server import CallService
+from geraft.transport.clients.call_server_frames import FramedCallService
+from geraft.transport.members import multiplexer
+from geraft.transport.members.keepalive import ProcessKeepalive
+from geraft.transport.members.multiplexer import ProcessLink
+from geraft.transport.members.peer import PeerLink
+from geraft.transport.members.peer_inbound import FramedPeerService, InboundStreamRegistry, PeerInbox
+from geraft.transport.protocol import wire
+from geraft.transport.protocol.failures import error_from_failure, failure_from_error
+from geraft.transport.protocol.frames import PREFACE, FrameReader, frame
+from geraft.transport.protocol.grpc_mode import NativeMode, NativeOutbox
+from geraft.transport.serving import port
+from geraft.transport.serving.authorization import Authorizer
+from geraft.transport.serving.limits import ConcurrencyLimit, ServerLimits
+from geraft.transport.serving.port import FrameRouter
 
 HERE = Path(__file__).resolve().parent
 CORPUS = HERE / "corpus"

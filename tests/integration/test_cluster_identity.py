@@ -25,9 +25,9 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.threads.hub import acquire_client_hub, release_hub
 from geraft.threads.native import monotonic
-from geraft.transport import port
-from geraft.transport.call_client_frames import FramedCallStream
-from geraft.transport.dialer import Dialer
+from geraft.transport.clients.call_client_frames import FramedCallStream
+from geraft.transport.protocol.dialer import Dialer
+from geraft.transport.serving import port
 from geraft.web import answer_to
 
 pytestmark = pytest.mark.slow

@@ -20,7 +20,7 @@ from geraft.kv import KeyValueApp
 from geraft.node.opened_node import WATCH_SECONDS
 from geraft.storage.store_lock import FileLock, is_held, lock_directory
 from geraft.testing.cluster import free_addresses, wait_until
-from geraft.transport import unix_socket
+from geraft.transport.serving import unix_socket
 
 pytestmark = pytest.mark.slow
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can start processes of other users")

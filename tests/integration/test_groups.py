@@ -15,7 +15,7 @@ from host_processes import end_program, line_of, start_program
 
 from geraft.client import Client
 from geraft.kv import decode_pairs, decode_value, get, list_pairs, put
-from geraft.runtime.status import NodeStatus
+from geraft.runtime.reports.status import NodeStatus
 from geraft.testing.cluster import PATIENT, Cluster, LinkedCluster, free_addresses, wait_until
 
 pytestmark = pytest.mark.slow  # real processes

@@ -20,8 +20,8 @@ from geraft.replicated.encoding import encode_batch
 from geraft.security.tls import Tls
 from geraft.service import run_in_grpc
 from geraft.testing.certificates import Certificates
-from geraft.transport.authorization import RPC_ROLES
-from geraft.transport.dialer import Dialer, LazyChannel
+from geraft.transport.protocol.dialer import Dialer, LazyChannel
+from geraft.transport.serving.authorization import RPC_ROLES
 
 sys.path.append(str(Path(__file__).parent.parent / "transport"))
 from wire_messages import Messages

@@ -29,7 +29,7 @@ from geraft.pb.geraft_pb2_grpc import RaftStub
 from geraft.storage import LOG_NAMES
 from geraft.testing.cluster import Cluster, DidNotStart, NodeProcess, free_addresses, wait_until, write_surely
 from geraft.testing.fork_server import run_program
-from geraft.transport.failures import error_from_rpc
+from geraft.transport.protocol.failures import error_from_rpc
 
 pytestmark = pytest.mark.slow
 

@@ -71,7 +71,7 @@ def test_node_with_a_lost_store_is_rejected_under_its_old_id(
     kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node founds without asking, as one of an earlier release or of a RaftHost does."""
-    monkeypatch.setattr("geraft.runtime.member_list.is_undecided", lambda spec, state: False)
+    monkeypatch.setattr("geraft.runtime.startup.member_list.is_undecided", lambda spec, state: False)
 
     def storage(node: str) -> RaftStorage:
         return SqliteStorage(tmp_path / node / "log.db") if kind == "a disk that was wiped" else MemoryStorage()

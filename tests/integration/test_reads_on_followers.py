@@ -19,9 +19,9 @@ from geraft.errors import OutcomeUnknown, ReadTimeout
 from geraft.kv import decode_value, get, put
 from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
-from geraft.runtime import tick_schedule
+from geraft.runtime.loop import tick_schedule
 from geraft.testing.cluster import LinkedCluster, free_addresses, wait_until
-from geraft.transport.frames import FrameConnection
+from geraft.transport.protocol.frames import FrameConnection
 
 PATIENT = replace(BRISK, acceptable_pause_seconds=60.0)
 """Followers keep a leader that sends no heartbeats."""

@@ -57,7 +57,7 @@ def test_socket_paths_around_the_longest_one_work() -> None:
     """The socket is bound under a temporary name, which is longer."""
     program = """
         import os, tempfile
-        from geraft.transport.unix_socket import connect_unix, listen_unix
+        from geraft.transport.serving.unix_socket import connect_unix, listen_unix
         with tempfile.TemporaryDirectory(dir="/tmp") as top:
             for length in range(95, 110):
                 path = f"{top}/".ljust(length - len("/log.db.sock"), "d") + "/log.db.sock"

@@ -17,7 +17,7 @@ import geraft
 from geraft.cli.status import status
 from geraft.core.entries import StateHash
 from geraft.objects.default_hash import hash_attributes
-from geraft.runtime.state_hash_checker import StateHashChecker
+from geraft.runtime.applying.state_hash_checker import StateHashChecker
 from geraft.testing.cluster import free_addresses, wait_until
 
 CONFIG = geraft.Config(election_timeout_seconds=0.1, heartbeat_interval_seconds=0.02, acceptable_pause_seconds=3)

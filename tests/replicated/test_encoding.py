@@ -20,7 +20,7 @@ from geraft.replicated.encoding import (
     encode_level,
     encode_session_write,
 )
-from geraft.transport import wire
+from geraft.transport.protocol import wire
 
 LARGE = [
     (b"x" * LARGE_BYTES,),

@@ -11,7 +11,7 @@ import pytest
 from geraft.objects.bounded import EQUAL_HASHES_MAX
 from geraft.replicated.layered_dict import LayeredDict, first_keys
 from geraft.replicated.seeded_dict import SeededDict
-from geraft.structures.argument_checks import has_room
+from geraft.structures.base.argument_checks import has_room
 
 KEYS = [*range(12), True, 2.0, "a", "b", None, (1, "x")]
 

@@ -10,7 +10,7 @@ import pytest
 import geraft
 from geraft.errors import SnapshotFailed, StorageForeign
 from geraft.kv import KeyValueApp
-from geraft.runtime import lifecycle
+from geraft.runtime.startup import lifecycle
 from geraft.sql import Database
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses

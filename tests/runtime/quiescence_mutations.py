@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from broken_package import Mutation
 
-QUIESCENCE = "runtime/quiescence.py"
+QUIESCENCE = "runtime/loop/quiescence.py"
 CORE = "core/quiescence.py"
-KEEPALIVE = "transport/keepalive.py"
+KEEPALIVE = "transport/members/keepalive.py"
 
 MUTATIONS = (
     # Offers of a leader
@@ -202,14 +202,14 @@ MUTATIONS = (
     ),
     Mutation(
         "an offer is taken before its withdrawal is seen",
-        "runtime/node_loop.py",
+        "runtime/loop/node_loop.py",
         "        self._quiesce_offers[offer.sender] = offer\n",
         "        if self.quiescence is not None:\n            self.quiescence.offered(offer)\n",
         ("test_withdrawn_offer_is_not_accepted", "test_other_items_are_handled_before_an_offer_of_the_same_turn"),
     ),
     Mutation(
         "a leader thinks of quiescence before it takes what came with the tick",
-        "runtime/node_loop.py",
+        "runtime/loop/node_loop.py",
         "        self._ticked = True\n",
         "        if self.quiescence:\n            self.quiescence.tick()\n",
         ("test_other_items_are_handled_before_a_tick_starts_quiescence",),

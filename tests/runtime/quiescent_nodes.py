@@ -26,14 +26,14 @@ from geraft.core.messages import Heartbeat, PeerMessage
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.replicated.sessions import SessionLimits
-from geraft.runtime.applier import ApplyWork
-from geraft.runtime.loop_events import TICK_DUE, WAKE_UP
-from geraft.runtime.node_components import NodeComponents
-from geraft.runtime.quiescence import QuiescenceState
-from geraft.runtime.settings import ComponentSettings
+from geraft.runtime.applying.applier import ApplyWork
+from geraft.runtime.loop.loop_events import TICK_DUE, WAKE_UP
+from geraft.runtime.loop.quiescence import QuiescenceState
+from geraft.runtime.startup.node_components import NodeComponents
+from geraft.runtime.startup.settings import ComponentSettings
 from geraft.testing.simulation.parts import unexpected
 from geraft.testing.virtual import bootstrap_batch, configuration_of
-from geraft.transport.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
+from geraft.transport.members.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
 
 IDS = ("1", "2", "3")
 IDLE_SECONDS = 0.3

@@ -9,7 +9,7 @@ import pytest
 
 from geraft.core.messages import AppendEntriesReply
 from geraft.core.raft import Raft
-from geraft.runtime.loop_events import LoopEvents
+from geraft.runtime.loop.loop_events import LoopEvents
 from geraft.testing.simulation import Faults, Simulation
 
 

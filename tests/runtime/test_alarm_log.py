@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from geraft.runtime.node_signals import ALARM_PERIOD_SECONDS, ALARMS_MAX, AlarmLog
+from geraft.runtime.reports.node_signals import ALARM_PERIOD_SECONDS, ALARMS_MAX, AlarmLog
 
 
 def test_number_of_logged_alarms_is_limited(caplog: pytest.LogCaptureFixture) -> None:

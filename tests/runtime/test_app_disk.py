@@ -19,7 +19,7 @@ from geraft.errors import OutcomeUnknown, StorageCorrupt, StorageForeign
 from geraft.files import sync
 from geraft.replicated.encoding import encode_session_write
 from geraft.replicated.sessions import SessionLimits, SessionTable, close_session_command, open_session_command
-from geraft.runtime.app_disk import AppDisk
+from geraft.runtime.applying.app_disk import AppDisk
 from geraft.simple import FileRepository
 from geraft.storage.base import Identity, StoredState
 from geraft.testing.disk_apps import assert_survives_crashes

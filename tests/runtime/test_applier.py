@@ -30,10 +30,10 @@ from geraft.errors import (
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import sessions
 from geraft.replicated.encoding import encode_session_write
-from geraft.runtime.applier import Applier, ApplyWork, FetchWork, SnapshotMaker
-from geraft.runtime.callers import Proposal
-from geraft.runtime.read_workers import ReadWorkers
-from geraft.runtime.snapshot_fetch import SnapshotFetch
+from geraft.runtime.applying.applier import Applier, ApplyWork, FetchWork, SnapshotMaker
+from geraft.runtime.loop.callers import Proposal
+from geraft.runtime.reads.read_workers import ReadWorkers
+from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
 from geraft.storage.base import Identity
 from geraft.threads.native import monotonic
 

@@ -16,9 +16,9 @@ from test_runtime_rules import Servers
 from geraft.calls.requests import Call, CallKind, Consistency
 from geraft.core.messages import Heartbeat
 from geraft.errors import StorageFailed
-from geraft.runtime import ticker
-from geraft.runtime.node_loop import TICK_RESOLUTION_SECONDS
-from geraft.runtime.ticker import Ticker
+from geraft.runtime.loop import ticker
+from geraft.runtime.loop.node_loop import TICK_RESOLUTION_SECONDS
+from geraft.runtime.loop.ticker import Ticker
 from geraft.threads.stalls import WatchedHub
 
 PULSE = WatchedHub(0, lambda stall: None)

@@ -16,7 +16,7 @@ from geraft.errors import OutcomeUnknown
 from geraft.replicated.costly_commands import CostlyCommand, Exhausted, LeaderFirst
 from geraft.replicated.encoding import Verdict, encode_level, encode_verdict
 from geraft.replicated.sessions import SessionTable, need_higher_level
-from geraft.runtime.applier import (
+from geraft.runtime.applying.applier import (
     AppliedStateRequest,
     Applier,
     ApplyWork,
@@ -24,8 +24,8 @@ from geraft.runtime.applier import (
     InstallWork,
     SnapshotMaker,
 )
-from geraft.runtime.costly_entries import ClusterView
-from geraft.runtime.snapshot_fetch import SnapshotFetch
+from geraft.runtime.applying.costly_entries import ClusterView
+from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
 from geraft.testing.cluster import free_addresses
 
 
@@ -117,8 +117,8 @@ class Bench:
 
 @pytest.fixture
 def bench(monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
-    monkeypatch.setattr("geraft.runtime.costly_entries.ASK_SECONDS", 0.001)
-    monkeypatch.setattr("geraft.runtime.costly_entries.REPEAT_SECONDS", 0.01)
+    monkeypatch.setattr("geraft.runtime.applying.costly_entries.ASK_SECONDS", 0.001)
+    monkeypatch.setattr("geraft.runtime.applying.costly_entries.REPEAT_SECONDS", 0.01)
     bench = Bench()
     yield bench
     assert bench.applier.stop(20)

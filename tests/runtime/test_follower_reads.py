@@ -7,12 +7,12 @@ from typing import Any
 
 from geraft.calls.requests import Call, CallKind, Consistency
 from geraft.core.messages import ReadIndexAnswer
-from geraft.runtime.callers import WaitingCallers
-from geraft.runtime.follower_reads import FollowerReads, ReadIndexReply
-from geraft.runtime.leader_questions import LeaderQuestions
-from geraft.runtime.tick_schedule import COMMIT_NOTICE_SECONDS, SERIES_SECONDS, TickSchedule
+from geraft.runtime.loop.callers import WaitingCallers
+from geraft.runtime.loop.tick_schedule import COMMIT_NOTICE_SECONDS, SERIES_SECONDS, TickSchedule
+from geraft.runtime.reads.follower_reads import FollowerReads, ReadIndexReply
+from geraft.runtime.reads.leader_questions import LeaderQuestions
 from geraft.threads.native import monotonic
-from geraft.transport.read_questions import ReadQuestions
+from geraft.transport.members.read_questions import ReadQuestions
 
 COMMITTED, APPLIED = 9, 5
 

@@ -127,7 +127,7 @@ def is_quiescent_and_hears(node: RaftNode) -> bool:
 
 @pytest.mark.slow
 def test_quiescent_group_sends_no_messages(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
-    from geraft.transport.multiplexer import ProcessStream
+    from geraft.transport.members.multiplexer import ProcessStream
 
     hosts.add("a")
     sent: list[int] = []

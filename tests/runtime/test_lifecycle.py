@@ -38,7 +38,8 @@ from geraft.errors import (
     StorageForeign,
     StorageLocked,
 )
-from geraft.runtime import lifecycle, node_runtime
+from geraft.runtime import node_runtime
+from geraft.runtime.startup import lifecycle
 from geraft.testing.cluster import free_addresses
 
 pytestmark = pytest.mark.interpreter
@@ -546,8 +547,8 @@ def test_forwarded_call_that_returns_after_the_end_gets_an_answer() -> None:
 @pytest.mark.slow
 def test_memory_does_not_grow_while_the_app_is_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
     """Calls are removed once their callers have stopped waiting: committed writes, reads, and waits for a leader."""
-    from geraft.runtime import call_handler as calls
-    from geraft.runtime import node_loop
+    from geraft.runtime.loop import call_handler as calls
+    from geraft.runtime.loop import node_loop
 
     monkeypatch.setattr(node_loop, "SWEEP_SECONDS", 0.1)
     monkeypatch.setattr(calls, "SWEEP_GRACE_SECONDS", 0.2)

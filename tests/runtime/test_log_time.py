@@ -22,8 +22,8 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import sessions
 from geraft.replicated.applied_time import AppliedTime, due_in_us
 from geraft.replicated.encoding import encode_level
-from geraft.runtime.applier import Applier, ApplyWork, InstallWork, SnapshotMaker
-from geraft.runtime.raft_driver import RaftDriver, raft_from
+from geraft.runtime.applying.applier import Applier, ApplyWork, InstallWork, SnapshotMaker
+from geraft.runtime.loop.raft_driver import RaftDriver, raft_from
 from geraft.simple import MemoryRepository, to_raft_app
 from geraft.storage import MemoryStorage
 from geraft.storage.base import StoredState

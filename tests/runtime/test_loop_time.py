@@ -74,14 +74,14 @@ AFTER = "            now = driver.clock()\n"
 MUTATIONS = (
     Mutation(
         "the clock is read before the inbox is drained",
-        "runtime/node_loop.py",
+        "runtime/loop/node_loop.py",
         BEFORE + AFTER,
         "            now = driver.clock()\n" + BEFORE,
         ("test_time_is_read_after_a_message_was_taken",),
     ),
     Mutation(
         "no fresh tick before a lease read",
-        "runtime/call_handler.py",
+        "runtime/loop/call_handler.py",
         "            self._driver.step(Tick(now_seconds=self._driver.clock()))\n",
         "",
         ("test_lease_must_be_valid_after_the_read_began",),

@@ -11,7 +11,7 @@ from runtime_parts import PATIENT, Journal, TamedStorage, lone_node, wait_until
 from geraft import RaftNode
 from geraft.errors import CommandTooLarge, OutcomeUnknown
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.measurements import (
+from geraft.runtime.reports.measurements import (
     BOUNDS_SECONDS,
     Durations,
     LatencyHistogram,

@@ -18,9 +18,9 @@ from geraft.core.settings import Settings
 from geraft.errors import MemberTooOld
 from geraft.replicated.encoding import encode_level, encode_session_write
 from geraft.replicated.sessions import SessionLimits, feed_mark_command, open_session_command
-from geraft.runtime.feature_levels import ASK_SECONDS, SILENT_SECONDS, FeatureLevels
-from geraft.runtime.raft_driver import RaftDriver
-from geraft.transport.member_support import MemberSupport
+from geraft.runtime.loop.feature_levels import ASK_SECONDS, SILENT_SECONDS, FeatureLevels
+from geraft.runtime.loop.raft_driver import RaftDriver
+from geraft.transport.members.member_support import MemberSupport
 
 MEMBERS = Configuration(voters=tuple(Member(id, f"127.0.0.1:{port}") for id, port in (("n1", 1), ("n2", 2), ("n3", 3))))
 

@@ -15,8 +15,8 @@ from geraft import RaftNode, SqliteStorage
 from geraft.core.entries import Ballot, EntryId
 from geraft.core.membership import Configuration, Member, initial_cluster_id
 from geraft.errors import BootstrapRefused
-from geraft.runtime.member_list import MovedMembers, check_member_list
-from geraft.runtime.settings import NodeSpec
+from geraft.runtime.startup.member_list import MovedMembers, check_member_list
+from geraft.runtime.startup.settings import NodeSpec
 from geraft.storage.base import Identity, StoredState, new_store_id
 from geraft.testing.cluster import free_addresses
 

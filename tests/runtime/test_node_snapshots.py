@@ -38,8 +38,8 @@ from geraft.errors import (
     StorageLocked,
     TransferFailed,
 )
-from geraft.runtime import watchdog
-from geraft.runtime.snapshot_manager import DeleteWork
+from geraft.runtime.reports import watchdog
+from geraft.runtime.snapshots.snapshot_manager import DeleteWork
 from geraft.simple import to_raft_app
 from geraft.testing.cluster import free_addresses
 from geraft.threads.native import monotonic

@@ -14,8 +14,8 @@ from test_runtime_rules import Servers
 from geraft.core.entries import VOTING_DISABLED, Ballot
 from geraft.core.messages import Heartbeat
 from geraft.core.settings import Settings
-from geraft.runtime.report import _reasons, explain
-from geraft.runtime.status import PeerStatus, WaitingCounts
+from geraft.runtime.reports.report import _reasons, explain
+from geraft.runtime.reports.status import PeerStatus, WaitingCounts
 from geraft.testing.virtual import VirtualServer, bootstrap_batch, configuration_of
 
 

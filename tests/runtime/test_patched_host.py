@@ -141,7 +141,7 @@ def write(entry_index):
         failed = True
         node._runtime.hub.call(geraft_logs)  # as a part of the node on its own hub does
 def geraft_logs():
-    from geraft.runtime.lifecycle import log
+    from geraft.runtime.startup.lifecycle import log
     assert gevent.get_hub() not in homes
     try:
         raise KeyError("why")
@@ -149,7 +149,8 @@ def geraft_logs():
         log.exception("the %s of it", "end")
 def told():
     (record,) = [record for record in Keep.records if record.getMessage() == "the end of it"]
-    assert (record.name, record.levelname, record.funcName) == ("geraft.runtime.lifecycle", "ERROR", "geraft_logs")
+    assert record.name == "geraft.runtime.startup.lifecycle"
+    assert (record.levelname, record.funcName) == ("ERROR", "geraft_logs")
     assert record.exc_info[0] is KeyError and record.created <= time.time()
     assert "KeyError: 'why'" in open(directory + "/site.log").read()
 """)
@@ -249,7 +250,7 @@ def test_node_with_a_stalled_hub_reports_it_and_stops_in_time_from_a_signal_hand
     run_alone("""
 import signal
 from gevent import monkey
-from geraft.runtime import watchdog
+from geraft.runtime.reports import watchdog
 watchdog.APP_SLOW_SECONDS = 1.0
 told = []
 def ask_natively():
@@ -492,7 +493,7 @@ def test_last_log_lines_are_written_before_the_interpreter_exits() -> None:
 import atexit, gevent, logging, sys
 logging.basicConfig(stream=sys.stdout, format="%(message)s")
 from geraft.threads.hub import acquire_hub
-from geraft.runtime.lifecycle import log
+from geraft.runtime.startup.lifecycle import log
 hub = acquire_hub()
 sleep_natively = monkey.get_original("time", "sleep")
 

@@ -6,7 +6,7 @@ import pytest
 
 from geraft.calls.requests import Call, CallKind
 from geraft.errors import NodeStopped, OutcomeUnknown
-from geraft.runtime.callers import PendingReads, PendingWrites
+from geraft.runtime.loop.callers import PendingReads, PendingWrites
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import fail
 

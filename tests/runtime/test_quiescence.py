@@ -1,4 +1,4 @@
-"""Rules for quiescence and waking (runtime/quiescence.py), and for the keep-alives that replace heartbeats.
+"""Rules for quiescence and waking (runtime/loop/quiescence.py), and for the keep-alives that replace heartbeats.
 
 quiescence_mutations.py proves that these tests can fail.
 """
@@ -38,16 +38,16 @@ from geraft.core.messages import (
 from geraft.core.progress import ReplicationState
 from geraft.core.quiescence import implied_heartbeat, implied_heartbeat_reply
 from geraft.core.reads import holds_lease
-from geraft.runtime.callers import LeaderRequest
-from geraft.runtime.loop_events import TICK_DUE, WAKE_UP
-from geraft.runtime.quiescence import (
+from geraft.runtime.loop.callers import LeaderRequest
+from geraft.runtime.loop.loop_events import TICK_DUE, WAKE_UP
+from geraft.runtime.loop.quiescence import (
     CATCH_UP_PART,
     OFFER_PAUSE_SECONDS,
     OFFER_PAUSE_SECONDS_MAX,
     OFFER_SECONDS,
     QuiescenceState,
 )
-from geraft.transport.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
+from geraft.transport.members.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
 
 
 def offers(node: Node) -> list[Offered]:

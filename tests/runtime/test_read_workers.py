@@ -6,7 +6,7 @@ import threading
 from typing import Any
 
 from geraft.calls.requests import Call, CallKind
-from geraft.runtime.read_workers import AT_A_TIME_BYTES, ReadWorkers
+from geraft.runtime.reads.read_workers import AT_A_TIME_BYTES, ReadWorkers
 from geraft.threads.native import monotonic
 
 

@@ -8,8 +8,8 @@ import pytest
 
 from geraft import Config, MemoryStorage, RaftNode
 from geraft.kv import KeyValueApp, get, put
-from geraft.runtime import applier
-from geraft.runtime.node_loop import RESTING_ENTRIES_MAX
+from geraft.runtime.applying import applier
+from geraft.runtime.loop.node_loop import RESTING_ENTRIES_MAX
 from geraft.simple import MemoryRepository, to_raft_app
 from geraft.testing.cluster import free_addresses, wait_until
 

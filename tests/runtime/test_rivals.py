@@ -10,7 +10,7 @@ import pytest
 from geraft.core.membership import Configuration, Member, initial_cluster_id
 from geraft.errors import BootstrapRefused
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.rivals import RivalWatch
+from geraft.runtime.startup.rivals import RivalWatch
 from geraft.storage.base import Identity, new_store_id
 
 LISTED = {f"n{number}": f"host{number}:7001" for number in range(1, 6)}

@@ -12,8 +12,8 @@ from runtime_parts import PATIENT, Gate, lone_node, wait_until
 
 from geraft import RaftNode, signals
 from geraft.errors import NodeStopped
-from geraft.runtime import signal_dispatcher as dispatcher
-from geraft.runtime.signal_dispatcher import SignalDispatcher
+from geraft.runtime.reports import signal_dispatcher as dispatcher
+from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
 from geraft.threads.pool import ThreadPool
 
 # A test that is over within a moment drops what it has connected as fast as one who forgot to hold it.

@@ -10,7 +10,7 @@ from runtime_parts import Journal, wait_until
 from geraft.core.entries import EntryId
 from geraft.core.membership import NO_MEMBERS
 from geraft.core.snapshots import Snapshot
-from geraft.runtime.snapshot_catalogue import SnapshotCatalogue
+from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue
 
 
 def test_dropped_reader_releases_its_snapshot_without_waiting_for_the_lock() -> None:

@@ -20,10 +20,10 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageCorrupt, StorageFailed
 from geraft.replicated.encoding import encode_session_write
 from geraft.replicated.sessions import SessionLimits, SessionTable, commands_for_app, open_session_command
-from geraft.runtime.applier import AppliedStateRequest
+from geraft.runtime.applying.applier import AppliedStateRequest
 from geraft.runtime.log_io import ForgetSnapshot
-from geraft.runtime.snapshot_catalogue import measure
-from geraft.runtime.snapshot_manager import BATCH_BYTES, LoggedCommands, SnapshotManager
+from geraft.runtime.snapshots.snapshot_catalogue import measure
+from geraft.runtime.snapshots.snapshot_manager import BATCH_BYTES, LoggedCommands, SnapshotManager
 from geraft.storage import MemoryStorage
 from geraft.threads.waiters import Waiter
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import fields, replace
 
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.status import (
+from geraft.runtime.reports.status import (
     DatabaseStatus,
     FeedStatus,
     NodeStatus,

@@ -13,7 +13,7 @@ from test_runtime_rules import Servers
 from geraft import Config, MemoryStorage, RaftNode
 from geraft.client import Client
 from geraft.errors import CommandTooLarge, ConfigError, NodeStopped, Unreachable
-from geraft.runtime.settings import core_settings
+from geraft.runtime.startup.settings import core_settings
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from geraft.security.tls import Tls
 from geraft.security.tokens import ClientToken, digest_of, read_token, read_tokens, valid_token, write_tokens
 from geraft.simple import to_raft_app
 from geraft.testing.cluster import free_addresses, wait_until
-from geraft.transport.authorization import TlsAuthorizer, token_in
+from geraft.transport.serving.authorization import TlsAuthorizer, token_in
 
 
 def test_tokens_survive_writing_and_reading() -> None:

@@ -1,7 +1,7 @@
 """Machines with one list of members and a secret, which are started, stopped and emptied in a random order.
 
 Each machine runs the real core and `next_move` on virtual time. Messages, answers and requests are delayed or lost, so
-that moves rest on outdated answers. The rest imitates runtime/listed_entry.py.
+that moves rest on outdated answers. The rest imitates runtime/startup/listed_entry.py.
 
     python tests/simulation/listed_machines.py FIRST_SEED COUNT
 """

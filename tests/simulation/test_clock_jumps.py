@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from geraft.core.log_time import LogClock
-from geraft.structures.once import OnceState
+from geraft.structures.coordination.once import OnceState
 from geraft.testing.simulation import Simulation, SimulationFailed
 
 pytestmark = pytest.mark.slow

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from geraft.runtime.app_disk import AppDisk, AppDiskState
+from geraft.runtime.applying.app_disk import AppDisk, AppDiskState
 from geraft.storage.base import StoredState
 from geraft.testing.simulation import Simulation, SimulationFailed
 
@@ -40,5 +40,5 @@ def test_lost_session_table_is_detected(monkeypatch: pytest.MonkeyPatch) -> None
 
 @pytest.mark.slow
 def test_state_of_another_log_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("geraft.runtime.app_disk._why_not", lambda reached, held, state: "")
+    monkeypatch.setattr("geraft.runtime.applying.app_disk._why_not", lambda reached, held, state: "")
     one_of_them_fails()

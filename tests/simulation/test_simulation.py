@@ -21,7 +21,7 @@ from geraft.calls.requests import CallKind, Consistency, RemoteCall
 from geraft.core import raft as core
 from geraft.core import reads, transfer
 from geraft.objects.snapshots import items_of
-from geraft.runtime.callers import PendingReads
+from geraft.runtime.loop.callers import PendingReads
 from geraft.testing.objects import record
 from geraft.testing.simulation import Faults, Simulation, SimulationFailed
 from geraft.testing.simulation.mail import SimulatedMail
@@ -65,7 +65,7 @@ def test_transfers_of_leaders_that_followers_cannot_call_are_safe(monkeypatch: p
         return not mail._world.injector.raging or raft is None or peer != raft.leader_id
 
     monkeypatch.setattr(SimulatedMail, "keep_connected", keep_connected)
-    monkeypatch.setattr("geraft.runtime.readiness.UNREACHABLE_SECONDS", 0.25)
+    monkeypatch.setattr("geraft.runtime.reports.readiness.UNREACHABLE_SECONDS", 0.25)
     transfers, hand_over = [], transfer._hand_over_unreachable
     monkeypatch.setattr(
         transfer, "_hand_over_unreachable", lambda *of: transfers.append(hand_over(*of)) or transfers[-1]

@@ -9,7 +9,7 @@ import pytest
 
 from geraft.core.entries import StateHash
 from geraft.replicated.sessions import SessionTable
-from geraft.runtime.state_hash_checker import StateHashChecker
+from geraft.runtime.applying.state_hash_checker import StateHashChecker
 from geraft.testing.simulation import Simulation, SimulationFailed
 
 

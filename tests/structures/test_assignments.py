@@ -11,9 +11,9 @@ from typing import Any
 import geraft
 from geraft.errors import OutcomeUnknown
 from geraft.structures import Message, Queue, QueueGroup, Structures
-from geraft.structures.lease_renewer import renewer_of
-from geraft.structures.queue_state import ASSIGNED_SECONDS
-from geraft.structures.takes import Take
+from geraft.structures.coordination.lease_renewer import renewer_of
+from geraft.structures.queueing.queue_state import ASSIGNED_SECONDS
+from geraft.structures.queueing.takes import Take
 from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
 

@@ -10,7 +10,7 @@ import pytest
 
 from geraft.errors import FeatureLevelTooLow, ReadFailed, Refused, WrongKind
 from geraft.structures import Cache, Structures
-from geraft.structures.pages import PAGE_ITEMS, read_pages
+from geraft.structures.base.pages import PAGE_ITEMS, read_pages
 from geraft.testing.memory import MemoryCluster
 
 
@@ -56,7 +56,7 @@ def test_full_cache_drops_the_oldest_writes(store: Structures) -> None:
 def test_listing_skips_no_key_while_items_are_written(
     store: Structures, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
-    monkeypatch.setattr(f"geraft.structures.caches.{limit}", value)
+    monkeypatch.setattr(f"geraft.structures.collections.caches.{limit}", value)
     pages: Cache[int] = store.cache("pages")
     keys = [f"a{number:02}" for number in range(20)]
     pages.set_many(dict.fromkeys([7, b"a", "b", "", *reversed(keys)], 0))

@@ -17,7 +17,7 @@ from geraft.objects.app import ObjectApp
 from geraft.objects.calls import pack_batch, read_answer, seal_method
 from geraft.objects.values import pack
 from geraft.structures import Structures
-from geraft.structures.argument_checks import check_arguments
+from geraft.structures.base.argument_checks import check_arguments
 from geraft.testing.memory import MemoryCluster
 
 MODULUS = sys.hash_info.modulus

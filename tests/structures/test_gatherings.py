@@ -15,7 +15,7 @@ import pytest
 from geraft import structures
 from geraft.errors import ConfigError, NoLeader, Refused
 from geraft.structures import Structures
-from geraft.structures.lease_renewer import renewer_of
+from geraft.structures.coordination.lease_renewer import renewer_of
 from geraft.testing.cluster import wait_until
 
 

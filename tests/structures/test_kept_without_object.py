@@ -9,7 +9,7 @@ from queue import Empty
 import pytest
 
 from geraft.structures import Structures
-from geraft.structures.lease_renewer import renewer_of
+from geraft.structures.coordination.lease_renewer import renewer_of
 
 
 def is_renewed(store: Structures) -> bool:

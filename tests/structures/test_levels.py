@@ -13,7 +13,7 @@ from geraft.objects import link
 from geraft.objects.calls import describe_call, pack_call, pack_method_check, read_answer, seal_method
 from geraft.pb import kv_pb2
 from geraft.structures import Structures, Transaction
-from geraft.structures.levels import INTRODUCED
+from geraft.structures.base.levels import INTRODUCED
 from geraft.testing.memory import MemoryCluster
 
 COMMANDS = [method for method in Structures._geraft_methods.values() if method.noun == "command"]
@@ -48,7 +48,7 @@ def test_every_command_and_parameter_has_a_level() -> None:
         for name, parameters in INTRODUCED[level].items():
             listed.setdefault((name, 1), []).extend(parameters.split())
     found = {(method.name, method.version): list(method.parameters) for method in COMMANDS}
-    assert found == listed, f"add what is new to level {FEATURE_LEVEL} in geraft/structures/levels.py"
+    assert found == listed, f"add what is new to level {FEATURE_LEVEL} in geraft/structures/base/levels.py"
     assert max(INTRODUCED) <= FEATURE_LEVEL
 
 

@@ -13,8 +13,9 @@ import pytest
 
 from geraft import signals
 from geraft.errors import LeaseLost, NoLeader, OutcomeUnknown, Refused
-from geraft.structures import Structures, claims
-from geraft.structures import lease_renewer as keeper
+from geraft.structures import Structures
+from geraft.structures.coordination import claims
+from geraft.structures.coordination import lease_renewer as keeper
 from geraft.testing.cluster import wait_until
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from geraft.errors import ConfigError, Refused
 from geraft.structures import Slot
-from geraft.structures.schedules import parse_schedule
+from geraft.structures.coordination.schedules import parse_schedule
 from geraft.testing.cluster import wait_until
 
 

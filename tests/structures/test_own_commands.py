@@ -15,7 +15,7 @@ import geraft
 from geraft.errors import ArgumentRefused, CommandFailed, Refused
 from geraft.objects.values import pack
 from geraft.structures import Structures
-from geraft.structures.pages import PAGE_BYTES
+from geraft.structures.base.pages import PAGE_BYTES
 from geraft.testing.memory import MemoryCluster
 
 Step = Callable[[Any], Any]
@@ -129,7 +129,7 @@ def test_value_changed_in_place_changes_neither_snapshot_nor_hash_of_an_earlier_
     level: int, read: str, large: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if large:
-        monkeypatch.setattr("geraft.structures.snapshots.ITEMS", 0)
+        monkeypatch.setattr("geraft.structures.base.snapshots.ITEMS", 0)
     cluster = filled(level)
     expected = cluster.app.snapshot()
     make = cluster.app.begin_snapshot()

@@ -10,7 +10,7 @@ import pytest
 from geraft.errors import ReadFailed
 from geraft.objects.values import unpack
 from geraft.structures import Structures
-from geraft.structures.pages import PAGE_BYTES
+from geraft.structures.base.pages import PAGE_BYTES
 from geraft.testing.memory import MemoryCluster
 
 READERS: dict[str, Callable[[Structures], Any]] = {

@@ -20,11 +20,12 @@ from geraft.errors import (
     WrongKind,
 )
 from geraft.objects import link
-from geraft.structures import Message, QueueGroup, Structures, Transaction, Worker, postponing
-from geraft.structures.lease_renewer import renewer_of
-from geraft.structures.queue_exchange import ANSWER_BYTES_MAX
-from geraft.structures.settling import UNSTORED
-from geraft.structures.takes import UNREADABLE_SECONDS, Take
+from geraft.structures import Message, QueueGroup, Structures, Transaction, Worker
+from geraft.structures.coordination.lease_renewer import renewer_of
+from geraft.structures.queueing import postponing
+from geraft.structures.queueing.queue_exchange import ANSWER_BYTES_MAX
+from geraft.structures.queueing.settling import UNSTORED
+from geraft.structures.queueing.takes import UNREADABLE_SECONDS, Take
 from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
 from geraft.threads.log_queue import flush_logs

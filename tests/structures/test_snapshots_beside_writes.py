@@ -16,7 +16,8 @@ from geraft.errors import CommandFailed, Refused
 from geraft.objects.app import ObjectApp
 from geraft.replicated.background_work import BackgroundWork
 from geraft.replicated.layered_dict import LayeredDict
-from geraft.structures import Structures, snapshots
+from geraft.structures import Structures
+from geraft.structures.base import snapshots
 from geraft.testing.memory import MemoryCluster
 
 
@@ -25,7 +26,7 @@ def between_steps(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Callable[[],
     """Functions that run after each step of a snapshot, in place of the pauses."""
     run: list[Callable[[], None]] = []
     monkeypatch.setattr(BackgroundWork, "pause_if_due", lambda self: [one() for one in run])
-    for module in ("geraft.structures.snapshots", "geraft.objects.snapshots"):
+    for module in ("geraft.structures.base.snapshots", "geraft.objects.snapshots"):
         monkeypatch.setattr(f"{module}.ITEMS", 2)
     monkeypatch.setattr(snapshots, "ITEMS_AT_ONCE", 2)
     monkeypatch.setattr(snapshots, "ITEMS_FIRST", 1)
@@ -178,8 +179,8 @@ def test_commands_are_undone_while_a_snapshot_is_made(between_steps: list[Callab
     def fail_halfway() -> None:
         store.dict("d")[len(seen)] = 1
         with pytest.MonkeyPatch.context() as patches:
-            patches.setattr("geraft.structures.dict_state.DictState.keep", lambda *_: 1 / 0)
-            patches.setattr("geraft.structures.dict_state.DictState.put", put_and_fail)
+            patches.setattr("geraft.structures.collections.dict_state.DictState.keep", lambda *_: 1 / 0)
+            patches.setattr("geraft.structures.collections.dict_state.DictState.put", put_and_fail)
             with pytest.raises(CommandFailed):
                 store.dict("d").update({3: "half", 4: "half"})
         seen.append(store.dict("d").copy())

@@ -13,7 +13,7 @@ from interruptions import Interrupted, interrupted_at
 
 from geraft.errors import GeraftError
 from geraft.structures import Structures, Worker
-from geraft.structures.lease_renewer import renewer_of
+from geraft.structures.coordination.lease_renewer import renewer_of
 from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
 
@@ -42,7 +42,7 @@ class Apart(MemoryCluster[Structures]):
 
 @pytest.fixture
 def apart(monkeypatch: pytest.MonkeyPatch) -> Iterator[Apart]:
-    monkeypatch.setattr("geraft.structures.once.JITTER_SECONDS", 0.0)
+    monkeypatch.setattr("geraft.structures.coordination.once.JITTER_SECONDS", 0.0)
     cluster = Apart()
     yield cluster
     cluster.thread.shutdown()
@@ -162,7 +162,7 @@ def test_claims_of_an_interrupted_caller_are_released(
 
 def test_interruption_during_a_command_leaves_nothing_held(apart: Apart, monkeypatch: pytest.MonkeyPatch) -> None:
     """The command is applied nevertheless, after the exception and before commands of others."""
-    monkeypatch.setattr("geraft.structures.lease_renewer.INTERRUPTED_WAIT_SECONDS", 60.0)
+    monkeypatch.setattr("geraft.structures.coordination.lease_renewer.INTERRUPTED_WAIT_SECONDS", 60.0)
     store, others = apart.object(), apart.object()
     others.queue("q").put("order")
     assert others.lock("l").acquire(blocking=False)

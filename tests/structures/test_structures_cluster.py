@@ -15,7 +15,9 @@ import pytest
 import geraft
 from geraft.client import Client
 from geraft.errors import GeraftError, NothingHappened, WrongKind
-from geraft.structures import Structures, claim_state, queue_state
+from geraft.structures import Structures
+from geraft.structures.coordination import claim_state
+from geraft.structures.queueing import queue_state
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.linearizability import Recorder, assert_linearizable
 from geraft.testing.models import Allowance, Dequeue, Enqueue, FencedLock, Hold, Queue, Release, Spend

@@ -10,12 +10,12 @@ from transport_harness import CONFIG, Peer
 
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.hub import acquire_hub, release_hub
-from geraft.transport import failures
-from geraft.transport.groups import group_in_metadata, unknown_group
-from geraft.transport.grpc_mode import mode_for
-from geraft.transport.grpc_server import server_options
-from geraft.transport.server import RaftHandlers
+from geraft.transport.protocol import failures
+from geraft.transport.protocol.groups import group_in_metadata, unknown_group
+from geraft.transport.protocol.grpc_mode import mode_for
 from geraft.transport.services import Services
+from geraft.transport.serving.grpc_server import server_options
+from geraft.transport.serving.server import RaftHandlers
 
 METHODS = {method.name: method for method in pb.DESCRIPTOR.services_by_name["Raft"].methods}
 METHODS.pop("Carry")  # between processes, for all groups

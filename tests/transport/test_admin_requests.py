@@ -20,8 +20,9 @@ from geraft.errors import CatchUpFailed, GeraftError, MembershipPending, Members
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import finish
-from geraft.transport import failures, transport
-from geraft.transport.admin_requests import encode_admin_request
+from geraft.transport import transport
+from geraft.transport.clients.admin_requests import encode_admin_request
+from geraft.transport.protocol import failures
 
 CHANGES = [
     AddServer(id="n4", address="127.0.0.1:4"),

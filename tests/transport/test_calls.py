@@ -26,15 +26,15 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import finish
-from geraft.transport import call_client, call_client_frames, call_server
-from geraft.transport.call_client import CallStream, GrpcCallStream
-from geraft.transport.call_client_frames import FramedCallStream, PendingCalls
-from geraft.transport.call_server import InboundCallStream
-from geraft.transport.call_server_frames import AnswerOutbox
-from geraft.transport.dialer import Dialer
-from geraft.transport.failures import FAILURE_KEY, error_from_failure, failure_from_error, status_from_error
-from geraft.transport.frames import PREFACE, FrameOutbox, frame
-from geraft.transport.limits import BudgetShare, MemoryBudget
+from geraft.transport.clients import call_client, call_client_frames, call_server
+from geraft.transport.clients.call_client import CallStream, GrpcCallStream
+from geraft.transport.clients.call_client_frames import FramedCallStream, PendingCalls
+from geraft.transport.clients.call_server import InboundCallStream
+from geraft.transport.clients.call_server_frames import AnswerOutbox
+from geraft.transport.protocol.dialer import Dialer
+from geraft.transport.protocol.failures import FAILURE_KEY, error_from_failure, failure_from_error, status_from_error
+from geraft.transport.protocol.frames import PREFACE, FrameOutbox, frame
+from geraft.transport.serving.limits import BudgetShare, MemoryBudget
 
 sys.path.append(str(Path(__file__).parent.parent / "client"))
 from interruptions import Interrupted, interrupted_at

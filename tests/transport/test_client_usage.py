@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from geraft.errors import NodeFull
-from geraft.transport import limits, tls_terminator
-from geraft.transport.limits import (
+from geraft.transport.serving import limits, tls_terminator
+from geraft.transport.serving.limits import (
     ALONE_BYTES,
     CLIENT_TURN_SECONDS,
     LONG_SECONDS,
@@ -18,7 +18,7 @@ from geraft.transport.limits import (
     ConcurrencyLimit,
     MemoryBudget,
 )
-from geraft.transport.tls_terminator import HandshakeLimiter
+from geraft.transport.serving.tls_terminator import HandshakeLimiter
 
 
 class Clock:

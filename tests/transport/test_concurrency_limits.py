@@ -21,12 +21,14 @@ from geraft.errors import NodeFull, ProposalDropped
 from geraft.kv import KeyValueApp
 from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
-from geraft.runtime.snapshot_fetch import FetchFailed, SnapshotFetch
+from geraft.runtime.snapshots.snapshot_fetch import FetchFailed, SnapshotFetch
 from geraft.testing.cluster import free_addresses
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import finish
-from geraft.transport import limits, peer_inbound, wire
-from geraft.transport.limits import ConcurrencyLimit, ConcurrencySlot
+from geraft.transport.members import peer_inbound
+from geraft.transport.protocol import wire
+from geraft.transport.serving import limits
+from geraft.transport.serving.limits import ConcurrencyLimit, ConcurrencySlot
 
 # One limit
 

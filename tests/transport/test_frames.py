@@ -16,9 +16,9 @@ from transport_harness import wait_until
 from geraft.core import entries
 from geraft.errors import NodeFull
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
-from geraft.transport.frames import PREFACE, FrameConnection, FrameOutbox, FrameReader, LargeMessages, frame
-from geraft.transport.limits import MemoryBudget
-from geraft.transport.wire import BadMessage
+from geraft.transport.protocol.frames import PREFACE, FrameConnection, FrameOutbox, FrameReader, LargeMessages, frame
+from geraft.transport.protocol.wire import BadMessage
+from geraft.transport.serving.limits import MemoryBudget
 
 MIB = 1024 * 1024
 

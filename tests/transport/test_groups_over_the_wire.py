@@ -16,12 +16,12 @@ from geraft.errors import ConfigError, GeraftError, OutcomeUnknown, UnknownGroup
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.hub import acquire_hub, release_hub
 from geraft.threads.native import monotonic
-from geraft.transport import failures
-from geraft.transport.call_client import GrpcCallStream
-from geraft.transport.dialer import LazyChannel, channel_options
-from geraft.transport.groups import GROUP_KEY, check_group, group_in_metadata, group_metadata, unknown_group
-from geraft.transport.grpc_mode import mode_for
-from geraft.transport.seeds import SeedClient
+from geraft.transport.clients.call_client import GrpcCallStream
+from geraft.transport.clients.seeds import SeedClient
+from geraft.transport.protocol import failures
+from geraft.transport.protocol.dialer import LazyChannel, channel_options
+from geraft.transport.protocol.groups import GROUP_KEY, check_group, group_in_metadata, group_metadata, unknown_group
+from geraft.transport.protocol.grpc_mode import mode_for
 
 
 @pytest.fixture

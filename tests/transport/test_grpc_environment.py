@@ -80,7 +80,7 @@ def test_a_child_forked_while_grpc_loads_can_load_it() -> None:
 import os, sys, threading, time
 from geraft import Client
 from geraft.common.forks import import_grpc
-from geraft.transport.lazy_grpc import grpc
+from geraft.transport.protocol.lazy_grpc import grpc
 threading.Thread(target=import_grpc).start()
 while "grpc" not in sys.modules:
     time.sleep(0.0001)

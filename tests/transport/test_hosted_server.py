@@ -24,10 +24,10 @@ from geraft.service import grpc_executor, raft_server_credentials
 from geraft.simple import MemoryRepository, to_raft_app
 from geraft.testing.certificates import Certificates
 from geraft.testing.cluster import free_addresses, wait_until, write_surely
-from geraft.transport.authorization import HostedServerAuthorizer
-from geraft.transport.dialer import Dialer
-from geraft.transport.grpc_mode import NativeMode
-from geraft.transport.server import HostedHandler, HostedServer
+from geraft.transport.protocol.dialer import Dialer
+from geraft.transport.protocol.grpc_mode import NativeMode
+from geraft.transport.serving.authorization import HostedServerAuthorizer
+from geraft.transport.serving.server import HostedHandler, HostedServer
 
 PATIENT = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=1.0, acceptable_pause_seconds=6.0)
 """On a busy machine a server may pause for seconds; no other node shall take over the leadership meanwhile."""

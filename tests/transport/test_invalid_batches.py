@@ -15,11 +15,11 @@ from wire_messages import Messages
 
 from geraft.core.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, RequestVote
 from geraft.pb import geraft_pb2 as pb
-from geraft.transport import multiplexer
-from geraft.transport.failures import FAILURE_KEY
-from geraft.transport.grpc_server import server_options
-from geraft.transport.keepalive import QuiesceOffer
-from geraft.transport.rpcs import accept_stream
+from geraft.transport.members import multiplexer
+from geraft.transport.members.keepalive import QuiesceOffer
+from geraft.transport.protocol.failures import FAILURE_KEY
+from geraft.transport.protocol.rpcs import accept_stream
+from geraft.transport.serving.grpc_server import server_options
 
 METHOD = "/geraft.Raft/Carry"
 A, B = Messages("c-a", "a"), Messages("c-b", "b")

@@ -12,7 +12,7 @@ from wire_messages import Messages
 
 from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
-from geraft.transport.failures import FAILURE_KEY
+from geraft.transport.protocol.failures import FAILURE_KEY
 
 PATH = "/geraft.Raft/"
 

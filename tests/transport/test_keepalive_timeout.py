@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from geraft.transport import liveness
-from geraft.transport.liveness import LISTEN_SECONDS, SILENCES_MAX, KeepaliveTimeout
+from geraft.transport.members import liveness
+from geraft.transport.members.liveness import LISTEN_SECONDS, SILENCES_MAX, KeepaliveTimeout
 
 
 class Timer:

@@ -9,8 +9,8 @@ from geraft.common.versions import FEATURE_LEVEL
 from geraft.core.entries import EntryId
 from geraft.core.messages import RequestVote
 from geraft.pb import geraft_pb2 as pb
-from geraft.transport import wire
-from geraft.transport.member_support import MemberSupport, SupportTracker, support_from_status
+from geraft.transport.members.member_support import MemberSupport, SupportTracker, support_from_status
+from geraft.transport.protocol import wire
 
 
 def header(level: int, allowed: int = 0, sender: str = "n2") -> pb.Header:

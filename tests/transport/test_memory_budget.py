@@ -23,10 +23,10 @@ from geraft.pb.geraft_pb2_grpc import RaftStub
 from geraft.testing.cluster import free_addresses
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import fail, finish
-from geraft.transport import call_server
-from geraft.transport.failures import error_from_failure
-from geraft.transport.feed_rpcs import PAGE_BYTES_MAX
-from geraft.transport.limits import CALL_BYTES, MemoryBudget
+from geraft.transport.clients import call_server
+from geraft.transport.clients.feed_rpcs import PAGE_BYTES_MAX
+from geraft.transport.protocol.failures import error_from_failure
+from geraft.transport.serving.limits import CALL_BYTES, MemoryBudget
 
 # The budget
 

@@ -21,13 +21,15 @@ from geraft.core.messages import AppendEntries
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.native import monotonic
-from geraft.transport import call_client_frames, call_server_frames, liveness, port
-from geraft.transport.call_client import CallStream
-from geraft.transport.call_client_frames import FramedCallStream
-from geraft.transport.dialer import Dialer
-from geraft.transport.frames import HEAD, LAST, PIECE, PREFACE, UNHEARD_SECONDS, frame
-from geraft.transport.limits import UNTAKEN_SECONDS, MemoryBudget
-from geraft.transport.wire import BadMessage
+from geraft.transport.clients import call_client_frames, call_server_frames
+from geraft.transport.clients.call_client import CallStream
+from geraft.transport.clients.call_client_frames import FramedCallStream
+from geraft.transport.members import liveness
+from geraft.transport.protocol.dialer import Dialer
+from geraft.transport.protocol.frames import HEAD, LAST, PIECE, PREFACE, UNHEARD_SECONDS, frame
+from geraft.transport.protocol.wire import BadMessage
+from geraft.transport.serving import port
+from geraft.transport.serving.limits import UNTAKEN_SECONDS, MemoryBudget
 
 MIB = 1024 * 1024
 LARGE_BYTES = 4 * MIB

@@ -14,9 +14,9 @@ from transport_harness import Process, wait_until
 from geraft.core.messages import Heartbeat
 from geraft.names import join_address
 from geraft.testing.cluster import free_addresses
-from geraft.transport import liveness
-from geraft.transport.liveness import PeerExitDetector
-from geraft.transport.multiplexer import ProcessLink
+from geraft.transport.members import liveness
+from geraft.transport.members.liveness import PeerExitDetector
+from geraft.transport.members.multiplexer import ProcessLink
 
 
 def found_gone(address: str, *, is_connected: bool = False) -> list[str]:

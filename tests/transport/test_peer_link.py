@@ -10,7 +10,7 @@ import pytest
 from geraft.config import Config
 from geraft.core.entries import NO_ENTRY
 from geraft.core.messages import AppendEntries
-from geraft.transport import peer
+from geraft.transport.members import peer
 
 
 def test_pauses_after_rejections_outgrow_any_election_timeout(monkeypatch: pytest.MonkeyPatch) -> None:

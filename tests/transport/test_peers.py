@@ -31,10 +31,10 @@ from geraft.core.messages import (
 )
 from geraft.errors import AddressInUse, ConfigError
 from geraft.testing.cluster import free_addresses
-from geraft.transport import port
-from geraft.transport.grpc_mode import sleep
-from geraft.transport.peer_streams import GrpcPeerConnection
-from geraft.transport.peer_streams_frames import FramedPeerConnection
+from geraft.transport.members.peer_streams import GrpcPeerConnection
+from geraft.transport.members.peer_streams_frames import FramedPeerConnection
+from geraft.transport.protocol.grpc_mode import sleep
+from geraft.transport.serving import port
 
 HERE = Path(__file__).parent
 

@@ -88,7 +88,7 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from geraft.config import Config
 from geraft.errors import NodeStopped
-from geraft.transport.grpc_server import LazyGrpcServer
+from geraft.transport.serving.grpc_server import LazyGrpcServer
 
 def refuse(thread):
     raise RuntimeError("can't create new thread at interpreter shutdown")

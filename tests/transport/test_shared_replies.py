@@ -10,8 +10,8 @@ from transport_harness import Peer
 from geraft.core.entries import EntryId
 from geraft.core.messages import Heartbeat, HeartbeatReply
 from geraft.threads.hub import acquire_hub, release_hub
-from geraft.transport.keepalive import ProcessKeepalive, QuiesceOffer
-from geraft.transport.peer_inbound import PeerInbox
+from geraft.transport.members.keepalive import ProcessKeepalive, QuiesceOffer
+from geraft.transport.members.peer_inbound import PeerInbox
 
 HEARTBEAT = Heartbeat(sender="n2", sender_store="store-n2", term=1, commit_index=0, round=1)
 

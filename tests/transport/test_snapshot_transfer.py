@@ -22,12 +22,12 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageCorrupt
 from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
-from geraft.runtime.snapshot_catalogue import measure
-from geraft.runtime.snapshot_fetch import FetchCancelled, FetchFailed, SnapshotFetch
+from geraft.runtime.snapshots.snapshot_catalogue import measure
+from geraft.runtime.snapshots.snapshot_fetch import FetchCancelled, FetchFailed, SnapshotFetch
 from geraft.testing.cluster import wait_until
 from geraft.threads.native import start_native_thread
 from geraft.threads.waiters import Waiter, finish
-from geraft.transport.snapshots import PIECE_BYTES, pieces_of
+from geraft.transport.members.snapshots import PIECE_BYTES, pieces_of
 
 ENTRY = EntryId(3, 1000)
 CONTENT = random.Random(7).randbytes(5_000_001)

@@ -6,7 +6,7 @@ import pytest
 
 from geraft.core.entries import EntryId
 from geraft.core.messages import RequestVote, RequestVoteReply
-from geraft.transport.peer_inbound import PendingVotes
+from geraft.transport.members.peer_inbound import PendingVotes
 
 
 def request(term: int = 3, sender: str = "n2", pre_vote: bool = False) -> RequestVote:

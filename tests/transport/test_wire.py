@@ -26,8 +26,9 @@ from geraft.core.messages import (
 )
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import Verdict, encode_level, encode_verdict
-from geraft.transport import snapshots, wire
-from geraft.transport.wire import BadMessage
+from geraft.transport.members import snapshots
+from geraft.transport.protocol import wire
+from geraft.transport.protocol.wire import BadMessage
 
 patient = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])  # the machine may be busy
 

@@ -28,14 +28,14 @@ from geraft.security.tls import Tls
 from geraft.testing import cluster
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.waiters import fail, finish
-from geraft.transport.call_client import CallStream, GrpcCallStream
-from geraft.transport.call_client_frames import FramedCallStream
-from geraft.transport.dialer import Dialer, LazyChannel, channel_options
-from geraft.transport.grpc_mode import mode_for
-from geraft.transport.keepalive import QuiesceNote
-from geraft.transport.member_support import MemberSupport
-from geraft.transport.multiplexer import Multiplexer
-from geraft.transport.server import RaftServer
+from geraft.transport.clients.call_client import CallStream, GrpcCallStream
+from geraft.transport.clients.call_client_frames import FramedCallStream
+from geraft.transport.members.keepalive import QuiesceNote
+from geraft.transport.members.member_support import MemberSupport
+from geraft.transport.members.multiplexer import Multiplexer
+from geraft.transport.protocol.dialer import Dialer, LazyChannel, channel_options
+from geraft.transport.protocol.grpc_mode import mode_for
+from geraft.transport.serving.server import RaftServer
 from geraft.transport.transport import Transport
 
 CONFIG = Config(election_timeout_seconds=20.0)  # limit for the answer to a vote request, also on a busy machine

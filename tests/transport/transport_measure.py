@@ -19,7 +19,7 @@ from gevent import monkey as state
 from transport_harness import Peer, batch, wait_until
 
 from geraft.core.messages import AppendEntriesReply
-from geraft.transport import port
+from geraft.transport.serving import port
 
 port.OWN = "--frames" in sys.argv
 allocate = state.get_original("_thread", "allocate_lock")

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 
 from geraft.structures import Structures
-from geraft.structures.dict_state import change_topic
+from geraft.structures.collections.dict_state import change_topic
 from geraft.watches.changes import CHANGES_MAX
 from geraft.watches.listener import TopicListener
 from geraft.watches.topics import BATCH_KEYS_MAX, NotifiedBatch, current_batch

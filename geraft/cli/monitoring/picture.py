@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
-from geraft.runtime.measurements import BOUNDS_SECONDS, Durations, Measurements
+from geraft.runtime.reports.measurements import BOUNDS_SECONDS, Durations, Measurements
 
 LATENCIES = ("commit", "apply", "log_write", "read_confirm")
 SLOW_FACTOR = 4.0

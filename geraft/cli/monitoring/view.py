@@ -16,7 +16,7 @@ from geraft.cli.monitoring.picture import Figures, headline
 from geraft.cli.monitoring.screen import Screen, ScreenPage, TransferPrompt
 from geraft.cli.monitoring.watcher import ClusterEvent
 from geraft.common.versions import describe_cluster_level
-from geraft.runtime.status import counted
+from geraft.runtime.reports.status import counted
 
 BLOCKS = " ▁▂▃▄▅▆▇█"
 ASCII_BLOCKS = " _.-=+*#"

@@ -47,7 +47,7 @@ from geraft.testing.simulation.turned_bit import RENEWAL_SECONDS, compare_states
 from geraft.testing.simulation.world import Server, World
 from geraft.testing.virtual import bootstrap_batch, configuration_of
 from geraft.threads.waiters import fail, finish
-from geraft.transport.read_questions import OnReadIndex
+from geraft.transport.members.read_questions import OnReadIndex
 
 LATE_SECONDS = 3.0
 """How long after the faults delayed messages may still arrive, including those for a paused server."""

@@ -1,5 +1,5 @@
-"""Streams of keep-alives between the processes of simulated servers that are quiescent (runtime/quiescence.py,
-transport/multiplexer.py).
+"""Streams of keep-alives between the processes of simulated servers that are quiescent (runtime/loop/quiescence.py,
+transport/members/multiplexer.py).
 
 Each server has a stream to each other server. Like a gRPC stream it delivers in order and without loss until it breaks:
 when a message can't get through, or when the process at one end crashes. Each end detects the break at a different
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from geraft.core.entries import EntryId
 from geraft.core.events import PeerConnected, PeerDisconnected
 from geraft.testing.simulation.world import Server, World
-from geraft.transport.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceNote, QuiesceOffer
+from geraft.transport.members.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceNote, QuiesceOffer
 
 BEAT_SECONDS = 0.1
 NOTICE_SECONDS = 2.0

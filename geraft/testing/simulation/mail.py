@@ -8,15 +8,15 @@ from geraft.core.entries import EntryId
 from geraft.core.messages import PeerMessage
 from geraft.core.snapshots import Snapshot
 from geraft.errors import NotLeader, OutcomeUnknown
-from geraft.runtime.lifecycle import NodeNetwork
-from geraft.runtime.quiescence import QuiescenceTransport
-from geraft.runtime.raft_driver import PeerTransport
+from geraft.runtime.loop.quiescence import QuiescenceTransport
+from geraft.runtime.loop.raft_driver import PeerTransport
+from geraft.runtime.startup.lifecycle import NodeNetwork
 from geraft.testing.simulation.disk import with_a_bit_turned
 from geraft.testing.simulation.keepalives import KeepAlives
 from geraft.testing.simulation.world import Server
 from geraft.threads.waiters import fail
-from geraft.transport.keepalive import ProcessKeepalive
-from geraft.transport.read_questions import OnReadIndex
+from geraft.transport.members.keepalive import ProcessKeepalive
+from geraft.transport.members.read_questions import OnReadIndex
 from geraft.transport.services import SnapshotSink
 
 

@@ -19,16 +19,16 @@ from geraft.core.entries import EntryBatch, StateHash
 from geraft.core.events import EntriesLoaded, Persisted
 from geraft.core.snapshots import Snapshot
 from geraft.errors import ReadTimeout, StorageCorrupt, StorageFailed
-from geraft.runtime.applier import Applier, FetchWork
-from geraft.runtime.applier_events import NodeApplierEvents
-from geraft.runtime.loop_events import LoopEvents
-from geraft.runtime.node_components import NodeComponents
-from geraft.runtime.raft_driver import PeerTransport
-from geraft.runtime.read_workers import ReadWorkers
-from geraft.runtime.settings import ComponentSettings
-from geraft.runtime.signal_dispatcher import SignalDispatcher
-from geraft.runtime.snapshot_fetch import SnapshotFetch
-from geraft.runtime.snapshot_manager import FoldWork, SnapshotManager
+from geraft.runtime.applying.applier import Applier, FetchWork
+from geraft.runtime.applying.applier_events import NodeApplierEvents
+from geraft.runtime.loop.loop_events import LoopEvents
+from geraft.runtime.loop.raft_driver import PeerTransport
+from geraft.runtime.reads.read_workers import ReadWorkers
+from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
+from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
+from geraft.runtime.snapshots.snapshot_manager import FoldWork, SnapshotManager
+from geraft.runtime.startup.node_components import NodeComponents
+from geraft.runtime.startup.settings import ComponentSettings
 from geraft.simple import to_raft_app
 from geraft.storage.base import StoredState
 from geraft.testing.simulation.own_disk import RegistersOnDisk

@@ -22,10 +22,10 @@ from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
 from geraft.errors import BootstrapRefused, StorageCorrupt, StorageFailed
 from geraft.feeds.items import FeedPage
-from geraft.runtime.inline_reads import InlineReader, answer_read_question
-from geraft.runtime.lifecycle import Lifecycle, StartDeadline
-from geraft.runtime.loop_events import TICK_DUE, WAKE_UP
-from geraft.runtime.settings import ComponentSettings
+from geraft.runtime.loop.loop_events import TICK_DUE, WAKE_UP
+from geraft.runtime.reads.inline_reads import InlineReader, answer_read_question
+from geraft.runtime.startup.lifecycle import Lifecycle, StartDeadline
+from geraft.runtime.startup.settings import ComponentSettings
 from geraft.storage.base import Identity, StoredState
 from geraft.testing.simulation.app_under_test import AppUnderTest
 from geraft.testing.simulation.disk import SimulatedDisk, SimulatedFiles
@@ -38,7 +38,7 @@ from geraft.testing.simulation.register import parts_of
 from geraft.testing.simulation.world import Server, World
 from geraft.testing.virtual import bootstrap_batch, configuration_of
 from geraft.threads.waiters import Waiter, fail, finish
-from geraft.transport.member_support import MemberSupport
+from geraft.transport.members.member_support import MemberSupport
 from geraft.transport.services import SnapshotSink
 
 CLOCK_LEVEL = 2

@@ -24,13 +24,13 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageFailed
 from geraft.feeds.items import FeedPage
 from geraft.replicated.sessions import SessionLimits
-from geraft.runtime.node_loop import NodeLoop
+from geraft.runtime.loop.node_loop import NodeLoop
 from geraft.testing.simulation.agenda import Agenda
 from geraft.testing.simulation.app_under_test import AppFactory, AppUnderTest, Commands, Comparison
 from geraft.testing.simulation.disk import SimulatedDisk, SimulatedFiles
 from geraft.testing.simulation.faults import Faults
 from geraft.testing.simulation.own_disk import AppDisk
-from geraft.transport.read_questions import OnReadIndex
+from geraft.transport.members.read_questions import OnReadIndex
 from geraft.transport.services import SnapshotSink
 
 GAP_SECONDS_MAX = 4.0

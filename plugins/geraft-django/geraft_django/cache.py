@@ -20,7 +20,7 @@ from geraft.security.signed_pickles import KEY_CHARACTERS_MAX as KEY_CHARACTERS_
 from geraft.security.signed_pickles import SIGNATURE_BYTES as SIGNATURE_BYTES
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
 from geraft.structures import Cache
-from geraft.structures.state import SECONDS_MAX
+from geraft.structures.base.state import SECONDS_MAX
 from geraft_django.locks import CacheLock, TimedLock
 from geraft_django.locks import ViewLock as ViewLock
 from geraft_django.opened import OpenedSite, opened_site, store

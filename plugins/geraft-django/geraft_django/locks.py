@@ -11,11 +11,11 @@ from gevent.local import local
 
 from geraft.errors import LeaseLost
 from geraft.structures import Lock, Structures
-from geraft.structures.block_exit import pending
-from geraft.structures.claims import answer_deadline, retry_idempotent
-from geraft.structures.handle import call_store, checked_seconds
-from geraft.structures.lease_renewer import Lease
-from geraft.structures.state import SECONDS_MAX
+from geraft.structures.base.handle import call_store, checked_seconds
+from geraft.structures.base.state import SECONDS_MAX
+from geraft.structures.coordination.block_exit import pending
+from geraft.structures.coordination.claims import answer_deadline, retry_idempotent
+from geraft.structures.coordination.lease_renewer import Lease
 from geraft.threads.native import fork_generation, monotonic
 from geraft.watches.notifications import wait_for
 

@@ -29,9 +29,16 @@ from django.utils.module_loading import import_string
 from geraft.common.logs import Logger
 from geraft.errors import NothingHappened, OutcomeUnknown, Rejected
 from geraft.structures import Cache, Message, Queue, Structures, Worker
-from geraft.structures.queues import describe_error
-from geraft.structures.settling import through_outage
-from geraft.structures.task_support import SPARE_ATTEMPTS, UnknownTasks, refuse, release, result_lock, traceback_of
+from geraft.structures.queueing.queues import describe_error
+from geraft.structures.queueing.settling import through_outage
+from geraft.structures.queueing.task_support import (
+    SPARE_ATTEMPTS,
+    UnknownTasks,
+    refuse,
+    release,
+    result_lock,
+    traceback_of,
+)
 from geraft_django.opened import own_name, store
 
 log = Logger(__name__)

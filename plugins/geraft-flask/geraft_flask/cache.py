@@ -32,8 +32,8 @@ from geraft.objects.registry import by_kind
 from geraft.objects.values import Unserializable, pack
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
 from geraft.structures import Cache, Structures
-from geraft.structures.dict_state import NUMBERS
-from geraft.structures.state import SECONDS_MAX
+from geraft.structures.base.state import SECONDS_MAX
+from geraft.structures.collections.dict_state import NUMBERS
 from geraft.threads.native import monotonic
 from geraft_flask.extension import object_of, own_name, secret_keys_of
 

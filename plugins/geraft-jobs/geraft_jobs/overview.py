@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 from geraft.errors import AnswerLost
 from geraft.objects.values import ClassMismatch
 from geraft.structures import Structures
-from geraft.structures.pages import read_pages
-from geraft.structures.task_support import NO_TASK, result_lock
+from geraft.structures.base.pages import read_pages
+from geraft.structures.queueing.task_support import NO_TASK, result_lock
 from geraft_jobs.records import FAILED_SUFFIX, NAME, PENDING_SUFFIX, RESULTS_SUFFIX, Records, is_call, is_failure
 
 DECORATOR, DJANGO, CELERY = "task", "django", "celery"

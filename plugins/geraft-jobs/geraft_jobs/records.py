@@ -25,7 +25,7 @@ import msgpack
 from geraft.errors import FeatureLevelTooLow, NothingHappened, OutcomeUnknown, WrongKind
 from geraft.objects.values import pack
 from geraft.structures import Dict, Queue, Structures, Transaction
-from geraft.structures.task_support import SPARE_ATTEMPTS
+from geraft.structures.queueing.task_support import SPARE_ATTEMPTS
 
 NAME = "tasks"
 RESULT_SECONDS = 24 * 3600.0

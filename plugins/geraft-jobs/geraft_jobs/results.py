@@ -26,9 +26,9 @@ from kombu.utils.url import maybe_sanitize_url
 
 from geraft.errors import CommandTooLarge, ConfigError, FeatureLevelTooLow, NothingHappened, OutcomeUnknown
 from geraft.structures import Dict, Structures
-from geraft.structures.dict_state import DictChange, DictGuard
-from geraft.structures.handle import call_store, checked_ttl
-from geraft.structures.state import SECONDS_MAX
+from geraft.structures.base.handle import call_store, checked_ttl
+from geraft.structures.base.state import SECONDS_MAX
+from geraft.structures.collections.dict_state import DictChange, DictGuard
 from geraft_jobs import outages
 from geraft_jobs.outbox import Outbox, add_to, collecting, put_all
 from geraft_jobs.places import OPEN_SECONDS, SCHEME, Place, check_options, name_of, place_of, store_at

@@ -14,9 +14,9 @@ from geraft.errors import LeaseLost, NodeStopped, NothingHappened, OutcomeUnknow
 from geraft.names import printable
 from geraft.objects.values import pack, unpack
 from geraft.structures import Message, Once, Transaction, Worker
-from geraft.structures.queues import describe_error
-from geraft.structures.task_support import UnknownTasks, refuse, release, traceback_of
-from geraft.structures.workers import retry_delay_seconds
+from geraft.structures.queueing.queues import describe_error
+from geraft.structures.queueing.task_support import UnknownTasks, refuse, release, traceback_of
+from geraft.structures.queueing.workers import retry_delay_seconds
 from geraft_jobs.records import DEATHS_MAX, Records, TaskCall, is_call, new_call
 from geraft_jobs.time_limits import TimeLimitExceeded, call_with_limit
 

@@ -7,7 +7,7 @@ from kombu.utils.json import dumps, loads
 
 from geraft.errors import GeraftError, LeaseLost, NothingHappened, OutcomeUnknown
 from geraft.structures import Message
-from geraft.structures.workers import retry_delay_seconds
+from geraft.structures.queueing.workers import retry_delay_seconds
 
 log = get_logger(__name__)
 

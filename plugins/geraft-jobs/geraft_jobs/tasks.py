@@ -23,10 +23,10 @@ from geraft import PerProcess
 from geraft.common.signatures import signature_of
 from geraft.errors import ConfigError
 from geraft.structures import Once, Queue, Structures, Worker
-from geraft.structures.queue_state import check_priority
-from geraft.structures.schedules import parse_schedule
-from geraft.structures.state import SECONDS_MAX, check_seconds
-from geraft.structures.task_support import traceback_of as traceback_of
+from geraft.structures.base.state import SECONDS_MAX, check_seconds
+from geraft.structures.coordination.schedules import parse_schedule
+from geraft.structures.queueing.queue_state import check_priority
+from geraft.structures.queueing.task_support import traceback_of as traceback_of
 from geraft_jobs.places import place_of, store_at
 from geraft_jobs.records import DEATHS_MAX as DEATHS_MAX
 from geraft_jobs.records import FAILED_MAX, LEASE_SECONDS, NAME, RESULT_SECONDS, RESULTS_SUFFIX, Records, new_call

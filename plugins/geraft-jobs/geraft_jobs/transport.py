@@ -28,8 +28,8 @@ from kombu.utils.json import dumps, loads
 from geraft import errors
 from geraft.errors import CommandTooLarge, ConfigError, NothingHappened, OutcomeUnknown
 from geraft.structures import Message, Queue, QueueGroup, Structures
-from geraft.structures.handle import checked_seconds
-from geraft.structures.queues import describe_error
+from geraft.structures.base.handle import checked_seconds
+from geraft.structures.queueing.queues import describe_error
 from geraft_jobs.celery_hooks import adapt_worker
 from geraft_jobs.late_acks import LateAcks, remove_marker
 from geraft_jobs.mail import Mailboxes

@@ -8,8 +8,8 @@ from time import monotonic
 from typing import Any
 
 from geraft.structures import Dict, Structures
-from geraft.structures.dict_state import change_topic
-from geraft.structures.handle import call_store
+from geraft.structures.base.handle import call_store
+from geraft.structures.collections.dict_state import change_topic
 from geraft.threads.waiters import Waiter
 from geraft.watches.changes import WatchPosition
 from geraft.watches.notifications import wait_for

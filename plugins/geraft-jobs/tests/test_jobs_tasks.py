@@ -27,7 +27,8 @@ from geraft_jobs.overview import Overview
 from geraft_jobs.records import new_call
 
 from geraft.errors import ArgumentRefused, ConfigError, NoLeader, Refused
-from geraft.structures import Structures, Worker, task_support
+from geraft.structures import Structures, Worker
+from geraft.structures.queueing import task_support
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.memory import MemoryCluster
 

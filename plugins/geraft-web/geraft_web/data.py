@@ -164,7 +164,7 @@ Page = tuple[list[Any], bool]
 
 def _unpacked(packed: list[bytes]) -> Page:
     from geraft.objects.values import unpack
-    from geraft.structures.pages import is_last
+    from geraft.structures.base.pages import is_last
 
     return [unpack(item) for item in packed], is_last(packed)
 

@@ -14,7 +14,7 @@ import time
 from geraft.kv import commands
 from geraft.names import split_address
 from geraft.pb import geraft_pb2 as pb
-from geraft.transport.frames import PREFACE, frame
+from geraft.transport.protocol.frames import PREFACE, frame
 
 address, credentials, kind = sys.argv[1:]
 CONNECTIONS = 16

@@ -1,0 +1,501 @@
+"""CallHandler: what the node loop does with writes and reads. It proposes, confirms, forwards or parks them."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable
+
+from geraft.calls.requests import (
+    LOCAL_CONSISTENCIES,
+    SWEEP_GRACE_SECONDS,
+    Call,
+    CallKind,
+    Consistency,
+    InlineRead,
+    check_message_size,
+)
+from geraft.core.effects import (
+    ProposalAccepted,
+    ProposalRefused,
+    ProposalsOutcomeUnknown,
+    ReadConfirmed,
+    ReadRefused,
+    RefusalReason,
+    Role,
+)
+from geraft.core.entries import EntryKind
+from geraft.core.events import Propose, ReadRequested, Tick
+from geraft.errors import (
+    CommandTooLarge,
+    MemberTooOld,
+    NoLeader,
+    NotLeader,
+    OutcomeUnknown,
+    ProposalDropped,
+    ReadTimeout,
+    StateDiverged,
+)
+from geraft.replicated import sessions
+from geraft.replicated.encoding import Verdict, encode_level, encode_session_write, encode_verdict
+from geraft.rights import AccessRules
+from geraft.runtime.loop.callers import WaitingCallers
+from geraft.runtime.loop.feature_levels import FeatureLevels
+from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
+from geraft.runtime.reads.follower_reads import FollowerReads
+from geraft.runtime.reads.key_authorizer import KeyAuthorizer
+from geraft.runtime.reads.read_workers import ReadWorkers
+from geraft.runtime.reads.topic_waits import TopicWaits
+from geraft.runtime.reports.measurements import TraceSpans
+from geraft.runtime.reports.watchdog import Watchdog
+from geraft.threads.inbox import Inbox
+from geraft.threads.native import monotonic
+from geraft.threads.waiters import Waiter, fail, finish
+from geraft.tracing import followed
+
+COMMAND_BYTES = 40
+"""Most bytes that a command takes in a batch beside its own: its length, and the numbers of its session."""
+INLINE_READS_MAX = 8
+"""Up to so many reads that become ready together run in their callers' threads, which saves waking a reader thread.
+Beyond that, one reader thread for all of them is faster."""
+LEVEL_1_KINDS = frozenset({CallKind.MARK_FEED, CallKind.RECORD_ACT})
+"""Calls whose log entries members of feature level 0 misread."""
+LARGE_COMMAND_BYTES = 64 * 1024
+LARGE_UNCOMMITTED_BYTES = 4 * 1024 * 1024
+"""While so many bytes are uncommitted, commands of more than LARGE_COMMAND_BYTES wait; small ones do not."""
+
+
+class CallHandler:
+    """Handles the calls that the node loop takes from its inbox. For the node loop only.
+
+    session_limits: for sessions opened while this node leads. key_authorizer: enforces clients' access rules.
+    why_no_leader: explains NoLeader errors. cluster_level, level_allowed: as in FeatureLevels.
+    """
+
+    holds_client_writes = False
+    """Whether clients' writes wait until this leader has applied all access rules."""
+
+    def __init__(
+        self,
+        driver: RaftDriver,
+        callers: WaitingCallers,
+        inbox: Inbox,
+        transport: PeerTransport,
+        readers: ReadWorkers,
+        watchdog: Watchdog,
+        committing: TraceSpans,
+        *,
+        append_bytes_max: int,
+        session_limits: sessions.SessionLimits,
+        why_no_leader: Callable[[], str],
+        key_authorizer: KeyAuthorizer,
+        cluster_level: Callable[[], int],
+        level_allowed: int,
+        label: str,
+    ) -> None:
+        self._driver = driver
+        self._raft = driver.raft
+        self._callers = callers
+        self._inbox = inbox
+        self._transport = transport
+        self._readers = readers
+        self._watchdog = watchdog
+        self._committing = committing
+        self._trace = b""  # of the batch that is being proposed
+        self.append_bytes_max = append_bytes_max
+        self.session_limits = session_limits
+        self._why_no_leader = why_no_leader
+        self._key_authorizer = key_authorizer
+        self._index_calls = 0  # upper limit of how many INDEX and READ_INDEX calls wait among the reads
+        self.levels = FeatureLevels(
+            driver,
+            transport,
+            cluster_level=cluster_level,
+            allowed=level_allowed,
+            propose=self._propose_level,
+            label=label,
+        )
+        self.follower_reads = FollowerReads(driver, callers, inbox, transport, self._redirect)
+        self.topic_waits = TopicWaits(driver, callers, key_authorizer)
+        driver.add_handlers(
+            {
+                ProposalAccepted: self._proposal_accepted,
+                ProposalRefused: self._proposal_refused,
+                ProposalsOutcomeUnknown: self._outcome_unknown,
+                ReadConfirmed: self._read_confirmed,
+                ReadRefused: self._read_refused,
+            }
+        )
+
+    def start(self) -> None:
+        """Start all writes and reads that the current turn of the loop has brought."""
+        callers = self._callers
+        if self.levels.became_leader:
+            self.levels.start_leadership()
+        if callers.large_writes and self._raft.uncommitted_bytes <= LARGE_UNCOMMITTED_BYTES:
+            self._release_large()
+        if callers.new_writes:
+            self._start_writes(callers.new_writes, EntryKind.COMMAND)
+        if callers.new_session_writes:
+            self._start_writes(callers.new_session_writes, EntryKind.SESSION)
+        if callers.new_reads:
+            self._start_reads()
+
+    def _start_writes(self, calls: list[Call], kind: EntryKind) -> None:
+        """Propose new writes of one kind, as one batch if it fits into a message.
+
+        A call stays in its list until it is proposed, so that a loop that ends in between still answers it.
+        """
+        if self._raft.role is not Role.LEADER:
+            self._redirect(_take(calls, len(calls)))
+            return
+        if self._watchdog.apply_error:
+            calls[:] = self._fail_impatient(calls)
+            if not calls:
+                return
+        rules = self._key_authorizer.rules()
+        if rules is not None or not self._knows_rules:
+            calls[:] = self._allowed(calls, rules)
+        if kind is EntryKind.SESSION and not self.levels.level:
+            calls[:] = self._readable_by_members(calls, self._callers.large_writes)
+        size_bytes = position = 0
+        command_bytes_max = self._transport.command_bytes_max
+        for call in calls[:]:
+            call_bytes = len(call.message) + COMMAND_BYTES
+            if call_bytes > command_bytes_max and self._is_too_large(call, command_bytes_max):
+                del calls[position]
+                continue
+            if call_bytes > LARGE_COMMAND_BYTES and self._raft.uncommitted_bytes + size_bytes > LARGE_UNCOMMITTED_BYTES:
+                self._callers.large_writes.append(calls.pop(position))
+                continue
+            size_bytes += call_bytes
+            if size_bytes > self.append_bytes_max and position:
+                self._propose(_take(calls, position), kind)
+                size_bytes, position = call_bytes, 0
+            position += 1
+        if position:
+            self._propose(_take(calls, position), kind)
+
+    @property
+    def _knows_rules(self) -> bool:
+        """Whether this leader's app has applied everything committed before its term, and so every access rule."""
+        leadership = self._raft.leadership
+        return leadership is not None and self._raft.last_applied >= leadership.noop_index
+
+    def _allowed(self, calls: list[Call], rules: AccessRules | None) -> list[Call]:
+        """The writes that their callers may do; fails the others. Clients' writes wait while _knows_rules is False."""
+        knows_all = self._knows_rules
+        allowed: list[Call] = []
+        for call in calls:
+            if not knows_all and call.caller is not None and call.caller.client:
+                self._callers.large_writes.append(call)
+                self.holds_client_writes = True
+            elif rules is None or (refusal := self._key_authorizer.refusal(rules, call)) is None:
+                allowed.append(call)
+            else:
+                fail([call], refusal)
+        return allowed
+
+    def _readable_by_members(self, calls: list[Call], waiting: list[Call]) -> list[Call]:
+        """The calls whose entries every member can read; fails the others.
+
+        waiting: gets the calls that wait until the feature level of each member is known.
+        """
+        readable: list[Call] = []
+        for call in calls:
+            try:
+                if call.kind not in LEVEL_1_KINDS or self.levels.check_level_1():
+                    readable.append(call)
+                else:
+                    waiting.append(call)
+            except MemberTooOld as error:
+                fail([call], error)
+        return readable
+
+    def _propose_level(self, level: int) -> int:
+        """Append the entry that raises the cluster's feature level; returns its index, or 0 if Raft refused it."""
+        return self._propose_own(EntryKind.LEVEL, encode_level(level, uuid.uuid4().hex))
+
+    def propose_verdict(self, verdict: Verdict) -> None:
+        """Append the verdict, if this node leads. The applier proposes it again if Raft refuses it."""
+        self._propose_own(EntryKind.VERDICT, encode_verdict(verdict))
+
+    def _propose_own(self, kind: EntryKind, command: bytes) -> int:
+        """Append an entry of this leader itself; returns its index, or 0 if Raft refused it."""
+        before = self._raft.log.last_entry.index
+        token = next(self._driver.tokens)
+        self._callers.proposed[token] = []
+        self._trace = b""
+        self._driver.step(Propose(token=token, commands=(command,), kind=kind))
+        last_index = self._raft.log.last_entry.index
+        return last_index if last_index > before else 0
+
+    def _release_large(self) -> None:
+        """Retry held-back writes, before newer ones. Those that are still too large are held back again."""
+        callers = self._callers
+        self.holds_client_writes = False
+        large, callers.large_writes = callers.large_writes, []
+        callers.new_writes[:0] = [call for call in large if call.session is None]
+        callers.new_session_writes[:0] = [call for call in large if call.session is not None]
+
+    def _propose(self, calls: list[Call], kind: EntryKind) -> None:
+        token = next(self._driver.tokens)
+        self._callers.proposed[token] = calls
+        if kind is EntryKind.COMMAND:
+            commands = tuple([call.message for call in calls])
+        else:
+            commands = tuple([self._session_command(call) for call in calls])
+        self._trace = next((followed[call] for call in calls if call in followed), b"") if followed else b""
+        self._driver.step(Propose(token=token, commands=commands, kind=kind, trace=self._trace))
+
+    def _session_command(self, call: Call) -> bytes:
+        if call.kind is CallKind.OPEN_SESSION:
+            name = self._raft.rng.randrange(1, 2**64) if self.levels.can_name_sessions else 0
+            return sessions.open_session_command(self.session_limits, name)
+        if call.kind is CallKind.MARK_FEED:
+            return sessions.feed_mark_command(call.message)
+        if call.kind is CallKind.RECORD_ACT:
+            return sessions.admin_act_command(call.message)
+        assert call.session is not None
+        if call.kind is CallKind.CLOSE_SESSION:
+            return sessions.close_session_command(call.session.session)
+        return encode_session_write(*call.session, call.message)
+
+    def _start_reads(self) -> None:
+        calls, self._callers.new_reads = self._callers.new_reads, []
+        stale = [call for call in calls if call.consistency is Consistency.STALE]
+        if stale:
+            self._read(stale)
+            calls = [call for call in calls if call.consistency is not Consistency.STALE]
+            if not calls:
+                return
+        if any(call.min_index for call in calls):
+            for call in calls:
+                if call.consistency is Consistency.REACHED:
+                    self.follower_reads.wait_for_entry(call)
+            self.run_ready_reads()
+            calls = [call for call in calls if call.consistency is not Consistency.REACHED]
+            if not calls:
+                return
+        if self._raft.role is not Role.LEADER:
+            if not self._watchdog.apply_error:
+                calls = self.follower_reads.take(calls)
+            self._redirect(calls)
+            return
+        if self._watchdog.apply_error:
+            calls = self._fail_impatient(calls)
+        leased = [call for call in calls if call.consistency is Consistency.LEASE]
+        calls = [call for call in calls if call.consistency is not Consistency.LEASE]
+        lease_token = self._callers.reads.add(leased) if leased else 0
+        token = self._callers.reads.add(calls) if calls else 0
+        if token and self._driver.timings is not None:
+            self._driver.timings.reads[token] = monotonic()
+        if lease_token:
+            # The lease must be valid at a time after the call began.
+            self._driver.step(Tick(now_seconds=self._driver.clock()))
+            self._driver.step(ReadRequested(token=lease_token, lease=True))
+        if token:
+            self._driver.step(ReadRequested(token=token))
+        self.run_ready_reads()
+
+    @staticmethod
+    def _is_too_large(call: Call, command_bytes_max: int) -> bool:
+        """Fail a call that is too large for a message: its entry would block all later ones. True if it failed."""
+        try:
+            check_message_size(call.message, command_bytes_max)
+        except CommandTooLarge as error:
+            fail([call], error)
+            return True
+        return False
+
+    def _fail_impatient(self, calls: list[Call]) -> list[Call]:
+        """Fail calls that need the app and do not want to wait while it is stuck; return the others."""
+        patient: list[Call] = []
+        impatient: list[Call] = []
+        for call in calls:
+            needs_app = call.kind is not CallKind.COMMIT or call.session is not None
+            (impatient if needs_app and not call.wait_for_leader else patient).append(call)
+        fail(impatient, ProposalDropped(f"the app of {self._raft.id} makes no progress: {self._watchdog.apply_error}"))
+        return patient
+
+    def _redirect(self, calls: list[Call]) -> None:
+        """Forward calls to the leader, once. Without a leader, park those that accept to wait and fail the others."""
+        leader_id = self._raft.leader_id
+        if leader_id == self._raft.id:
+            leader_id = ""
+        if leader_id and not self.levels.leader_checks_levels(leader_id):
+            calls = self._readable_by_members(calls, self._callers.parked)
+        forward: list[Call] = []
+        for call in calls:
+            if call.forwarded:
+                fail([call], self.not_leader())
+            elif leader_id:
+                forward.append(call)
+            elif call.wait_for_leader and not self._raft.is_removed:
+                self._callers.parked.append(call)
+            else:
+                fail([call], NoLeader(self._why_no_leader()))
+        if forward:
+            self._transport.forward(leader_id, forward)
+
+    def not_leader(self) -> NotLeader:
+        leader_id = self._raft.leader_id
+        member = self._raft.configuration.members.get(leader_id)
+        return NotLeader(
+            f"{self._raft.id} is not the leader; " + (f"{leader_id} is" if leader_id else self._why_no_leader()),
+            leader_id=leader_id,
+            leader_address=member.address if member is not None else "",
+        )
+
+    def resume_parked(self) -> None:
+        """Put parked calls back into the inbox: a leader is known, or this node was removed and will never know one."""
+        callers = self._callers
+        self._drop_parked(0.0)
+        parked: list[Waiter] = [*callers.parked, *callers.parked_admin_requests]
+        callers.parked, callers.parked_admin_requests = [], []
+        for waiter in parked:
+            self._inbox.put(waiter)
+
+    def sweep_parked(self) -> None:
+        """At each tick: fail held calls whose deadline is near, and resume parked ones if a leader is known."""
+        callers = self._callers
+        if not (callers.parked or callers.large_writes):
+            return
+        # Half a heartbeat early: a caller whose own timeout ends first would have to treat a write as maybe applied.
+        end = self._driver.clock() + self._raft.settings.heartbeat_interval_seconds / 2
+        self._drop_parked(end)
+        callers.large_writes, late = _in_time(callers.large_writes, end)
+        fail(late, ProposalDropped("the cluster gets more writes than it can take: nothing was proposed in time"))
+        if self._raft.leader_id:
+            self.resume_parked()
+
+    def _drop_parked(self, end: float) -> None:
+        """Fail parked calls whose deadline lies before `end`, or whose caller has disconnected."""
+        self._callers.parked, late = _in_time(self._callers.parked, end)
+        if late:
+            fail(late, NoLeader(self._why_no_leader()))
+
+    def sweep(self) -> None:
+        """Fail calls whose callers have stopped waiting. They pile up while the app is stuck or no leader is known."""
+        callers = self._callers
+        before = self._driver.clock() - SWEEP_GRACE_SECONDS
+        unknown = OutcomeUnknown("the write is committed, but the app did not get it in time")
+        callers.writes.give_up(before, unknown)
+        callers.reads.give_up(before, ReadTimeout("the app did not reach the index of the read in time"))
+        self.topic_waits.sweep()
+        if callers.awaiting_leader:
+            late = [wanted for wanted in callers.awaiting_leader if wanted.deadline < before]
+            callers.awaiting_leader = [wanted for wanted in callers.awaiting_leader if wanted.deadline >= before]
+            fail(late, NoLeader(self._why_no_leader()))
+
+    def _proposal_accepted(self, effect: ProposalAccepted) -> None:
+        if calls := self._callers.proposed.pop(effect.token):
+            self._callers.writes.add(effect.term, effect.first_index, calls)
+        last_index = effect.first_index + effect.count - 1
+        if (timings := self._driver.timings) is not None:
+            timings.commit.begin(last_index)
+        if self._trace:
+            self._committing.begin(last_index, self._trace)
+
+    def _proposal_refused(self, effect: ProposalRefused) -> None:
+        calls = self._callers.proposed.pop(effect.token)
+        if effect.reason is RefusalReason.NOT_LEADER:
+            self._redirect(calls)
+        elif effect.reason is RefusalReason.TRANSFERRING:
+            waiting = [call for call in calls if call.wait_for_leader and not call.forwarded]
+            self._callers.parked += waiting  # the next tick sends them to the new leader
+            sentence = f"{effect.reason.value}: try again in a moment"
+            # NotLeader makes the member that forwarded the call look for the new leader.
+            fail([call for call in calls if call.forwarded], NotLeader(sentence))
+            fail([call for call in calls if not call.wait_for_leader and not call.forwarded], ProposalDropped(sentence))
+        else:
+            fail(calls, ProposalDropped(f"{effect.reason.value}: slow down, or raise uncommitted_bytes_max"))
+
+    def _outcome_unknown(self, effect: ProposalsOutcomeUnknown) -> None:
+        self._committing.forget()
+        if self._driver.timings is not None:
+            self._driver.timings.commit.forget()
+        self._callers.writes.fail_uncommitted(
+            OutcomeUnknown(
+                f"{self._raft.id} lost leadership of term {effect.term} before the write was committed:"
+                " it may still be, under the next leader"
+            )
+        )
+
+    def _read_confirmed(self, effect: ReadConfirmed) -> None:
+        timings = self._driver.timings
+        read_index = max(effect.read_index, self.levels.raised_index)
+        for token in effect.tokens:
+            if timings is not None:
+                timings.read_confirmed(token)
+            if self._index_calls:
+                self._answer_index_calls(token, read_index)
+            self._callers.reads.confirmed(token, read_index)
+        self.run_ready_reads()
+
+    def _answer_index_calls(self, token: int, read_index: int) -> None:
+        """Answer followers that asked for the read index: only their own apps have to reach it."""
+        asked = [call for call in self._callers.reads.waiting_for(token) if call.kind is CallKind.READ_INDEX]
+        if asked:
+            self._callers.reads.leave(token, asked)
+            self._index_calls -= len(asked)
+            finish(asked, [read_index] * len(asked))
+
+    def run_ready_reads(self) -> None:
+        calls = self._callers.reads.ready(self._raft.last_applied)
+        if calls and self._index_calls:
+            reached = [call for call in calls if call.kind is not CallKind.READ]
+            calls = [call for call in calls if call.kind is CallKind.READ]
+            self._index_calls -= len(reached)
+            finish(reached, [self._raft.last_applied] * len(reached))
+        if calls:
+            self._read(calls)
+
+    def _read(self, calls: list[Call]) -> None:
+        """Run process_read for the calls, in reader threads or their callers' threads. Fails them in quarantine."""
+        if state_error := self._watchdog.state_error:
+            fail(calls, StateDiverged(f"{self._raft.id}: {state_error}"))
+            return
+        if len(calls) <= INLINE_READS_MAX:
+            own = [call for call in calls if type(call) is InlineRead]
+            finish(own, [None] * len(own))
+            calls = [call for call in calls if type(call) is not InlineRead]
+        if calls:
+            self._readers.read(calls)
+
+    def take_index_call(self, call: Call) -> None:
+        """Answer with the applied index, once it is as high as the call needs."""
+        self._index_calls += 1
+        if call.consistency in LOCAL_CONSISTENCIES:
+            self.follower_reads.wait_for_entry(call)
+            self.run_ready_reads()
+        else:
+            self._callers.new_reads.append(call)
+
+    def take_wait(self, call: Call) -> None:
+        """Have the leader answer once one of the call's topics is notified."""
+        if self._raft.role is Role.LEADER:
+            self.topic_waits.take(call)
+        else:
+            self._redirect([call])
+
+    def _read_refused(self, effect: ReadRefused) -> None:
+        for token in effect.tokens:
+            self._redirect(self._callers.reads.take(token))
+            if self._driver.timings is not None:
+                self._driver.timings.reads.pop(token, None)
+
+
+def _in_time(calls: list[Call], end: float) -> tuple[list[Call], list[Call]]:
+    """Split calls into those whose deadline lies after `end` and whose caller is connected, and the others."""
+    kept: list[Call] = []
+    late: list[Call] = []
+    for call in calls:
+        is_late = call.deadline <= end or (call.caller is not None and call.caller.gone)
+        (late if is_late else kept).append(call)
+    return kept, late
+
+
+def _take(calls: list[Call], count: int) -> list[Call]:
+    taken = calls[:count]
+    del calls[:count]
+    return taken

@@ -1,0 +1,303 @@
+"""Registry of all calls that wait for an answer of a node, so that each gets one, also when the node ends."""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, fields
+from itertools import chain, count
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from geraft.calls.requests import INDEX_KINDS, AdminRequest, Call, CallKind, MembershipRequest, TransferRequest
+from geraft.errors import AnswerForgotten, GeraftError, OutcomeUnknown, Refused
+from geraft.replicated.sessions import SessionAnswer
+from geraft.runtime.reports.status import WaitingCounts
+from geraft.threads.waiters import Waiter, fail, finish
+
+
+class Proposal(NamedTuple):
+    """Writes that became consecutive log entries, from first_index on, in `term`."""
+
+    term: int
+    first_index: int
+    calls: list[Call]
+    wait_for_commit: bool  # whether any of the calls is answered at the commit
+    in_session: bool = False  # writes of client sessions: the result of each is known once it is applied
+
+    @property
+    def waiting_for_app(self) -> list[Call]:
+        """The calls that are answered once the app has applied their entries."""
+        return [call for call in self.calls if call.kind is not CallKind.COMMIT] if self.wait_for_commit else self.calls
+
+    @property
+    def last_index(self) -> int:
+        return self.first_index + len(self.calls) - 1
+
+
+class PendingWrites:
+    """Proposals in log order. A proposal is registered before any other thread can see its entries."""
+
+    def __init__(self) -> None:
+        self._uncommitted: deque[Proposal] = deque()
+        self._unapplied: deque[Proposal] = deque()
+
+    def add(self, term: int, first_index: int, calls: list[Call]) -> None:
+        in_session = calls[0].session is not None
+        wait_for_commit = not in_session and any(call.kind is CallKind.COMMIT for call in calls)
+        self._uncommitted.append(Proposal(term, first_index, calls, wait_for_commit, in_session))
+
+    def committed(self, last_index: int) -> None:
+        """Answer the calls that wait for the commit only."""
+        uncommitted = self._uncommitted
+        while uncommitted and uncommitted[0].last_index <= last_index:
+            proposal = uncommitted.popleft()
+            if proposal.wait_for_commit:
+                answered = [
+                    (call, index)
+                    for index, call in enumerate(proposal.calls, proposal.first_index)
+                    if call.kind is CallKind.COMMIT
+                ]
+                finish([call for call, _ in answered], [index for _, index in answered])
+            self._unapplied.append(proposal)
+
+    def take_until(self, last_index: int) -> list[Proposal]:
+        """Remove and return the proposals up to last_index: the applier answers them."""
+        taken = []
+        while self._unapplied and self._unapplied[0].first_index <= last_index:
+            taken.append(self._unapplied.popleft())
+        return taken
+
+    def give_up(self, before: float, error: BaseException) -> None:
+        """Fail committed writes whose deadlines all lie before that time: the app is stuck or slow."""
+        late = [proposal for proposal in self._unapplied if max(call.deadline for call in proposal.calls) < before]
+        if late:
+            gone = {proposal.first_index for proposal in late}
+            self._unapplied = deque(proposal for proposal in self._unapplied if proposal.first_index not in gone)
+            for proposal in late:
+                fail(proposal.waiting_for_app, error)
+
+    def fail_uncommitted(self, error: BaseException) -> None:
+        """Fail uncommitted writes, as leadership is lost. A later leader may still commit them."""
+        for proposal in self._uncommitted:
+            fail(proposal.calls, error)
+        self._uncommitted.clear()
+
+    @property
+    def count(self) -> int:
+        """Number of writes that the applier has not got yet. Any thread."""
+        return sum(len(proposal.calls) for proposal in [*self._uncommitted, *self._unapplied])
+
+    def take_all(self) -> list[Call]:
+        """Remove and return all waiting calls; the function that calls this answers them."""
+        waiting = [call for proposal in self._uncommitted for call in proposal.calls]
+        waiting += [call for proposal in self._unapplied for call in proposal.waiting_for_app]
+        self._uncommitted.clear()
+        self._unapplied.clear()
+        return waiting
+
+
+class PendingReads:
+    """Reads that wait for their read index, and then for the app to reach it."""
+
+    def __init__(self) -> None:
+        self._tokens = count(1)
+        self._unconfirmed: dict[int, list[Call]] = {}
+        self._confirmed: list[tuple[int, int, list[Call]]] = []  # a heap by read index
+
+    def add(self, calls: list[Call]) -> int:
+        """Register the calls under a new token, by which Raft confirms them together."""
+        token = next(self._tokens)
+        self._unconfirmed[token] = calls
+        return token
+
+    def wait_for(self, index: int, call: Call) -> None:
+        """Register a read that only needs the app to reach the index."""
+        heapq.heappush(self._confirmed, (index, next(self._tokens), [call]))
+
+    @property
+    def waiting(self) -> bool:
+        """Whether a confirmed read waits for the app."""
+        return bool(self._confirmed)
+
+    @property
+    def count(self) -> int:
+        """Number of reads that wait for a quorum or for the app. Any thread."""
+        unconfirmed = sum(map(len, list(self._unconfirmed.values())))
+        return unconfirmed + sum(len(calls) for _, _, calls in list(self._confirmed))
+
+    def take(self, token: int) -> list[Call]:
+        return self._unconfirmed.pop(token)
+
+    def waiting_for(self, token: int) -> list[Call]:
+        """The calls that the token confirms."""
+        return self._unconfirmed[token]
+
+    def leave(self, token: int, answered: Sequence[Call]) -> None:
+        """Remove calls that need only the confirmation."""
+        self._unconfirmed[token] = [call for call in self._unconfirmed[token] if call not in answered]
+
+    def confirmed(self, token: int, read_index: int) -> None:
+        calls = self._unconfirmed.pop(token)
+        if calls:  # `leave` may have removed all of them
+            heapq.heappush(self._confirmed, (read_index, token, calls))
+
+    def ready(self, last_applied: int) -> list[Call]:
+        """Remove and return the confirmed reads whose index the app has reached."""
+        calls: list[Call] = []
+        while self._confirmed and self._confirmed[0][0] <= last_applied:
+            calls += heapq.heappop(self._confirmed)[2]
+        return calls
+
+    def give_up(self, before: float, error: BaseException) -> None:
+        """Fail confirmed reads whose deadlines all lie before that time: the app is stuck or slow."""
+        late = [wait for wait in self._confirmed if max(call.deadline for call in wait[2]) < before]
+        if late:
+            gone = {token for _, token, _ in late}
+            self._confirmed = [wait for wait in self._confirmed if wait[1] not in gone]
+            heapq.heapify(self._confirmed)
+            for _, _, calls in late:
+                fail(calls, error)
+
+    def take_all(self) -> list[Call]:
+        """Remove and return all waiting calls; the function that calls this answers them."""
+        waiting = [call for calls in self._unconfirmed.values() for call in calls]
+        waiting += [call for _, _, calls in self._confirmed for call in calls]
+        self._unconfirmed.clear()
+        self._confirmed.clear()
+        return waiting
+
+
+NO_EFFECT, MAYBE_APPLIED, CHECK_MEMBERS = ({"ending": ending} for ending in ("none", "unknown", "members"))
+"""What a stopping node answers to waiting calls: without effect; may still take effect; or may have taken effect, which
+the list of members shows."""
+
+
+class LeaderRequest(Waiter):
+    """A caller that waits until a leader is known. deadline: of monotonic()."""
+
+    __slots__ = ("deadline",)
+
+    def __init__(self, deadline: float) -> None:
+        super().__init__()
+        self.deadline = deadline
+
+
+@dataclass(slots=True, eq=False)
+class WaitingCallers:
+    """All waiting calls by what they wait for, each kind with its answer if the node stops. For the node loop only.
+
+    An answered call is removed, so each gets exactly one answer.
+
+    changes, transfers: by the token that Raft got with them. proposed: likewise, until Raft reports their log position.
+    parked, parked_admin_requests: until a leader is known. awaiting_read_index: a follower's reads, by token, until the
+    leader has sent their read index. large_writes: until more of the log is committed; also writes of clients whose
+    access rules this leader has not applied yet. unprocessed: items taken from the inbox and not yet handled.
+    awaiting_topics: the calls of TopicWaits, by their id().
+    """
+
+    writes: PendingWrites = field(default_factory=PendingWrites, metadata=MAYBE_APPLIED)
+    reads: PendingReads = field(default_factory=PendingReads, metadata=NO_EFFECT)
+    changes: dict[int, MembershipRequest] = field(default_factory=dict, metadata=CHECK_MEMBERS)
+    transfers: dict[int, TransferRequest] = field(default_factory=dict, metadata=CHECK_MEMBERS)
+    awaiting_read_index: dict[int, list[Call]] = field(default_factory=dict, metadata=NO_EFFECT)
+    awaiting_topics: dict[int, Call] = field(default_factory=dict, metadata=NO_EFFECT)
+    awaiting_leader: list[LeaderRequest] = field(default_factory=list, metadata=NO_EFFECT)
+    parked: list[Call] = field(default_factory=list, metadata=NO_EFFECT)
+    new_writes: list[Call] = field(default_factory=list, metadata=NO_EFFECT)
+    new_session_writes: list[Call] = field(default_factory=list, metadata=NO_EFFECT)
+    large_writes: list[Call] = field(default_factory=list, metadata=NO_EFFECT)
+    new_reads: list[Call] = field(default_factory=list, metadata=NO_EFFECT)
+    parked_admin_requests: list[AdminRequest] = field(default_factory=list, metadata=NO_EFFECT)
+    proposed: dict[int, list[Call]] = field(default_factory=dict, metadata=NO_EFFECT)
+    unprocessed: Iterator[Any] = field(default_factory=lambda: iter(()), metadata=NO_EFFECT)
+
+    @property
+    def any_waiting(self) -> bool:
+        """Whether a call that was taken from the inbox waits for an answer."""
+        return any(_containers(self)) or self.writes.count > 0 or self.reads.count > 0
+
+    @property
+    def waiting(self) -> WaitingCounts:
+        """Numbers of waiting calls. Any thread."""
+        return WaitingCounts(self.writes.count + len(self.large_writes), self.reads.count, len(self.parked))
+
+    def end(self, unknown: BaseException, no_effect: BaseException, unprocessed: Iterable[Any]) -> None:
+        """Fail all waiting calls, as the node ends. unprocessed: what is left in the inbox.
+
+        unknown: the error for calls that may still take effect. no_effect: the error for all others.
+        """
+        self.unprocessed = chain(self.unprocessed, unprocessed)
+        errors = {
+            "none": no_effect,
+            "unknown": unknown,
+            "members": OutcomeUnknown(f"{unknown}; check the list of members"),
+        }
+        for each in fields(self):
+            fail(_take_all(getattr(self, each.name)), errors[each.metadata["ending"]])
+
+
+_containers = attrgetter(*(each.name for each in fields(WaitingCallers) if each.default_factory in (list, dict)))
+"""The fields that are plain lists and dicts. any_waiting runs at each tick of each group that is not quiescent."""
+
+
+def _take_all(waiting: Any) -> list[Waiter]:
+    """Remove and return all calls of one field of WaitingCallers."""
+    if isinstance(waiting, PendingWrites | PendingReads):
+        return [*waiting.take_all()]
+    if isinstance(waiting, dict):
+        taken: list[Any] = []
+        for each in waiting.values():
+            taken += each if isinstance(each, list) else [each]
+    else:
+        taken = [item for item in waiting if isinstance(item, Waiter)]
+    if isinstance(waiting, list | dict):
+        waiting.clear()
+    return taken
+
+
+def answer_calls(proposal: Proposal, replies: list[Any], first_index: int, *, some_failed: bool) -> None:
+    """Answer the calls of a proposal that the app has applied. replies: those to all entries from first_index on.
+
+    some_failed: whether replies may contain errors.
+    """
+    start = proposal.first_index - first_index
+    answers = replies[start : start + len(proposal.calls)]
+    calls = proposal.calls
+    if proposal.in_session:
+        answers = [_answer_in_session(call, outcome) for call, outcome in zip(calls, answers, strict=True)]
+    if proposal.wait_for_commit:
+        pairs = [pair for pair in zip(calls, answers, strict=True) if pair[0].kind is not CallKind.COMMIT]
+        calls = [call for call, _ in pairs]
+        answers = [answer for _, answer in pairs]
+    if proposal.in_session or some_failed:
+        calls, answers = _fail_errors(calls, answers)
+    finish(calls, answers)
+
+
+def _answer_in_session(call: Call, outcome: SessionAnswer | GeraftError) -> Any:
+    """The answer of the session table to a call: the value that the call asked for, or an error."""
+    if isinstance(outcome, GeraftError):
+        return outcome
+    if outcome.refusal is not None:
+        return Refused(outcome.refusal)
+    if call.kind in INDEX_KINDS:
+        return outcome.index
+    if outcome.reply is None:
+        lost = "its answer was too large to keep, or no bytes"
+        return AnswerForgotten(f"the write was applied at {outcome.index}; {lost}")
+    return outcome.reply
+
+
+def _fail_errors(calls: list[Call], answers: list[Any]) -> tuple[list[Call], list[Any]]:
+    """Fail the calls whose answer is an error; return the others with their answers."""
+    done: list[Call] = []
+    values: list[Any] = []
+    for call, answer in zip(calls, answers, strict=True):
+        if isinstance(answer, GeraftError):
+            fail([call], answer)
+        else:
+            done.append(call)
+            values.append(answer)
+    return done, values

@@ -1,0 +1,257 @@
+"""Feature levels that the members support, and what a leader may send them.
+
+The leader appends the entry that raises the cluster's level, withholds entries from members that could not apply them,
+and writes nothing that a member of level 0 would misread. docs/upgrades.md explains feature levels.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from types import MappingProxyType
+
+from geraft.common.logs import Logger
+from geraft.common.versions import FEATURE_LEVELS
+from geraft.core.effects import Role
+from geraft.core.messages import AppendEntries, OfferSnapshot, PeerMessage
+from geraft.core.raft import Raft
+from geraft.errors import MemberTooOld
+from geraft.replicated.sessions import need_higher_level
+from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
+from geraft.transport.members.member_support import MemberSupport
+
+log = Logger(__name__)
+
+ASK_SECONDS = 1.0
+"""Interval at which a member of an earlier release is asked for its status until it answers."""
+SILENT_SECONDS = 3.0
+"""How long an entry that needs level 1 waits for members whose level is unknown. After that they count as down, and get
+no entries if they come back with a lower level than the log needs."""
+FOUNDING_ENTRIES_MAX = 100
+"""A cluster whose log has more entries than this is not being founded any more."""
+
+
+class FeatureLevels:
+    """Feature levels of the members, for the node loop. Any thread may read `excluded`.
+
+    cluster_level: returns the level after the last applied entry. allowed: the highest level that this node's settings
+    permit. propose: appends the entry that raises the level; returns its index, or 0 if Raft refused it.
+    """
+
+    def __init__(
+        self,
+        driver: RaftDriver,
+        transport: PeerTransport,
+        *,
+        cluster_level: Callable[[], int],
+        allowed: int,
+        propose: Callable[[int], int],
+        label: str,
+    ) -> None:
+        self._driver = driver
+        self._raft: Raft = driver.raft
+        self._transport = transport
+        self._cluster_level = cluster_level
+        self.allowed = allowed
+        self._propose = propose
+        self._label = label
+        self._members: dict[str, MemberSupport] = {}
+        self._asked_at: dict[str, float] = {}  # time of the last request
+        self._asked_since: dict[str, float] = {}  # time of the first request without an answer
+        self._appended = 0, 0, 0  # term, index and level of the last level entry that this node appended
+        self.excluded: Mapping[str, str] = MappingProxyType({})
+        """Members that get no entries, each with the reason and the remedy. Any thread."""
+        self.became_leader = False
+        """True from the election of this node until start_leadership."""
+
+    # What the members support -----------------------------------------------------------------------------------------
+
+    @property
+    def level(self) -> int:
+        """Feature level at which an entry that is appended now will be applied."""
+        term, _, level = self._appended
+        return max(self._cluster_level(), level if term == self._raft.term else 0)
+
+    @property
+    def raised_index(self) -> int:
+        """Index of the entry with which this leader raised the level in its term; 0 if it has not.
+
+        Linearizable reads wait for it, so a caller that asks a new cluster gets the level that its write will have.
+        """
+        term, index, _ = self._appended
+        return index if term == self._raft.term else 0
+
+    def heard(self, support: MemberSupport) -> None:
+        """Record what a member supports."""
+        id, known = support.sender, self._members.get(support.sender)
+        if known is not None:
+            if support.level == known.level and not support.allowed:
+                return  # a request: it does not say what its sender allows
+            if support.level is None and not known.tells:
+                return  # messages of that release never say more
+        self._members[id] = support
+        if support.level is not None:
+            self._asked_since.pop(id, None)
+        elif self._raft.role is Role.LEADER:
+            self._ask(id)
+        self._exclude()
+
+    def connected(self, member: str) -> None:
+        """Forget what the member supports: after a reconnect it may run another release."""
+        for known in (self._members, self._asked_at, self._asked_since):
+            known.pop(member, None)
+
+    def _ask(self, member: str) -> None:
+        now = self._driver.clock()
+        self._asked_since.setdefault(member, now)
+        if now - self._asked_at.get(member, -ASK_SECONDS) >= ASK_SECONDS:
+            self._asked_at[member] = now
+            self._transport.request_feature_level(member)
+
+    @property
+    def _others(self) -> set[str]:
+        return self._raft.configuration.members.keys() - {self._raft.id}
+
+    # The level of the cluster -----------------------------------------------------------------------------------------
+
+    def start_leadership(self) -> None:
+        """Set the level of a cluster that is being founded. To be called before a new leader's first write.
+
+        The level is the highest one that the voters which elected this leader support, so a founder that is down does
+        not hold it back.
+        """
+        self.became_leader = False
+        leader = self._raft.leadership
+        if leader is not None and self._holds_no_writes(leader.noop_index):
+            heard = self._others & self._members.keys()
+            self._raise_to(self._agreed(heard | leader.elected_by - {self._raft.id}))
+
+    def _holds_no_writes(self, noop_index: int) -> bool:
+        """Whether the log before this leader's first entry has only configurations and first entries of leaders."""
+        held = self._raft.log
+        if held.base.index or noop_index > FOUNDING_ENTRIES_MAX:
+            return False
+        configured = {index for index, _ in held.configurations}
+        return all(
+            index in configured or held.term_at(index) != held.term_at(index - 1) for index in range(1, noop_index)
+        )
+
+    def tick(self) -> None:
+        """Ask members whose level is unknown, and raise the cluster's level once all members allow it."""
+        self._raft.clock.may_step_back = self._cluster_level() > 1
+        if self._raft.role is not Role.LEADER:
+            return
+        if any(not support.tells for support in self._members.values()):
+            for id in self._others & self._members.keys():
+                if self._members[id].level is None:
+                    self._ask(id)
+            self._exclude()
+        leader = self._raft.leadership
+        if leader is None or self.level >= self.allowed or self._raft.last_applied < leader.noop_index:
+            return
+        if self._others <= self._raft.connected:
+            self._raise_to(self._agreed(self._others))
+
+    def _agreed(self, ids: set[str]) -> int:
+        """The highest level that all these members allow; 0 if that of one is unknown."""
+        supports = [self._members.get(id) for id in ids]
+        return min((support.allowed if support is not None else 0 for support in supports), default=self.allowed)
+
+    def _raise_to(self, agreed: int) -> None:
+        """Append the entry that raises the level, unless the log has that level already."""
+        level = min(agreed, self.allowed)
+        if level <= max(self.level, 1):
+            return
+        if index := self._propose(level):
+            self._appended = self._raft.term, index, level
+            log.info("%s: the members support feature level %d: entry %d raises it", self._label, level, index)
+
+    # Members that support less ----------------------------------------------------------------------------------------
+
+    def _exclude(self) -> None:
+        """Update `excluded`: the members that would apply entries of this log by rules of a lower level.
+
+        An excluded member that has reconnected stays excluded until its level is known.
+        """
+        level, members = self._cluster_level(), self._raft.configuration.members
+        unsure = {id: why for id, why in self.excluded.items() if id in members and id not in self._members}
+        excluded = unsure | {
+            id: _why_excluded(support, level)
+            for id, support in self._members.items()
+            if id in members and (support.level or 0) < level
+        }
+        if excluded == self.excluded:
+            return
+        if self._raft.role is Role.LEADER:
+            for id, sentence in excluded.items():
+                if id not in unsure and self._members[id].level is not None and self.excluded.get(id) != sentence:
+                    log.error("%s: %s", self._label, sentence)
+        self.excluded = MappingProxyType(excluded)
+
+    def must_withhold(self, to: str, message: PeerMessage) -> bool:
+        """Whether the message has entries or a snapshot that the member would apply by other rules than the rest.
+
+        Entries are sent only after an answer of the member, so its release is known by then; a snapshot may be offered
+        before. The log may end with entries of a higher level that an earlier leader appended and this node has not
+        applied, so the entries themselves are checked, too.
+        """
+        if not isinstance(message, AppendEntries | OfferSnapshot):
+            return False
+        support = self._members.get(to)
+        if to in self.excluded:
+            return True
+        if isinstance(message, OfferSnapshot):
+            return support is None and self._cluster_level() > 1
+        return support is not None and not support.tells and need_higher_level(message.batches, support.level or 0)
+
+    # What members of level 0 misread ----------------------------------------------------------------------------------
+
+    @property
+    def can_name_sessions(self) -> bool:
+        """Whether sessions are opened with names. A member of level 0 takes such a command for the end of a session.
+
+        Members of level 1 apply all entries by the rules of that level, and a name makes other members do so, too. So
+        this does not wait for members that are down.
+        """
+        if self.level >= 1:
+            return True
+        levels = {support.level if (support := self._members.get(id)) is not None else None for id in self._others}
+        return 0 not in levels and (1 in levels or None not in levels)
+
+    def leader_checks_levels(self, leader_id: str) -> bool:
+        """Whether the leader itself rejects entries that a member would misread. Releases before 0.2.0 do not."""
+        leader = self._members.get(leader_id)
+        return leader is None or leader.tells
+
+    def check_level_1(self) -> bool:
+        """Whether a leader may append an entry that needs level 1; False while the level of a member is unknown.
+
+        Raises MemberTooOld if a member would misread the entry.
+        """
+        waits = False
+        now = self._driver.clock()
+        for id in self._others:
+            support = self._members.get(id)
+            if support is not None and support.level == 0:
+                raise MemberTooOld(
+                    f"{id} runs {_release_of(support)}: it would misread this entry and drop all sessions of clients."
+                    " Upgrade it, or remove it from the cluster; then try again"
+                )
+            if self.level == 0 and (support is None or support.level is None):
+                self._ask(id)
+                waits |= now - self._asked_since[id] < SILENT_SECONDS
+        return not waits
+
+
+def _release_of(support: MemberSupport) -> str:
+    if support.level is None:
+        return "an earlier release"
+    if not support.level:
+        return support.release or "a release before 0.1.0"
+    return support.release or FEATURE_LEVELS[support.level].release  # messages name only the level
+
+
+def _why_excluded(support: MemberSupport, level: int) -> str:
+    return (
+        f"{support.sender} runs {_release_of(support)}, and the cluster has feature level {level}: it gets no entries"
+        f" until it runs geraft {FEATURE_LEVELS[level].release} or later. Upgrade it, or remove it from the cluster"
+    )

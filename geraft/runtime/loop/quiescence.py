@@ -1,0 +1,327 @@
+"""Quiescence: an idle group causes no ticks and no heartbeats until something happens. For processes with many groups.
+
+A leader that has been idle for a while offers its followers to quiesce, and quiesces once all reachable ones have
+accepted. From then on the keep-alives between the processes replace the heartbeats between their nodes: each keep-alive
+of the leader's process counts as a heartbeat of the leader, each answer as the follower's reply.
+
+Any item in the inbox of a quiescent node wakes it. Before the core gets that item, it gets the heartbeat that the last
+keep-alive stands for, with its time. So the core sees what it would have seen without quiescence, except for the
+heartbeats in between. A waking leader first notifies its followers, on the stream that carries the keep-alives, and a
+waking follower its leader. If the stream breaks or goes silent, all nodes that are quiescent under it wake. So no
+keep-alive ever counts as the heartbeat of a leader that is not quiescent.
+
+The core does not learn that a quorum answered in between. So a lease ends when quiescence begins, and the first read
+that needs one causes a round of heartbeats.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum
+from functools import partial
+from typing import Any, Protocol
+
+from geraft.core.effects import Role
+from geraft.core.entries import EntryId
+from geraft.core.events import Tick
+from geraft.core.messages import HeartbeatReply
+from geraft.core.quiescence import (
+    drop_exclusive_lease,
+    implied_heartbeat,
+    implied_heartbeat_reply,
+    is_idle,
+    quiescent_followers,
+)
+from geraft.core.raft import Raft
+from geraft.runtime.loop.callers import WaitingCallers
+from geraft.runtime.loop.loop_events import WAKE_UP, TickDue
+from geraft.runtime.loop.raft_driver import RaftDriver
+from geraft.runtime.reports.readiness import Readiness
+from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
+from geraft.runtime.reports.watchdog import Watchdog
+from geraft.threads.inbox import Inbox
+from geraft.transport.members.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
+
+OFFER_SECONDS = 0.3
+"""How long a leader waits for its followers to accept. Meanwhile it sends them no heartbeats, only keep-alives."""
+OFFER_PAUSE_SECONDS = 0.5
+OFFER_PAUSE_SECONDS_MAX = 5.0
+"""Pause after an offer that was not accepted by all. It doubles with each. An offer costs less than the heartbeats of a
+second, so a longer pause would only keep a group awake after its machine was busy."""
+PATIENCE = 0.75
+"""Part of the election timeout after which a silent process wakes the nodes that are quiescent under its keep-alive.
+Their own failure detectors then count from the last keep-alive, and so detect a failure as early as without
+quiescence."""
+KEEPALIVES_MIN = 4
+"""A node quiesces only if at least so many keep-alives are sent in that time."""
+CATCH_UP_PART = 0.8
+"""A waking node passes the time since the last keep-alive to the core in several steps, or the core would take that
+time for a pause of the process. Each step is this part of the longest one that does not count as a pause. A node that
+is woken far too late passes it in one step, as its process did pause."""
+
+
+def _is_tick(item: object) -> bool:
+    return type(item) is TickDue
+
+
+class QuiescenceState(Enum):
+    AWAKE = "awake"
+    OFFERING = "offering"
+    QUIESCENT = "quiescent"
+
+
+class QuiescenceTransport(Protocol):
+    """The part of the transport that quiescence uses (transport.transport.Transport)."""
+
+    def keepalive_of(self, peer: str) -> ProcessKeepalive | None: ...
+
+    def offer_quiesce(self, peer: str, term: int, last_entry: EntryId, number: int) -> None: ...
+
+    def answer_quiesce(self, leader_id: str, term: int, number: int, quiescent: bool) -> None: ...
+
+
+class Quiescence:
+    """Makes one node quiescent, and wakes it.
+
+    For the greenlet of the node loop, except where a method says "any thread".
+    idle_seconds: how long a leader is idle before it offers to quiesce; 0 for never. keepalive_seconds: interval of the
+    keep-alives. pause, resume: stop and restart the ticks. wake_in: puts WAKE_UP into the inbox after so many seconds,
+    unless the ticks resume before.
+    """
+
+    def __init__(
+        self,
+        driver: RaftDriver,
+        inbox: Inbox,
+        callers: WaitingCallers,
+        transport: QuiescenceTransport,
+        readiness: Readiness,
+        watchdog: Watchdog,
+        dispatcher: SignalDispatcher,
+        *,
+        idle_seconds: float,
+        keepalive_seconds: float,
+        pause: Callable[[], None],
+        resume: Callable[[], None],
+        wake_in: Callable[[float], None],
+    ) -> None:
+        self._raft = driver.raft
+        self._step = driver.step
+        self._inbox = inbox
+        self._callers = callers
+        self._readiness = readiness
+        self._watchdog = watchdog
+        self._dispatcher = dispatcher
+        self._transport = transport
+        self._idle_seconds = idle_seconds
+        self._keepalive_seconds = keepalive_seconds
+        self._pause = pause
+        self._resume = resume
+        self._wake_in = wake_in
+        self._clock = driver.clock
+        self.state = QuiescenceState.AWAKE
+        self._idle_since: float | None = None
+        self._not_before = 0.0
+        self._offer_pause_seconds = OFFER_PAUSE_SECONDS
+        self._number = 0
+        self._offered_until = 0.0
+        self._asked: dict[str, ProcessKeepalive] = {}  # leader: followers that got the current offer
+        self._quiescent: set[str] = set()  # leader: those that have accepted it
+        self._keepalive: ProcessKeepalive | None = None  # follower: the one that replaces the leader's heartbeats
+        self._accepted = 0  # follower: number of the accepted offer
+        self._wake = self._keepalive_stopped  # a single object, by which keep-alives identify this node
+
+    # Called by the node loop
+
+    def take(self, items: list[Any]) -> list[Any]:
+        """The items that the loop has to handle, which wake the node. Others concern only quiescence."""
+        if self.state is QuiescenceState.AWAKE:
+            return items
+        for item in sorted(items, key=_is_tick):  # if this process has paused, answers wait behind the tick
+            if self._ends(item):
+                self.wake()
+                return items
+        return []
+
+    def _ends(self, item: Any) -> bool:
+        kind = type(item)
+        if kind is QuiesceAnswer:
+            return self._answer_ends(item)
+        if kind is HeartbeatReply and self.state is QuiescenceState.OFFERING and item.term == self._raft.term:
+            self._step(item)  # reply to a heartbeat before the offer
+            return not self._is_idle()
+        if kind is TickDue:
+            return self.state is QuiescenceState.OFFERING and self._clock() > self._offered_until
+        return True
+
+    def tick(self) -> None:
+        """At a tick of a node that is awake: offer to quiesce if this leader has been idle for long enough.
+
+        Not while a lease is needed, as that depends on heartbeats.
+        """
+        now, raft = self._clock(), self._raft
+        if not self._idle_seconds or raft.role is not Role.LEADER or raft.wants_lease or not self._is_idle():
+            self._idle_since = None
+            return
+        if self._idle_since is None:
+            self._idle_since = now
+        if now - self._idle_since >= self._idle_seconds and now >= self._not_before:
+            self._offer(now)
+
+    # Leader
+
+    def _offer(self, now: float) -> None:
+        raft = self._raft
+        followers = quiescent_followers(raft)  # one that is down wakes this node when it returns
+        if followers is None:
+            return
+        asked = {}
+        for peer in followers:
+            keepalive = self._transport.keepalive_of(peer)
+            if keepalive is None:
+                return  # it is up, but has no keep-alive to replace heartbeats, and nothing would wake this node later
+            if now - keepalive.seen_at > KEEPALIVES_MIN * self._keepalive_seconds or not self._bears_keepalives(raft):
+                return
+            asked[peer] = keepalive
+        self._number += 1
+        self._asked, self._quiescent = asked, set()
+        self._offered_until = now + OFFER_SECONDS
+        self.state = QuiescenceState.OFFERING
+        for peer in asked:
+            self._transport.offer_quiesce(peer, raft.term, raft.log.last_entry, self._number)
+        self._quiesce_if_all_do()
+
+    def _answer_ends(self, answer: QuiesceAnswer) -> bool:
+        if answer.number != self._number or answer.sender not in self._asked:
+            return False  # to an earlier offer
+        if not answer.quiescent:
+            return True
+        if self.state is QuiescenceState.OFFERING:
+            self._quiescent.add(answer.sender)
+            return not self._quiesce_if_all_do()
+        return False
+
+    def _quiesce_if_all_do(self) -> bool:
+        """Quiesce once all have accepted. False if this node can't quiesce after all."""
+        if len(self._quiescent) < len(self._asked):
+            return True
+        if not self._is_idle():
+            return False
+        patience_seconds = self._patience_seconds(self._raft)
+        if not all(keepalive.quiesce(self._wake, patience_seconds) for keepalive in self._asked.values()):
+            return False
+        self.state = QuiescenceState.QUIESCENT
+        self._offer_pause_seconds = OFFER_PAUSE_SECONDS
+        drop_exclusive_lease(self._raft)
+        self._pause()
+        due_in_seconds = self._raft.clock.due_in_seconds(self._clock())
+        if due_in_seconds is not None:  # the app's next deadline, which needs a log entry
+            self._wake_in(max(due_in_seconds, 0.0))
+        return True
+
+    # Follower
+
+    def offered(self, offer: QuiesceOffer) -> None:
+        """Answer an offer, awake: quiesce if this follower is idle, too."""
+        raft = self._raft
+        self._step(Tick(now_seconds=self._clock()))  # a granted lease counts from now, not from the time of waking
+        if not offer.number or offer.sender != raft.leader_id or offer.term != raft.term:
+            return  # withdrawn, or of an earlier leader, which will learn of the new one
+        quiescent = (
+            raft.role is Role.FOLLOWER
+            and offer.last_entry == raft.log.last_entry
+            and self._is_idle()
+            and self._bears_keepalives(raft)
+            and offer.keepalive.quiesce(self._wake, self._patience_seconds(raft))
+        )
+        if quiescent:
+            self._accepted = offer.number
+            self._keepalive = offer.keepalive
+            self.state = QuiescenceState.QUIESCENT
+            self._pause()
+        self._transport.answer_quiesce(offer.sender, raft.term, offer.number, quiescent)
+
+    # Both
+
+    def _keepalive_stopped(self) -> None:
+        self._inbox.put(WAKE_UP)
+
+    def _patience_seconds(self, raft: Raft) -> float:
+        return PATIENCE * raft.settings.election_timeout_seconds
+
+    def _bears_keepalives(self, raft: Raft) -> bool:
+        return self._patience_seconds(raft) >= KEEPALIVES_MIN * self._keepalive_seconds
+
+    def _is_idle(self) -> bool:
+        """Whether nothing is in progress on this node and no call waits.
+
+        A receiver of a signal that is running needs ticks, which detect that it blocks others.
+        """
+        if self._readiness.needs_checks:
+            return False
+        return not self._callers.any_waiting and not self._dispatcher.running and is_idle(self._raft)
+
+    def end(self) -> None:
+        """End quiescence without waking the core, as the node stops."""
+        raft = self._raft
+        if self.state is QuiescenceState.AWAKE:
+            return
+        self.state = QuiescenceState.AWAKE
+        for peer, keepalive in self._asked.items():
+            keepalive.leave(self._wake)
+            self._transport.offer_quiesce(peer, raft.term, raft.log.last_entry, 0)
+        if self._keepalive is not None:
+            self._keepalive.leave(self._wake)
+            self._transport.answer_quiesce(raft.leader_id, raft.term, self._accepted, False)
+
+    def wake(self) -> None:
+        """End quiescence: notify the other side, and pass to the core what the keep-alives stand for."""
+        was, self.state = self.state, QuiescenceState.AWAKE
+        now = self._clock()
+        self._idle_since = None
+        raft = self._raft
+        if was is QuiescenceState.AWAKE:
+            return
+        self._watchdog.reset_app_timer()
+        if was is QuiescenceState.OFFERING:
+            self._not_before = now + self._offer_pause_seconds
+            self._offer_pause_seconds = min(2 * self._offer_pause_seconds, OFFER_PAUSE_SECONDS_MAX)
+        else:
+            self._resume()
+        step = self._step
+        tick = partial(Tick, was_quiescent=was is QuiescenceState.QUIESCENT)
+        if raft.role is Role.LEADER:
+            asked, self._asked = self._asked, {}
+            for peer, keepalive in asked.items():
+                keepalive.leave(self._wake)
+                self._transport.offer_quiesce(peer, raft.term, raft.log.last_entry, 0)
+            if was is QuiescenceState.QUIESCENT:
+                for peer, keepalive in sorted(asked.items(), key=lambda item: item[1].seen_at):
+                    step(tick(now_seconds=min(keepalive.seen_at, now)))
+                    if (reply := implied_heartbeat_reply(raft, peer)) is not None:
+                        step(reply)
+        elif self._keepalive is not None:
+            keepalive, self._keepalive = self._keepalive, None
+            keepalive.leave(self._wake)
+            leader_id = raft.leader_id
+            self._transport.answer_quiesce(leader_id, raft.term, self._accepted, False)
+            heartbeat = implied_heartbeat(raft)
+            step(tick(now_seconds=min(keepalive.seen_at, now)))
+            step(heartbeat)
+        part = CATCH_UP_PART * raft.longest_step_seconds
+        if part and now - raft.now <= 2 * self._patience_seconds(raft):
+            while now - raft.now > part:
+                step(tick(now_seconds=raft.now + part))
+        step(tick(now_seconds=now))
+
+    @property
+    def quiescent(self) -> bool:
+        """Any thread."""
+        return self.state is QuiescenceState.QUIESCENT
+
+    def seen_at(self, peer: str) -> float:
+        """Time of the last sign of life of the peer's process, if it replaces heartbeats; otherwise 0. Any thread."""
+        keepalive = self._asked.get(peer)
+        if keepalive is None and peer == self._raft.leader_id:
+            keepalive = self._keepalive
+        return keepalive.seen_at if keepalive is not None and self.state is QuiescenceState.QUIESCENT else 0.0

@@ -1,0 +1,154 @@
+"""RaftDriver: passes events to the Raft core and its effects to their handlers. Also creates the core from a store."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from itertools import count
+from random import Random
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from geraft.calls.requests import AdminRequest, Call
+from geraft.core.entries import NO_TIME, EntryTime, to_microseconds
+from geraft.core.events import Event, Tick
+from geraft.core.log import Log
+from geraft.core.messages import PeerMessage
+from geraft.core.raft import Raft
+from geraft.core.settings import Settings
+from geraft.core.snapshots import Snapshot
+from geraft.runtime.reports.measurements import Timings
+from geraft.storage.base import RaftStorage, StoredState
+from geraft.transport.members.read_questions import OnReadIndex
+from geraft.transport.services import SnapshotSink
+
+
+class LeaseView(NamedTuple):
+    """What the core guarantees after a step: no other node leads before sole_until_seconds (of the node's clock), and
+    every write that was ever acknowledged has an index up to commit_index."""
+
+    sole_until_seconds: float
+    commit_index: int
+
+
+AnyRaft = TypeVar("AnyRaft", bound=Raft)
+
+
+class RaftDriver:
+    """Passes events to Raft and each effect to its handler. For the node loop's greenlet only.
+
+    handlers: one for each kind of effect; none may block. clock: the one of the calls' deadlines. wall_clock: Unix time
+    in seconds. tokens: unique numbers for requests to Raft.
+    """
+
+    def __init__(self, raft: Raft, clock: Callable[[], float], wall_clock: Callable[[], float] = time.time) -> None:
+        self.raft = raft
+        self.clock = clock
+        self.wall_clock = wall_clock
+        self.tokens = count(1)
+        self.handlers: dict[type[Any], Callable[[Any], None]] = {}
+        self.timings: Timings | None = None
+        """None until measurements are asked for."""
+        self.lease_view = LeaseView(-math.inf, raft.commit_index)
+        """Replaced as a whole, so any thread may read it."""
+        # Replies before the first tick carry the time of day, too: without it a leader would take its own clock for
+        # right, which may be the wrong one.
+        raft.clock.read_clocks(raft.now, to_microseconds(wall_clock()))
+
+    def add_handlers(self, handlers: dict[type[Any], Callable[[Any], None]]) -> None:
+        """Register handlers; each kind of effect has exactly one."""
+        assert not handlers.keys() & self.handlers.keys(), "an effect has one handler"
+        self.handlers |= handlers
+
+    def update_time(self, now_seconds: float) -> None:
+        """Pass the monotonic and the wall clock time to Raft."""
+        self.step(Tick(now_seconds=now_seconds, wall_us=to_microseconds(self.wall_clock())))
+
+    def step(self, event: Event) -> None:
+        raft, lease_view, handlers = self.raft, self.lease_view, self.handlers
+        effects = raft.step(event)
+        leader = raft.leadership
+        sole_until_seconds = leader.exclusive_until_seconds if leader is not None else -math.inf
+        # Before any effect: one may acknowledge a write that every later read must see, or let another node lead.
+        if lease_view.commit_index != raft.commit_index or lease_view.sole_until_seconds != sole_until_seconds:
+            self.lease_view = LeaseView(sole_until_seconds, raft.commit_index)
+        for effect in effects:
+            handlers[type(effect)](effect)
+
+
+def raft_from(
+    id: str,
+    store_id: str,
+    state: StoredState,
+    snapshots: Sequence[Snapshot],
+    settings: Settings,
+    rng: Random,
+    now_seconds: float,
+    kind: type[AnyRaft],
+    log_time: EntryTime = NO_TIME,
+    applied_index: int = 0,
+) -> AnyRaft:
+    """Create a Raft core that resumes from what a store holds. snapshots: those from which the app can resume.
+
+    log_time: of the last entry or the last snapshot, whichever is later. applied_index: last entry in the app's state,
+    if that is newer than the snapshots.
+    """
+    return kind(
+        id=id,
+        store_id=store_id,
+        ballot=state.ballot,
+        log=Log(base=state.base, last_entry=state.last_entry, terms=state.terms, configurations=state.configurations),
+        settings=settings,
+        rng=rng,
+        now_seconds=now_seconds,
+        snapshots=list(snapshots),
+        log_time=log_time,
+        applied_index=applied_index,
+    )
+
+
+def time_of_last_entry(storage: RaftStorage, state: StoredState) -> EntryTime:
+    """Log time of the last entry in the open store. Blocks as RaftStorage.read does."""
+    last_index = state.last_entry.index
+    if last_index == state.base.index:
+        return NO_TIME
+    batches = storage.read(last_index, last_index, 1)
+    return batches[-1].time if batches else NO_TIME
+
+
+class PeerTransport(Protocol):
+    """The part of the transport that the node loop uses (transport.transport.Transport). Nothing in it blocks."""
+
+    @property
+    def command_bytes_max(self) -> int:
+        """Size of the largest command that fits into a message to every member."""
+
+    def send(self, to: str, message: PeerMessage) -> None: ...
+
+    def set_peers(self, peers: dict[str, str]) -> None: ...
+
+    def forward(self, leader_id: str, calls: list[Call]) -> None: ...
+
+    def forward_admin_request(self, leader_id: str, admin_request: AdminRequest) -> None: ...
+
+    def fetch_snapshot(self, leader_id: str, sink: SnapshotSink) -> None: ...
+
+    def keep_connected(self, peer: str) -> bool:
+        """Open a connection to the peer if there is none. Returns whether calls can reach the peer now."""
+        return True
+
+    def can_ask_read_index(self, leader_id: str) -> bool:
+        """Whether ask_read_index can reach the leader now. Any thread."""
+        return False
+
+    def ask_read_index(self, leader_id: str, term: int, answered: OnReadIndex) -> None:
+        """Ask the leader of the term what is committed. answered: called once. Any thread."""
+        answered(None)
+
+    def request_feature_level(self, member: str) -> None:
+        """Ask a member of a release before 0.2.0 for its feature level. A MemberSupport arrives as the answer."""
+        return None
+
+    def request_progress(self, leader_id: str, on_answer: Callable[[int, int], None]) -> None:
+        """Ask the leader for the indexes of its last applied entry and of its last entry. Any thread."""
+        return None

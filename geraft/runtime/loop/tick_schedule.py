@@ -1,0 +1,121 @@
+"""TickSchedule: when the node loop needs its next tick, so that an idle node seldom wakes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import gevent
+from gevent.hub import Waiter
+
+from geraft.core.effects import Role
+from geraft.core.quiescence import IDLE_HEARTBEATS
+from geraft.runtime.loop.callers import WaitingCallers
+from geraft.runtime.loop.loop_events import TICK_DUE, WAKE_UP
+from geraft.runtime.loop.raft_driver import RaftDriver
+from geraft.runtime.loop.snapshot_handler import SnapshotHandler
+from geraft.threads.inbox import Inbox
+
+EARLY_TICK_SECONDS = 0.006
+"""Delay of a tick that was asked for by tick_now. So frequent requests cause one tick per interval."""
+COMMIT_NOTICE_SECONDS = 0.003
+"""If no append follows a commit within this time, the followers get a notice."""
+SERIES_SECONDS = 0.025
+"""Commits at shorter intervals are a series of writes, in which the next append is likely to carry the commit index.
+Then the notice waits this long, so that a series causes none on a busy machine either."""
+FOLLOWER_TICK_HEARTBEATS = 5
+"""An idle follower without heartbeats ticks after this many heartbeat intervals."""
+
+
+class TickSchedule:
+    """Estimates for the ticker when the next tick is due, and corrects the estimate after events. Hub only."""
+
+    def __init__(self, driver: RaftDriver, inbox: Inbox, callers: WaitingCallers, snapshots: SnapshotHandler) -> None:
+        self._driver = driver
+        self._raft = driver.raft
+        self._inbox = inbox
+        self._callers = callers
+        self._snapshots = snapshots
+        self.may_quiesce = False
+        self.ticked_at = -math.inf
+        self.expected_at = -math.inf
+        """Time of an idle leader's next tick, as last estimated."""
+        self._waiter: Any = None  # set while the ticker sleeps
+        self.restart_notice_timer: Callable[[float], None] = lambda seconds: None
+        """Causes one CommitNoticeDue after this time. Groups have no such timer: it would double their messages."""
+        self._committed_at = -math.inf
+
+    def due_seconds(self) -> float:
+        """Seconds until a tick can have an effect if no event arrives; 0 if it may have one at any time.
+
+        So an idle leader ticks once per heartbeat, and an idle follower together with the heartbeats that it gets
+        (tick_with_heartbeat). The start of a campaign is not rounded: otherwise two followers that lose their leader at
+        the same moment would start theirs together.
+        """
+        raft, now = self._raft, self._driver.clock()
+        leader = raft.leadership
+        interval_seconds = raft.settings.heartbeat_interval_seconds
+        campaign_in_seconds = math.inf if raft.campaign_at_seconds is None else raft.campaign_at_seconds - now
+        if (
+            self._inbox.items
+            or self._callers.any_waiting
+            or self._snapshots.fetch is not None
+            or (raft.detector.has_exited and raft.campaign_at_seconds is None)
+            or (leader.transfer is not None if leader is not None else raft.role is not Role.FOLLOWER)
+        ):
+            return campaign_in_seconds if campaign_in_seconds < interval_seconds / 4 else 0.0
+        if leader is not None:
+            heartbeats = 1 if self.may_quiesce else IDLE_HEARTBEATS  # quiescence begins in a tick
+            due_at = min(self.ticked_at + heartbeats * interval_seconds, leader.heartbeat_at_seconds)
+            self.expected_at = due_at
+            return due_at - now
+        followed_until = self.ticked_at + FOLLOWER_TICK_HEARTBEATS * interval_seconds
+        suspected_from = raft.detector.heard_at_seconds + raft.detector.floor_seconds
+        return min(followed_until - now, suspected_from - now, campaign_in_seconds)
+
+    def sleep(self, seconds: float) -> None:
+        """Sleep for the time given, or until shortly after tick_now. For the ticker's greenlet."""
+        hub = gevent.get_hub()
+        waiter = self._waiter = Waiter(hub)
+        timer = hub.loop.timer(seconds)
+        timer.start(waiter.switch, False)
+        try:
+            hurried = waiter.get()
+        finally:
+            self._waiter = None
+            timer.stop()
+            timer.close()
+        if hurried:
+            gevent.sleep(EARLY_TICK_SECONDS)
+
+    def tick_now(self) -> None:
+        """End the ticker's sleep, for events that make the last estimate of the next tick wrong."""
+        if self._waiter is not None:
+            self._waiter.hub.loop.run_callback(self._waiter.switch, True)
+
+    def delay_commit_notice(self) -> None:
+        """Schedule the notice of a commit after which no entry waits, in place of the notice of an earlier one."""
+        before, self._committed_at = self._committed_at, self._driver.clock()
+        is_series = self._committed_at - before < SERIES_SECONDS
+        self.restart_notice_timer(SERIES_SECONDS if is_series else COMMIT_NOTICE_SECONDS)
+
+    def end_idle_pause(self) -> None:
+        """Have an idle leader tick before expected_at."""
+        self.expected_at = -math.inf
+        self.tick_now()
+
+    def tick_with_heartbeat(self) -> None:
+        """Add a tick to the turn of the loop that an arriving heartbeat causes, unless the last tick was recent."""
+        if (
+            not self.may_quiesce
+            and self._driver.clock() - self.ticked_at >= self._raft.settings.heartbeat_interval_seconds / 2
+        ):
+            self._inbox.put_without_waking(TICK_DUE)
+
+    def tick_soon(self) -> None:
+        """Cause a tick soon, which looks at the parked calls. A quiescent node has to be woken for that."""
+        if self.may_quiesce:
+            self._inbox.put(WAKE_UP)
+        else:
+            self.tick_now()

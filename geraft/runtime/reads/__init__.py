@@ -1,0 +1,12 @@
+"""Serves reads, waits for topics, and serves feeds.
+
+read_workers      threads that run process_read
+inline_reads      stale and lease reads in the calling thread
+leader_questions  a follower asks its leader what is committed
+follower_reads    linearizable reads on followers
+topic_waits       calls that wait on the leader until an entry notifies one of their topics
+key_authorizer    enforces access rules for keys
+feeds             entries for the consumers of feeds
+feed_retention    how much of the log is kept for feeds
+recent_entries    the last applied entries in memory, for feeds
+"""

@@ -1,0 +1,76 @@
+"""FeedLogRetention: how much of the log a node keeps for the consumers of feeds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from geraft.core.entries import INDEX_MAX
+from geraft.core.events import LogRetentionChanged
+from geraft.feeds.marks import FeedMarks
+from geraft.runtime.applying.applier import Applier
+
+ENTRY_BYTES = 200
+"""Assumed size of an entry until one was applied."""
+
+
+class FeedLogRetention:
+    """Tells the core how much of the log the consumers of feeds still need, whenever that changes.
+
+    update: passes the event to the core. log_bytes_max: most bytes of the log that are kept for feeds, estimated from
+    the average size of the entries applied since the start. For the applier's thread, except `renew`.
+    """
+
+    def __init__(self, applier: Applier, update: Callable[[LogRetentionChanged], None], log_bytes_max: int) -> None:
+        self._applier = applier
+        self._update = update
+        self.log_bytes_max = log_bytes_max
+        self._store_id = ""
+        self._reported: FeedMarks | None = None
+        self._reported_changes = 0
+        self._applied_from = 0
+        self._stored_index = 0  # last entry in the store at the start; 0 once all of them are applied
+
+    def begin(self, store_id: str, stored_index: int) -> LogRetentionChanged | None:
+        """What the feeds in the restored state need; None if there are none. To be called at the start.
+
+        Feeds opened after that state are known once their entries are applied again. If the log is compacted before,
+        the consumer gets a Compacted page.
+        """
+        self._store_id = store_id
+        self._applied_from = self._applier.applied_index
+        feeds = self._reported = self._applier.sessions.feeds
+        if stored_index > self._applied_from and (feeds or not self._applied_from):
+            # Without a snapshot it is unknown whether there are feeds. Their consumers will reconnect, so keep what is
+            # applied now, with its results.
+            self._stored_index = stored_index
+            self._applier.recent.want()
+        return self._needed(feeds) if feeds else None
+
+    def look(self) -> None:
+        """Report newer positions of consumers to the core. Called after entries were applied."""
+        feeds = self._applier.sessions.feeds
+        if self._stored_index and self._applier.applied_index >= self._stored_index:
+            self._stored_index = 0
+            if not feeds and not self._applier.recent.has_waiters:
+                self._applier.recent.stop_keeping()
+        if feeds is self._reported and feeds.changes == self._reported_changes:
+            return
+        self._reported, self._reported_changes = feeds, feeds.changes
+        self._update(self._needed(feeds))
+
+    def renew(self) -> None:
+        """Recalculate the byte limit, which moves with the log. Any thread."""
+        feeds = self._applier.sessions.feeds
+        if feeds:
+            self._update(self._needed(feeds))
+
+    def _needed(self, feeds: FeedMarks) -> LogRetentionChanged:
+        needed = [mark.index for mark in feeds.records if mark.store_id in ("", self._store_id)]
+        entries_max = int(self.log_bytes_max / self.entry_bytes)
+        return LogRetentionChanged(after=min(needed, default=INDEX_MAX), entries_max=entries_max)
+
+    @property
+    def entry_bytes(self) -> float:
+        """Average size of the entries applied since the start. Any thread."""
+        entries = self._applier.applied_index - self._applied_from
+        return max(self._applier.applied_bytes / entries, 1.0) if entries > 0 else ENTRY_BYTES

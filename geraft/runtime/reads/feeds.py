@@ -1,0 +1,237 @@
+"""Feeds on the serving node: entries for consumers, and the positions that they have saved."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from itertools import repeat
+from typing import Any
+
+from geraft.calls.requests import Call, CallKind, RemoteCaller, SessionWrite
+from geraft.core.entries import EntryBatch, EntryKind
+from geraft.errors import FeedTaken, GeraftError, NothingHappened, OutcomeUnknown, Refused, SnapshotFailed, StorageError
+from geraft.feeds.items import AdminAct, Compacted, FeedItem, FeedPage, FeedRequest
+from geraft.pb import geraft_pb2 as pb
+from geraft.replicated.applied_time import log_time_of
+from geraft.replicated.encoding import decode_session_write
+from geraft.replicated.sessions import SessionAnswer, SessionTable, admin_act_in
+from geraft.runtime.applying.applier import Applier
+from geraft.runtime.log_io import read_log
+from geraft.runtime.reads.key_authorizer import KeyAuthorizer
+from geraft.runtime.reads.recent_entries import AppliedBatch
+from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
+from geraft.storage.base import RaftStorage
+from geraft.threads.native import monotonic
+from geraft.threads.waiters import Waiter
+
+_new: Callable[..., FeedItem] = tuple.__new__
+"""Creates an item in 0.4 of the time of FeedItem(...), which took most of the time of a feed."""
+
+
+class AppliedLog:
+    """Reads entries that this node's app has applied: the newest from memory, older ones from the store.
+
+    The store may hold uncommitted entries until their replacements are durable. So only entries that were durable after
+    they had been applied are read from it. durable_index: last entry that is durable in the store. Any thread;
+    blocks while the disk reads.
+    """
+
+    def __init__(
+        self,
+        applier: Applier,
+        storage: RaftStorage,
+        snapshot_manager: SnapshotManager,
+        durable_index: Callable[[], int],
+    ) -> None:
+        self._applier = applier
+        self._storage = storage
+        self._durable_index = durable_index
+        self._snapshot_manager = snapshot_manager
+
+    def read(self, after: int, bytes_max: int, *, acts: bool = False) -> FeedPage:
+        """The page of about bytes_max bytes after that entry; an empty page that ends there if nothing follows yet.
+
+        acts: whether to include admins' actions.
+        """
+        applier = self._applier
+        applied_index = applier.applied_index  # read first: `recent` holds everything up to it, if it holds anything
+        applier.recent.want()
+        found, oldest = applier.recent.read(after, bytes_max)
+        if found:
+            # An app with its own disk counts entries as applied once it has stored them there.
+            found = [applied for applied in found if applied.batch.last_index <= applied_index]
+            if not found:
+                return FeedPage((), after)
+        else:
+            readable = min(oldest - 1 if oldest else applied_index, self._durable_index())  # evaluate in this order
+            if readable <= after:
+                return FeedPage((), after)
+            found = [AppliedBatch(batch, None) for batch in read_log(self._storage, after + 1, readable, bytes_max)]
+            if not found:
+                return self._behind(after)
+        table = applier.sessions
+        generation = table.time.generation
+        items: list[FeedItem] = []
+        for batch, outcomes in found:
+            if batch.kind is EntryKind.COMMAND:
+                time = log_time_of(batch.time, generation)
+                first = max(after + 1 - batch.first_index, 0)
+                commands = batch.commands[first:] if first else batch.commands
+                results: Sequence[Any] = outcomes[first:] if outcomes is not None else [None] * len(commands)
+                assert len(results) == len(commands), "each command has a result"
+                indexes = range(batch.first_index + first, batch.last_index + 1)
+                fields = zip(indexes, repeat(batch.term), repeat(time), commands, results, strict=False)
+                items += map(_new, repeat(FeedItem), fields)
+            elif batch.kind is EntryKind.SESSION:
+                items += _writes(batch, outcomes, after, table, acts)
+        return FeedPage(items, max(found[-1].batch.last_index, after))
+
+    def _behind(self, after: int) -> FeedPage:
+        """The page for a consumer whose next entry was compacted."""
+        newest = self._snapshot_manager.newest
+        if newest is None or newest.index <= after:
+            return FeedPage((), after)  # the snapshot that covers the entry is about to be recorded
+        return FeedPage((), after, Compacted(newest.index))
+
+
+def _writes(
+    batch: EntryBatch, outcomes: Sequence[Any] | None, after: int, table: SessionTable, acts: bool
+) -> Iterator[FeedItem]:
+    """Session writes after that entry, each repeated write only once. acts: also admins' actions, in log order."""
+    time = log_time_of(batch.time, table.time.generation)
+    for position, encoded in enumerate(batch.commands):
+        index = batch.first_index + position
+        write = decode_session_write(encoded)
+        if index > after and write is not None and table.was_applied(index):
+            result = _result(outcomes[position]) if outcomes is not None else None
+            yield FeedItem(index, batch.term, time, write[3], result)
+        elif acts and index > after and write is None and (act := admin_act_in(encoded)) is not None:
+            yield AdminAct(index, batch.term, time, act, None)
+
+
+def _result(outcome: SessionAnswer | GeraftError) -> bytes | GeraftError | None:
+    """The result of a session write, in the form that other writes have."""
+    if isinstance(outcome, GeraftError):
+        return outcome
+    return Refused(outcome.refusal) if outcome.refusal is not None else outcome.reply
+
+
+MARK_SECONDS = 5.0
+"""Time limit for one attempt to open a feed; the consumer retries."""
+SAVE_SECONDS = 0.5
+"""How long saving a position may delay the entries that the consumer gets."""
+LOOK_SECONDS = 0.02
+"""Interval at which to check for entries that are applied but not yet durable on this node."""
+
+
+class NodeFeeds:
+    """Answers the consumers of feeds, in their threads or greenlets: the disk and the cluster may take time.
+
+    store_id: returns that of this node. put: passes a call to the node loop. check: raises NodeStopped unless the node
+    runs.
+    """
+
+    def __init__(
+        self,
+        applier: Applier,
+        applied_log: AppliedLog,
+        snapshot_manager: SnapshotManager,
+        authorizer: KeyAuthorizer,
+        *,
+        store_id: Callable[[], str],
+        put: Callable[[Waiter], None],
+        check: Callable[[], None],
+    ) -> None:
+        self._applier = applier
+        self._applied_log = applied_log
+        self._snapshot_manager = snapshot_manager
+        self._authorizer = authorizer
+        self._store_id = store_id
+        self._put = put
+        self._check = check
+
+    def answer(self, ask: FeedRequest) -> FeedPage:
+        """Answer as feeds.items.Source describes for ask_feed. A failure to save the position delays no entries."""
+        self._check()
+        applier = self._applier
+        if not ask.bytes_max:
+            return FeedPage((), applier.done_index, mark=self._write(ask, ask.wait_seconds or MARK_SECONDS))
+        mark = None
+        if ask.mark is not None:
+            try:
+                mark = self._write(ask, SAVE_SECONDS)
+            except FeedTaken:
+                raise
+            except (NothingHappened, OutcomeUnknown):
+                pass  # the consumer sends its position again
+        page = self._authorizer.visible(self._read(ask), ask.client)
+        return page._replace(mark=mark, generation=applier.sessions.time.generation)
+
+    def _write(self, ask: FeedRequest, timeout_seconds: float) -> pb.FeedMark | None:
+        if ask.mark is None:
+            return None
+        mark = pb.FeedMark()
+        mark.CopyFrom(ask.mark)
+        if ask.of_node:
+            mark.store_id = self._store_id()
+        deadline = monotonic() + timeout_seconds
+        call = Call(
+            CallKind.MARK_FEED,
+            mark.SerializeToString(),
+            deadline=deadline,
+            session=SessionWrite(0, 0, 0),
+            caller=RemoteCaller(ask.client),  # the leader checks its access rules
+        )
+        self._put(call)
+        sentence = f"the mark of the feed {mark.name!r} was not written within {timeout_seconds} s; it may still be"
+        return pb.FeedMark.FromString(call.result(timeout_seconds, lambda: OutcomeUnknown(sentence)))
+
+    def _read(self, ask: FeedRequest) -> FeedPage:
+        """Wait until there are entries, at most as long as the consumer asks for."""
+        applier = self._applier
+        deadline = monotonic() + ask.wait_seconds
+        after = ask.after
+        while True:
+            news = applier.recent.waiter()  # created before the look, so that no entry in between is missed
+            try:
+                page = self._look(after, ask.bytes_max, ask.acts)
+                applier.allow_rest(False)  # the look prevents the next rest, but does not end one that has begun
+                if page.items:
+                    return page
+                if page.compacted is not None:
+                    return page._replace(compacted=Compacted(page.compacted.index, self._read_snapshot))
+                left_seconds = deadline - monotonic()
+                if left_seconds <= 0:
+                    return page
+                if page.upto == after:
+                    is_late = applier.applied_index > after
+                    news.wait(min(left_seconds, LOOK_SECONDS) if is_late else left_seconds)
+                after = page.upto
+            finally:
+                applier.recent.leave(news)
+            self._check()
+
+    def _look(self, after: int, bytes_max: int, acts: bool) -> FeedPage:
+        try:
+            return self._applied_log.read(after, bytes_max, acts=acts)
+        except StorageError:
+            self._check()  # a store that is closed by a stopping node raises, too
+            raise
+
+    def _read_snapshot(self) -> tuple[int, Iterator[bytes]]:
+        """Index and bytes of the newest readable snapshot."""
+        manager = self._snapshot_manager
+        stack = ExitStack()
+        newest = manager.newest
+        try:
+            if newest is None:
+                raise KeyError
+            snapshot, chunks = stack.enter_context(manager.reading(newest.last_entry))
+        except KeyError:
+            raise SnapshotFailed("the snapshot is being replaced by a newer one: ask again") from None
+
+        def read() -> Iterator[bytes]:
+            with stack:
+                yield from chunks
+
+        return snapshot.index, read()

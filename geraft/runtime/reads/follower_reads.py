@@ -1,0 +1,155 @@
+"""Linearizable reads on followers: the leader sends only the read index, and the follower's app answers.
+
+Raft dissertation 6.4. The leader spends no time on the read itself. If follower and leader are a quorum, the follower's
+question confirms the leader, and the read takes one round trip. Otherwise the follower sends the call READ_INDEX, which
+the leader answers after a round of heartbeats.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from geraft.calls.requests import Call, CallKind, Consistency, RemoteCall
+from geraft.core.events import CommitReported
+from geraft.core.messages import ReadIndexAnswer
+from geraft.core.reads import confirming_term
+from geraft.errors import NothingHappened, ReadTimeout, Rejected
+from geraft.runtime.loop.callers import WaitingCallers
+from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
+from geraft.runtime.reads.leader_questions import LeaderQuestions
+from geraft.threads.inbox import Inbox
+from geraft.threads.waiters import fail
+
+LAG_ENTRIES_MAX = 1000
+"""If a follower's app lags by more entries, the leader answers the read, which is faster."""
+
+# The answer or heartbeat that confirms the leader for a read also carries its commit index, which mostly covers the
+# read index. If it does not, the follower would have to wait for the next message; then the leader answers instead.
+
+
+class ReadIndexReply(NamedTuple):
+    """The read index for the waiting reads of this token; 0 if the leader is to answer them. error: why they fail."""
+
+    token: int
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not used
+    error: BaseException | None
+
+
+class FollowerReads:
+    """Requests a read index from the leader, once for all reads of a turn of the node loop.
+
+    For the node loop, unless stated otherwise.
+    forward: has the leader answer reads. enabled: whether followers answer reads at all (Config.followers_read).
+    """
+
+    def __init__(
+        self,
+        driver: RaftDriver,
+        callers: WaitingCallers,
+        inbox: Inbox,
+        transport: PeerTransport,
+        forward: Callable[[list[Call]], None],
+    ) -> None:
+        self.enabled = True
+        self._driver = driver
+        self._raft = driver.raft
+        self._callers = callers
+        self._inbox = inbox
+        self._transport = transport
+        self._forward = forward
+        self._refused_in = 0  # the term whose leader does not support READ_INDEX
+        self._questions = LeaderQuestions(transport, "", 0, lambda: 0)
+
+    def confirming_questions(self) -> LeaderQuestions | None:
+        """The questions that confirm reads which have arrived by now; None if no question can. Any thread."""
+        term = confirming_term(self._raft)
+        return self._questions_in(term) if term else None
+
+    def _questions_in(self, term: int) -> LeaderQuestions | None:
+        """The questions to the leader of this term; None if it can't be asked.
+
+        Each leader has its own, so that no read waits behind a question to a silent former leader.
+        """
+        leader_id, questions = self._raft.leader_id, self._questions
+        if not self.enabled or not self._transport.can_ask_read_index(leader_id):
+            return None
+        if questions.term != term or questions.leader_id != leader_id:
+            questions = self._questions = LeaderQuestions(self._transport, leader_id, term, lambda: self._raft.term)
+        return questions
+
+    def take(self, calls: list[Call]) -> list[Call]:
+        """Start the reads that this follower can answer; return the others."""
+        raft = self._raft
+        leader_id = raft.leader_id
+        if not self.enabled or leader_id in ("", raft.id) or self._refused_in == raft.term:
+            return calls
+        others: list[Call] = []
+        own: dict[bool, list[Call]] = {}
+        for call in calls:
+            linearizable = call.kind is CallKind.READ and call.consistency is Consistency.LINEARIZABLE
+            if linearizable and not call.forwarded:
+                own.setdefault(call.wait_for_leader, []).append(call)
+            else:
+                others.append(call)
+        for wait_for_leader, reads in own.items():
+            token = self.register(reads)
+            if (questions := self.confirming_questions()) is not None:
+                questions.ask(partial(self.pass_answer, token))
+                continue
+            question = RemoteCall(
+                CallKind.READ_INDEX,
+                b"",
+                deadline=max(call.deadline for call in reads),
+                number=token,
+                sink=self._answered,
+                wait_for_leader=wait_for_leader,
+            )
+            self._transport.forward(leader_id, [question])
+        return others
+
+    def wait_for_entry(self, call: Call) -> None:
+        """Have the call wait until the app reaches its min_index. If that is not known as committed, ask the leader."""
+        self._callers.reads.wait_for(call.min_index, call)
+        if call.min_index > self._raft.commit_index and (questions := self._questions_in(self._raft.term)) is not None:
+            questions.ask(self._pass_commit_index)
+
+    def register(self, reads: list[Call]) -> int:
+        """Keep the reads until take_reply gets the token that this returns. On the hub."""
+        token = next(self._driver.tokens)
+        self._callers.awaiting_read_index[token] = reads
+        return token
+
+    def pass_answer(self, token: int, answer: ReadIndexAnswer | None) -> None:
+        """Pass the result of a question to the node loop. Any thread."""
+        self._pass_commit_index(answer)
+        self._inbox.put(ReadIndexReply(token, answer.read_index if answer is not None else 0, None))
+
+    def _pass_commit_index(self, answer: ReadIndexAnswer | None) -> None:
+        if answer is not None and answer.commit_index > self._raft.commit_index:
+            self._inbox.put(CommitReported(term=answer.term, index=answer.commit_index))
+
+    def _answered(self, questions: Sequence[RemoteCall]) -> None:
+        """Pass the leader's answers to the node loop. Any thread."""
+        for question in questions:
+            self._inbox.put(ReadIndexReply(question.number, question.value, question.error))
+
+    def take_reply(self, reply: ReadIndexReply) -> None:
+        """Wait for the app to reach the read index, or have the leader answer the reads."""
+        reads = self._callers.awaiting_read_index.pop(reply.token, [])
+        error = reply.error
+        raft = self._raft
+        is_committed = error is None and 0 < reply.index <= raft.commit_index
+        if is_committed and reply.index - raft.last_applied <= LAG_ENTRIES_MAX:
+            for call in reads:
+                self._callers.reads.wait_for(reply.index, call)
+        elif error is None:
+            self._forward(reads)
+        elif isinstance(error, Rejected):  # the leader runs a release without READ_INDEX
+            self._refused_in = raft.term
+            self._forward(reads)
+        elif isinstance(error, NothingHappened):
+            fail(reads, error)
+        else:
+            fail(reads, ReadTimeout(f"the leader did not confirm the read in time: {error}"))

@@ -1,0 +1,157 @@
+"""Reads that bypass the node loop and run in the calling thread, so that few other threads have to wake up."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import gevent
+
+from geraft.calls.requests import Call, CallKind, Consistency, InlineRead
+from geraft.core.messages import ReadIndexAnswer
+from geraft.core.reads import answer_follower
+from geraft.errors import GeraftError, ReadFailed, ReadTimeout
+from geraft.runtime.reads.leader_questions import LeaderQuestions
+from geraft.runtime.startup.lifecycle import Lifecycle
+from geraft.runtime.startup.node_components import NodeComponents
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
+from geraft.threads.native import monotonic, on_own_thread
+from geraft.threads.signal_handlers import passed_signal_handler
+from geraft.threads.waiters import finish
+
+SOON_SECONDS = 0.1
+"""How long a direct read waits for the leader or for the app. Then its caller asks the cluster over its stream."""
+
+
+class InlineReader:
+    """Answers a read in the caller's thread if the app's state is known to be recent enough.
+
+    A lease read needs two values, each written by a single thread: RaftDriver.lease_view and Applier.applied_index. The
+    caller reads them in this order, after the call has begun, and checks the clock last. So at one moment within the
+    call no other node could lead, and this app had applied every write that was ever acknowledged. Other reads are
+    submitted as requests.InlineRead.
+
+    threads: the kind of threads or greenlets on which user code runs.
+    """
+
+    def __init__(self, parts: NodeComponents, life: Lifecycle) -> None:
+        self._parts = parts
+        self._life = life
+        self._allowed = parts.app.reads_in_callers
+        self._reading: set[object] = set()
+        self.threads: ThreadBackend = NATIVE_THREADS
+
+    def can_answer(self, consistency: Consistency, min_index: int = 0) -> bool:
+        """Whether `read` may answer a read of this consistency now, in the calling thread."""
+        if not self._allowed or not self._life.runs_here or not self.threads.includes_caller:
+            return False
+        if gevent.getcurrent() in self._reading:
+            return False  # process_read reads from its own node, and may hold a lock that a nested call would wait for
+        parts = self._parts
+        lease_view = parts.driver.lease_view
+        applied_index = parts.applier.applied_index
+        if parts.applier.state_error:
+            return False  # the node loop raises the right error
+        if consistency is Consistency.LEASE:
+            return applied_index >= lease_view.commit_index and parts.clock() < lease_view.sole_until_seconds
+        return consistency is not Consistency.LINEARIZABLE and applied_index >= min_index
+
+    @property
+    def confirms_in_one_round_trip(self) -> bool:
+        """Whether this node leads, or is a follower that can confirm its leader itself. Any thread; never blocks."""
+        return self._life.runs_here and (self._parts.raft.leadership is not None or self._questions() is not None)
+
+    def read_soon(self, request: bytes, consistency: Consistency, min_index: int) -> bytes | None:
+        """Read in the calling thread, after at most one round trip to other members and SOON_SECONDS of waiting.
+
+        Returns None if that is not possible. Raises the errors of `submit` and `read`.
+        """
+        if consistency is not Consistency.LINEARIZABLE and self.can_answer(consistency, min_index):
+            return self.read(request)
+        if not self.can_answer(Consistency.STALE):
+            return None
+        if consistency is Consistency.LEASE and self._parts.raft.leadership is None:
+            return None
+        if consistency is Consistency.LINEARIZABLE and not self.confirms_in_one_round_trip:
+            return None  # asking the leader itself is faster
+        call = InlineRead(
+            CallKind.READ,
+            request,
+            deadline=monotonic() + SOON_SECONDS,
+            wait_for_leader=False,
+            consistency=consistency,
+            min_index=min_index,
+        )
+        call.is_call = False  # the caller tries again, so a failure is not counted
+        self.submit(call)
+        if not call.wait(SOON_SECONDS):
+            return None
+        if call.error is not None:
+            raise call.error.with_traceback(None)
+        answer: bytes | None = call.value
+        return self.read(request) if answer is None else answer
+
+    def _questions(self) -> LeaderQuestions | None:
+        parts = self._parts
+        if not self._life.runs_here or parts.applier.apply_error:
+            return None
+        return parts.calls.follower_reads.confirming_questions()
+
+    def submit(self, call: Call) -> None:
+        """Start an InlineRead. Its answer is None once the caller may run `read`. Raises as Lifecycle.put.
+
+        On a follower a linearizable read bypasses the node loop, if one round trip confirms it and the app is current.
+        """
+        may_ask = call.consistency is Consistency.LINEARIZABLE and self._parts.raft.leadership is None
+        questions = self._questions() if may_ask else None
+        if questions is None:
+            self._life.put(call)
+        elif on_own_thread():
+            questions.ask(partial(self._answered, call))
+        else:  # a signal handler could interrupt this thread while it holds the connection to the leader
+            self._life.post(questions.ask, partial(self._answered, call))
+
+    def _answered(self, call: Call, answer: ReadIndexAnswer | None) -> None:
+        """Let the caller read, or leave the call to the node loop. On the hub if there is an answer."""
+        applier = self._parts.applier
+        if answer is None or not answer.read_index or not self._life.runs_here:
+            self._life.put_all([call])
+        elif applier.applied_index >= answer.read_index and not applier.state_error:
+            finish([call], [None])
+        else:
+            follower_reads = self._parts.calls.follower_reads
+            follower_reads.pass_answer(follower_reads.register([call]), answer)
+
+    def read(self, request: bytes) -> bytes:
+        """Run process_read in the calling thread, after can_answer. Blocks as long as the app does.
+
+        Raises ReadFailed if process_read raises. KeyboardInterrupt and the caller's own gevent.Timeout pass through.
+        """
+        caller = gevent.getcurrent()
+        self._reading.add(caller)
+        try:
+            answer = self._parts.app.process_read(request)
+        except GeraftError:
+            raise
+        except (Exception, SystemExit) as error:
+            if isinstance(error, SystemExit) and passed_signal_handler(error):
+                raise
+            raise ReadFailed(f"process_read raised {error!r}") from error
+        finally:
+            self._reading.discard(caller)
+        if not self._life.runs_here:  # another node may have taken over the app, and changed its state
+            raise ReadTimeout("the node stopped during process_read: ask another node")
+        if not isinstance(answer, bytes):
+            raise ReadFailed(f"process_read must give bytes, not {type(answer).__name__}")
+        return answer
+
+
+def answer_read_question(parts: NodeComponents, life: Lifecycle, sender: str, store: str, term: int) -> ReadIndexAnswer:
+    """Answer a follower's question from the state of the core. On the hub, so between two steps.
+
+    The core of a node that has stopped may still lead, while the next process over its store has voted again.
+    """
+    if not life.runs_here:
+        return ReadIndexAnswer(term)
+    answer = answer_follower(parts.raft, sender, store, term)
+    raised_index = parts.calls.levels.raised_index
+    return answer._replace(read_index=raised_index) if 0 < answer.read_index < raised_index else answer

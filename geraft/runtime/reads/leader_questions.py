@@ -1,0 +1,51 @@
+"""LeaderQuestions: a follower asks its leader for the read index and the commit index, without the node loop."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+from geraft.core.messages import ReadIndexAnswer
+from geraft.runtime.loop.raft_driver import PeerTransport
+from geraft.threads.native import native_lock
+from geraft.transport.members.read_questions import OnReadIndex
+
+
+class LeaderQuestions:
+    """Questions to the leader of one term. Any thread in which no signal handler runs; never blocks.
+
+    One question is in flight at a time. Callers that arrive meanwhile share the next one: the leader may have answered
+    the one in flight before they began (docs/hazards.md, rule 23). present_term: returns the follower's term; once
+    that has changed, the former leader is not asked, and callers get no answer.
+    """
+
+    def __init__(self, transport: PeerTransport, leader_id: str, term: int, present_term: Callable[[], int]) -> None:
+        self._present_term = present_term
+        self.leader_id = leader_id
+        self.term = term
+        self._transport = transport
+        self._waiting: deque[OnReadIndex] = deque()
+        self._in_flight = native_lock()  # held from a question until its answer; no thread waits for it
+
+    def ask(self, answered: OnReadIndex) -> None:
+        """Have `answered` called once, with the result of a question that is sent after this call began."""
+        self._waiting.append(answered)
+        self._send()
+
+    def _send(self) -> None:
+        waiting = self._waiting
+        while waiting and self._in_flight.acquire(False):
+            if askers := [waiting.popleft() for _ in range(len(waiting))]:
+                if self._present_term() == self.term:
+                    self._transport.ask_read_index(self.leader_id, self.term, partial(self._answered, askers))
+                else:
+                    self._answered(askers, None)
+                return
+            self._in_flight.release()  # another thread has sent them
+
+    def _answered(self, askers: list[OnReadIndex], answer: ReadIndexAnswer | None) -> None:
+        self._in_flight.release()
+        self._send()
+        for answered in askers:
+            answered(answer)

@@ -1,0 +1,172 @@
+"""ReadWorkers: threads that run process_read for callers."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from typing import Any
+
+from geraft.app import RaftApp
+from geraft.calls.requests import Call
+from geraft.errors import GeraftError, ProposalDropped, ReadFailed, ReadTimeout
+from geraft.rights import AccessRules
+from geraft.runtime.reads.key_authorizer import KeyAuthorizer
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, forward_interrupt
+from geraft.threads.native import monotonic
+from geraft.threads.pool import ThreadPool
+from geraft.threads.waiters import fail, finish
+from geraft.threads.worker import END, WorkerThread
+
+AT_A_TIME_BYTES = 1024 * 1024
+"""Answers are sent once they exceed this size, before the next read begins: callers may read them slowly, and the node
+may reject them (waiting_bytes_max)."""
+
+
+class ReadWorkers:
+    """Threads that run nothing but process_read, which may hang.
+
+    An exception of process_read goes to its caller. Native threads share one queue. Threads of a pool each have a queue
+    of their own, and reads are distributed in turn. key_authorizer: enforces clients' access rules; by default there
+    are none.
+    """
+
+    CHUNK = 64
+    """Number of reads that a thread takes at a time, and answers with a single wake-up."""
+    WAITING_MAX = 10_000
+    """Maximum number of such chunks in the queue. Further reads are rejected: process_read hangs or is far too slow."""
+
+    def __init__(
+        self,
+        app: RaftApp,
+        threads: int,
+        on_crash: Callable[[BaseException], None],
+        pool: ThreadPool | None = None,
+        key_authorizer: KeyAuthorizer | None = None,
+    ) -> None:
+        self._app = app
+        key_authorizer = key_authorizer or KeyAuthorizer()
+        self._workers = [_ReadWorker(app, on_crash, pool, key_authorizer) for _ in range(threads)]
+        self._turns = itertools.cycle(self._workers)
+
+    def start(self, threads: ThreadBackend = NATIVE_THREADS) -> None:
+        shared = threads.queue()
+        for worker in self._workers:
+            worker.start(threads, shared)
+
+    def read(self, calls: list[Call]) -> None:
+        queue = next(self._turns).queue
+        if queue.qsize() >= self.WAITING_MAX:
+            fail(calls, ProposalDropped("too many reads wait for process_read: try again later, or make it faster"))
+            return
+        for start in range(0, len(calls), self.CHUNK):
+            queue.put(calls[start : start + self.CHUNK])
+            queue = next(self._turns).queue
+
+    @property
+    def inside(self) -> bool:
+        """Whether the current thread is one of these."""
+        return any(worker.inside for worker in self._workers)
+
+    def end_soon(self) -> None:
+        """End the threads after all queued reads. Never blocks."""
+        for worker in self._workers:
+            worker.end_soon()
+
+    def wait_until_ended(self, timeout_seconds: float) -> bool:
+        """After end_soon: True once all threads have ended. If they do not end in time, queued reads are dropped."""
+        deadline = monotonic() + timeout_seconds
+        ended = [worker.wait_until_ended(max(deadline - monotonic(), 0.0)) for worker in self._workers]
+        if not all(ended):
+            for worker in self._workers:
+                worker.drop_queue()
+        return all(ended)
+
+    def stop(self, timeout_seconds: float) -> bool:
+        """End the threads after all queued reads; True if they ended in time."""
+        self.end_soon()
+        return self.wait_until_ended(timeout_seconds)
+
+
+class _ReadWorker(WorkerThread):
+    def __init__(
+        self,
+        app: RaftApp,
+        on_crash: Callable[[BaseException], None],
+        pool: ThreadPool | None,
+        key_authorizer: KeyAuthorizer,
+    ) -> None:
+        super().__init__("geraft reader", on_crash, pool)
+        self._app = app
+        self._key_authorizer = key_authorizer
+        self._shares = pool is None
+
+    def _take(self, item: Any) -> bool:
+        if item is END and self._shares:
+            self.queue.put(END)  # for the other threads of the queue
+        return super()._take(item)
+
+    def drop(self, item: Any) -> None:
+        if isinstance(item, list):
+            fail(item, ReadTimeout("the node stopped before process_read got the read: ask another node"))
+
+    def work(self, item: Any) -> bool:
+        calls: list[Call] = item
+        key_authorizer = self._key_authorizer
+        rules = key_authorizer.rules()
+        if rules is not None:
+            calls = self._allowed(calls, rules)
+        answered: list[Call] = []
+        values: list[bytes] = []
+        size_bytes = 0
+        process_read = self._app.process_read
+        now = monotonic()
+        for call in calls:
+            if call.deadline < now:  # its caller has stopped waiting
+                fail([call], ReadTimeout("the read timed out before process_read got it"))
+                continue
+            caller = call.caller
+            account = caller.account if caller is not None else None
+            began = monotonic() if account is not None else 0.0
+            try:
+                value = process_read(call.message)
+                if not isinstance(value, bytes):
+                    raise TypeError(f"process_read must give bytes, not {type(value).__name__}")
+                values.append(value)
+                answered.append(call)
+                size_bytes += len(value)
+            except GeraftError as error:
+                fail([call], error)
+            except BaseException as error:  # sys.exit() in process_read must end neither the thread nor the node
+                failure = ReadFailed(f"process_read raised {error!r}")
+                failure.__cause__ = error
+                fail([call], failure)
+                forward_interrupt(error)
+            if account is not None:
+                account.took(monotonic() - began)
+            if size_bytes > AT_A_TIME_BYTES:
+                self._answer(answered, values, rules)
+                answered, values, size_bytes, value = [], [], 0, b""
+        self._answer(answered, values, rules)
+        return False
+
+    def _answer(self, answered: list[Call], values: list[bytes], rules: AccessRules | None) -> None:
+        """Send the answers, except those that access rules have forbidden since the reads began."""
+        key_authorizer = self._key_authorizer
+        if key_authorizer.rules() is not rules:  # the values may have been written after the new rules
+            allowed = set(self._allowed(answered, key_authorizer.rules()))
+            values = [value for call, value in zip(answered, values, strict=True) if call in allowed]
+            answered = [call for call in answered if call in allowed]
+        finish(answered, values)
+
+    def _allowed(self, calls: list[Call], rules: AccessRules | None) -> list[Call]:
+        """The reads that the access rules permit; fails the others."""
+        if rules is None:
+            return calls
+        allowed = []
+        for call in calls:
+            refusal = self._key_authorizer.refusal(rules, call)
+            if refusal is None:
+                allowed.append(call)
+            else:
+                fail([call], refusal)
+        return allowed

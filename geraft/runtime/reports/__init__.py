@@ -1,0 +1,10 @@
+"""Status, readiness, signals and measurements of a node.
+
+readiness          whether a write at this node can succeed
+report             fills in the status, and explains it
+status             NodeStatus and the other values of a status, and their protobuf records
+node_signals       which signals and log lines a node sends, and when
+signal_dispatcher  calls the receivers of signals on its own threads
+measurements       latencies, counts and trace spans
+watchdog           detects a stuck app, unreadable snapshots and a process that stalls
+"""

@@ -1,0 +1,253 @@
+"""Sends the node's signals and log lines: for what Raft did, and for lasting conditions such as a slow disk."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from geraft import signals
+from geraft.common.logs import Logger
+from geraft.core.effects import (
+    Alarm,
+    ConfigurationChanged,
+    LeaderChanged,
+    LeaderConfirmed,
+    LeaderLost,
+    LogTruncated,
+    Role,
+    RoleChanged,
+)
+from geraft.core.events import ProcessHealth
+from geraft.core.membership import Member
+from geraft.core.progress import FollowerProgress, ReplicationState
+from geraft.runtime.applying.applier import Applier
+from geraft.runtime.log_io import LogWriter
+from geraft.runtime.loop.raft_driver import RaftDriver
+from geraft.runtime.loop.snapshot_handler import SnapshotHandler
+from geraft.runtime.reports.readiness import Readiness
+from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
+from geraft.runtime.reports.watchdog import APP_SLOW_SECONDS, StallHistory, Watchdog
+
+log = Logger(__name__)
+
+
+ELECTION_REASONS = ("leader_silent", "leader_gone", "no_leader", "undecided", "handed_over")
+"""Explained at Measurements."""
+
+
+class RaftSignals:
+    """Sends signals and log lines for changes of role, leader and members. For the node loop only.
+
+    elections: those in which this node was a candidate, by reason. leader_changes: how often it learned of another
+    leader.
+    """
+
+    def __init__(self, driver: RaftDriver, dispatcher: SignalDispatcher, label: str) -> None:
+        self._driver = driver
+        self._dispatcher = dispatcher
+        self._label = label
+        self._alarms = AlarmLog(label, driver.clock)
+        self._leader_id = ""  # as last reported
+        self._members = ", ".join(sorted(driver.raft.configuration.members))  # as last reported
+        self._why_campaign = "no_leader"
+        self.elections = dict.fromkeys(ELECTION_REASONS, 0)
+        self.leader_changes = 0
+        driver.add_handlers(
+            {
+                RoleChanged: self._role_changed,
+                LeaderConfirmed: self._leader_confirmed,
+                LeaderLost: self._leader_lost,
+                ConfigurationChanged: self._configuration_changed,
+                LogTruncated: self._truncated_to,
+                Alarm: self._alarm,
+            }
+        )
+
+    def _role_changed(self, effect: RoleChanged) -> None:
+        log.info("%s: %s -> %s in term %d", self._label, effect.old.value, effect.new.value, effect.term)
+        if effect.new is Role.PRE_CANDIDATE:
+            if effect.old is Role.CANDIDATE:
+                self._why_campaign = "undecided"
+            elif self._driver.raft.detector.has_exited:
+                self._why_campaign = "leader_gone"
+            else:
+                self._why_campaign = "leader_silent" if self._leader_id else "no_leader"
+        elif effect.new is Role.CANDIDATE:
+            self.elections["handed_over" if self._driver.raft.forced_by else self._why_campaign] += 1
+        self._dispatcher.send(
+            signals.role_changed, old_role=effect.old.value, new_role=effect.new.value, term=effect.term
+        )
+
+    def leader_changed(self, effect: LeaderChanged) -> None:
+        """Report another leader. PeerHandler handles the effect, and calls this."""
+        log.event("%s: %s leads term %d", self._label, effect.leader or "no known node", effect.term)
+        self._leader_id = effect.leader
+        self.leader_changes += bool(effect.leader)
+        self._dispatcher.send(signals.leader_changed, leader_id=effect.leader, term=effect.term)
+
+    def _leader_confirmed(self, effect: LeaderConfirmed) -> None:
+        self._dispatcher.send(signals.leader_confirmed, term=effect.term)
+
+    def _leader_lost(self, effect: LeaderLost) -> None:
+        self._dispatcher.send(signals.leader_lost, term=effect.term, seconds_left=effect.seconds_left)
+
+    def end(self) -> None:
+        """Send leader_lost if this node leads, as it is stopping."""
+        leader = self._driver.raft.leadership
+        if leader is not None and leader.exclusive_configuration_index:
+            seconds_left = max(leader.exclusive_until_seconds - self._driver.clock(), 0.0)
+            self._leader_lost(LeaderLost(term=leader.term, seconds_left=seconds_left))
+
+    def _configuration_changed(self, effect: ConfigurationChanged) -> None:
+        def addresses(members: Iterable[Member]) -> dict[str, str]:
+            return {member.id: member.address for member in members}
+
+        members = ", ".join(sorted(effect.configuration.members))
+        if members != self._members:
+            log.event("%s: the members are %s", self._label, members)
+            self._members = members
+        self._dispatcher.send(
+            signals.configuration_changed,
+            voters=addresses(effect.configuration.voters),
+            learners=addresses(effect.configuration.learners),
+            outgoing=addresses(effect.configuration.outgoing),
+            index=effect.index,
+        )
+
+    def _truncated_to(self, effect: LogTruncated) -> None:
+        log.info("%s: entries after %d.%d were replaced by the leader's", self._label, *effect.last)
+
+    def _alarm(self, effect: Alarm) -> None:
+        self._alarms.tell(effect.sentence)
+
+
+ALARMS_MAX = 20
+ALARM_PERIOD_SECONDS = 60.0
+
+
+class AlarmLog:
+    """Logs messages that no correct member sends, at most ALARMS_MAX per period: their sender may never stop."""
+
+    def __init__(self, label: str, clock: Callable[[], float]) -> None:
+        self._label = label
+        self._clock = clock
+        self._count = 0
+        self._until = 0.0
+
+    def tell(self, sentence: str) -> None:
+        now = self._clock()
+        if now >= self._until:
+            self._count, self._until = 0, now + ALARM_PERIOD_SECONDS
+        self._count += 1
+        if self._count <= ALARMS_MAX:
+            log.error("%s: %s", self._label, sentence)
+        if self._count == ALARMS_MAX:
+            log.error("%s: further alarms are not logged for up to %.0f s", self._label, self._until - now)
+
+
+DISK_SLOW_SECONDS = 1.0
+"""A longer write to the log store is reported by the signal disk_slow."""
+TICK_PAUSE_SECONDS_MAX = 0.5
+"""More time between two ticks counts as a pause of this process, not as a slow disk."""
+
+
+class ConditionMonitor:
+    """Checks at each tick what lasts or ends without an event, and reports changes as signals and to the core.
+
+    It watches the app, the disk, followers that catch up, a snapshot that is being fetched, stalls of the process
+    and blocked receivers of signals. For the node loop only.
+    """
+
+    def __init__(
+        self,
+        driver: RaftDriver,
+        dispatcher: SignalDispatcher,
+        watchdog: Watchdog,
+        readiness: Readiness,
+        applier: Applier,
+        log_writer: LogWriter,
+        snapshots: SnapshotHandler,
+        stalls: StallHistory,
+        label: str,
+    ) -> None:
+        self._driver = driver
+        self._raft = driver.raft
+        self._dispatcher = dispatcher
+        self._watchdog = watchdog
+        self._readiness = readiness
+        self._applier = applier
+        self._log_writer = log_writer
+        self._snapshots = snapshots
+        self._stalls = stalls
+        self._label = label
+        self.lease_requested = False
+        """Whether the duration of the lease was asked for, and so will be again. Set by any thread."""
+        self._health = ProcessHealth()
+        self._behind: set[str] = set()  # followers that lag
+        self._committed = 0  # commit index at the last tick
+        self._looked_at = 0.0  # time of the last tick during a write
+        self._write_since: float | None = None  # start of that write
+        self._write_seconds = 0.0
+        self._stuck = False  # whether apply_stuck was sent
+
+    def look(self) -> None:
+        """Run the checks of a tick, and report what has changed since the last one."""
+        self._watchdog.watch_app()
+        self._watchdog.watch_snapshots()
+        self._readiness.check()
+        if self._raft.leadership is not None:
+            self._check_followers(self._raft.leadership.progress)
+        elif self._behind:
+            self._behind.clear()
+        self._snapshots.report_fetch_progress()
+        if self._raft.applying or self._stuck:
+            self._check_app()
+        since = self._log_writer.busy_since()
+        if since is not None:
+            self._check_disk(since)
+        self._check_process()
+        self._dispatcher.replace_blocked_thread()
+
+    def _check_process(self) -> None:
+        """Report stalls, the need for a lease and an unreachable leader to the core, if they have changed."""
+        works = self.lease_requested or self._dispatcher.has_receivers(signals.leader_confirmed, signals.leader_lost)
+        starved = self._stalls.is_starved(self._driver.clock())
+        known = self._health
+        unreachable = self._readiness.leader_to_replace
+        if (known.starved, known.needs_exclusive_lease, known.unreachable_leader) != (starved, works, unreachable):
+            if unreachable and unreachable != known.unreachable_leader:
+                log.warning("%s: can't connect to the leader %s, and asks it to hand over", self._label, unreachable)
+            if starved and not known.starved:
+                log.warning("%s: this process stalls repeatedly: another server is to lead", self._label)
+            self._health = ProcessHealth(starved=starved, needs_exclusive_lease=works, unreachable_leader=unreachable)
+            self._driver.step(self._health)
+
+    def _check_followers(self, followers: dict[str, FollowerProgress]) -> None:
+        behind, committed = self._behind, self._committed
+        for id, progress in followers.items():
+            if progress.state is not ReplicationState.PIPELINE:
+                behind.add(id)
+            elif id in behind and progress.match_index >= committed:
+                behind.discard(id)
+                self._dispatcher.send(signals.peer_caught_up, peer=id, index=progress.match_index)
+        self._committed = self._raft.commit_index
+
+    def _check_app(self) -> None:
+        seconds = self._watchdog.app_silent_seconds
+        if seconds < APP_SLOW_SECONDS:
+            self._stuck = False
+        elif not self._stuck:
+            self._stuck = True
+            error = self._watchdog.apply_error
+            self._dispatcher.send(signals.apply_stuck, index=self._applier.position, seconds=seconds, error=error)
+
+    def _check_disk(self, since: float) -> None:
+        now = self._driver.clock()
+        passed_seconds, self._looked_at = now - self._looked_at, now
+        if since != self._write_since:
+            self._write_since, self._write_seconds = since, 0.0
+            return
+        before = self._write_seconds
+        self._write_seconds += min(passed_seconds, TICK_PAUSE_SECONDS_MAX)
+        if before < DISK_SLOW_SECONDS <= self._write_seconds:
+            size_bytes = self._log_writer.writes_bytes
+            self._dispatcher.send(signals.disk_slow, seconds=self._write_seconds, size_bytes=size_bytes)

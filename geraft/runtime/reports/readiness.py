@@ -1,0 +1,127 @@
+"""Readiness: whether a write at this node can succeed now. It is derived from what the node observes, without calls."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from geraft.core.quorum import is_quorum
+from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
+from geraft.runtime.reports.watchdog import Watchdog
+
+CHECK_SECONDS = 0.25
+"""Shortest interval between two checks."""
+STEP_SECONDS_MAX = 1.0
+"""More time between two checks counts as a pause of this process."""
+UNREACHABLE_SECONDS = 3.0
+"""Time without a connection to the leader until a follower is not ready. It leaves room for a new connection."""
+NO_QUORUM_SECONDS = 0.5
+"""Time without connections to a quorum until a leader is not ready. It steps down only after an election timeout."""
+UNCOMMITTED_SECONDS = 5.0
+"""Time in which no entry was committed although some wait, until a node is not ready."""
+
+
+class Readiness:
+    """Checks at ticks what keeps writes from succeeding. For the node loop, unless stated otherwise.
+
+    changed: gets not_ready_reason whenever a check finds another one; must not block.
+    """
+
+    def __init__(
+        self, driver: RaftDriver, transport: PeerTransport, watchdog: Watchdog, changed: Callable[[str], None]
+    ) -> None:
+        self._driver = driver
+        self._raft = driver.raft
+        self._transport = transport
+        self._watchdog = watchdog
+        self._changed = changed
+        self._reported: str | None = None
+        self._checked_at = -math.inf
+        self._commit_index = 0  # at the last check
+        self._uncommitted_seconds = self._unreachable_seconds = 0.0
+        self._lasting_reason = ""
+        self.leader_to_replace = ""
+        """The leader, if this follower can't connect to it but to a quorum without it; else ""."""
+
+    @property
+    def not_ready_reason(self) -> str:
+        """Why this node is not ready; "" if it is. It has no addresses or texts of the app. Any thread."""
+        raft = self._raft
+        if raft.is_removed:
+            return "this node was removed from the cluster"
+        if raft.id not in raft.configuration.members:
+            return "this node is a member of no cluster yet"
+        if not raft.leader_id:
+            return "no leader is known"
+        if self._watchdog.state_error:
+            return "the state of this node is in quarantine"
+        if self._watchdog.apply_error:
+            return "the app does not apply writes"
+        if raft.fetching is not None:
+            return "this node fetches a snapshot"
+        return self._lasting_reason
+
+    @property
+    def needs_checks(self) -> bool:
+        """Whether the node must not quiesce: without ticks it would never report that it is ready again."""
+        if self._raft.leadership is not None and self._is_cut_off():
+            return False  # quiescence itself requires a quorum
+        return bool(self._reported or self._unreachable_seconds)
+
+    def leader_changed(self) -> None:
+        """Drop what was observed under the last leader."""
+        self._uncommitted_seconds = self._unreachable_seconds = 0.0
+        self._lasting_reason = self.leader_to_replace = ""
+        self._report()
+
+    def check(self) -> None:
+        raft, now = self._raft, self._driver.clock()
+        if now - self._checked_at < CHECK_SECONDS:
+            return
+        passed_seconds, self._checked_at = min(now - self._checked_at, STEP_SECONDS_MAX), now
+        is_waiting = self._commit_index == raft.commit_index < raft.log.last_entry.index
+        self._uncommitted_seconds = self._uncommitted_seconds + passed_seconds if is_waiting else 0.0
+        self._commit_index = raft.commit_index
+        self._unreachable_seconds = self._unreachable_seconds + passed_seconds if self._is_cut_off() else 0.0
+        self.leader_to_replace = raft.leader_id if self._could_replace_leader() else ""
+        self._lasting_reason = self._find_lasting_reason()
+        self._report()
+
+    def _is_cut_off(self) -> bool:
+        """Whether a leader lacks connections to a quorum, or a follower one to its leader.
+
+        A follower keeps one open for this. Heartbeats prove nothing, as the leader has opened their connection.
+        """
+        raft = self._raft
+        if raft.leadership is not None:
+            connected = {raft.id, *raft.connected} - raft.members_with_lost_data
+            return not is_quorum(connected, raft.configuration.quorum_groups)
+        follows = bool(raft.leader_id) and raft.id in raft.configuration.members and not raft.is_removed
+        return follows and not self._transport.keep_connected(raft.leader_id)
+
+    def _could_replace_leader(self) -> bool:
+        """Whether this follower is cut off from its leader, and its vote requests would reach a quorum."""
+        raft = self._raft
+        if raft.leadership is not None or self._unreachable_seconds < UNREACHABLE_SECONDS:
+            return False
+        others = sorted(raft.configuration.voter_ids - {raft.id, raft.leader_id})
+        return is_quorum({raft.id, *filter(self._transport.keep_connected, others)}, raft.configuration.quorum_groups)
+
+    def _find_lasting_reason(self) -> str:
+        raft = self._raft
+        if raft.leadership is not None:
+            if self._unreachable_seconds >= NO_QUORUM_SECONDS:
+                return "this leader is connected to no quorum"
+        elif raft.detector.suspects(raft.now):  # a learner keeps its leader, as it never campaigns
+            return f"the leader {raft.leader_id} is silent"
+        elif self._unreachable_seconds >= UNREACHABLE_SECONDS:
+            return f"this node can't connect to the leader {raft.leader_id} to forward calls: check its firewall"
+        if self._uncommitted_seconds >= UNCOMMITTED_SECONDS:
+            return "entries are not being committed"
+        return ""
+
+    def _report(self) -> None:
+        reason = self.not_ready_reason
+        if reason != self._reported:
+            self._reported = reason
+            self._changed(reason)

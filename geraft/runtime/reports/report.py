@@ -1,0 +1,440 @@
+"""StatusReporter: status and measurements of a node, and the sentences that explain its state to users."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from collections.abc import Iterable, Mapping
+
+from geraft.app import RaftApp
+from geraft.common.logs import Logger
+from geraft.common.versions import FEATURE_LEVEL, LOG_VERSION, WIRE_VERSION, __version__
+from geraft.core.effects import Role
+from geraft.core.entries import INDEX_MAX
+from geraft.core.membership import Configuration, advice_after_data_loss, initial_configuration
+from geraft.core.progress import ReplicationState
+from geraft.core.raft import Raft
+from geraft.names import printable
+from geraft.replicated.app_files import databases_in
+from geraft.runtime.reports.measurements import Measurements, failed_calls
+from geraft.runtime.reports.status import (
+    ClusterInfo,
+    FeedStatus,
+    NodeStatus,
+    PeerStatus,
+    WaitingCounts,
+    counted,
+)
+from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
+from geraft.runtime.startup.lifecycle import Lifecycle
+from geraft.runtime.startup.node_components import NodeComponents
+from geraft.threads.native import monotonic
+
+log = Logger(__name__)
+
+
+class StatusReporter:
+    """Reads the state of a node's components on any thread. Each value is consistent, but they may be a step apart.
+
+    Also keeps what only reports need: the time of each peer's last message, and refused connections.
+    """
+
+    def __init__(
+        self, parts: NodeComponents, life: Lifecycle, label: str, listed: Mapping[str, str] | None = None
+    ) -> None:
+        self._parts = parts
+        self._life = life
+        self._listed = listed or {}
+        self._label = label
+        self._heard_at: dict[str, float] = {}
+        self.refusals: dict[str, str] = {}
+        """By peer: why it refuses this node's connection, or this node refuses the peer's."""
+        self.carriers: dict[str, str] = {}
+        """By peer: the protocol of the current or last connection, as in PeerStatus."""
+
+    # Recorded for reports
+
+    def heard(self, sender: str) -> None:
+        """Record the time of a message. Only for members, as other senders may use any id."""
+        if sender in self._parts.raft.configuration.members:
+            self._heard_at[sender] = monotonic()
+
+    def refused(self, peer: str, sentence: str, *, passing: bool) -> None:
+        """Record and log a refused connection. passing: whether the reason may end by itself."""
+        sentence = printable(sentence)  # it may come from the other side
+        if self.refusals.get(peer) != sentence:
+            level = logging.INFO if passing else logging.ERROR
+            log.log(level, "%s: refused by or refusing %s: %s", self._label, peer, sentence)
+            self.refusals[peer] = sentence
+
+    # Reports
+
+    def why_refused(self, peer: str) -> str:
+        """Why the connection to the peer is refused, as the end of a sentence; "" if it is not."""
+        refusals = self._all_refusals()
+        return f" ({refusals[peer]})" if peer in refusals else ""
+
+    def _all_refusals(self) -> Mapping[str, str]:
+        """Refused connections, and members that get no entries from this leader because of their feature level."""
+        parts = self._parts
+        if (wait := parts.entry_wait) is not None and wait.refused_by:
+            return {wait.refused_by: wait.reason}
+        excluded = parts.calls.levels.excluded if parts.raft.role is Role.LEADER else {}
+        return {**self.refusals, **excluded} if excluded else self.refusals
+
+    def why_no_leader(self) -> str:
+        if (wait := self._parts.entry_wait) is not None:
+            return f"no leader: {wait.reason}"
+        return explain_no_leader(self._parts.raft, self._peers())
+
+    @property
+    def configuration(self) -> Configuration:
+        """The members in the log; for an undecided node those in its list."""
+        return initial_configuration(self._listed) if self._parts.is_undecided else self._parts.raft.configuration
+
+    def cluster_info(self) -> ClusterInfo:
+        """The leader and the members."""
+        raft = self._parts.raft
+        configuration = self.configuration
+        leader = configuration.members.get(raft.leader_id)
+        if leader is not None and leader.id == raft.id and leader.address.endswith(":0"):
+            leader = leader._replace(address=self._life.reached_at)  # it listens on any free port
+        return ClusterInfo(
+            cluster_id=self._parts.identity.cluster_id,
+            term=raft.term,
+            leader_id=raft.leader_id,
+            leader_address=leader.address if leader is not None else "",
+            members=tuple(configuration.members[id] for id in sorted(configuration.members)),
+            learners=configuration.learners,
+            identity=self._parts.applier.sessions.identity,
+        )
+
+    def lease_seconds(self) -> float:
+        """How long no other node can lead. From the first call on, the leader requests leases from its followers."""
+        self._parts.monitor.lease_requested = True
+        leader = self._parts.raft.leadership
+        return max(leader.exclusive_until_seconds - monotonic(), 0.0) if leader is not None else 0.0
+
+    def measurements(self) -> Measurements:
+        parts, timings = self._parts, self._parts.measure()
+        raft = parts.raft
+        return Measurements(
+            commit=timings.commit.durations,
+            apply=timings.apply.durations,
+            log_write=timings.log_write.durations,
+            read_confirm=timings.read_confirm.durations,
+            queues={
+                "node_loop": len(parts.inbox.items),
+                "log_writer": parts.log_writer.queue.qsize(),
+                "applier": parts.applier.queue.qsize(),
+                "signals": parts.dispatcher.waiting_count,
+            },
+            elections=dict(parts.raft_signals.elections),
+            leader_changes=parts.raft_signals.leader_changes,
+            committed_entries=raft.commit_index - parts.began_at,
+            failed_calls=failed_calls(),
+        )
+
+    def status(self) -> NodeStatus:
+        parts, raft = self._parts, self._parts.raft
+        peers = self._peers()
+        waiting = parts.callers.waiting
+        apply_error = parts.watchdog.apply_error
+        newest, fetch = parts.snapshot_manager.newest, parts.snapshot_handler.fetch
+        snapshot_error = "; ".join(filter(None, [parts.snapshot_manager.error, self._fetch_error()]))
+        explanation = explain(
+            raft,
+            peers,
+            apply_error,
+            waiting,
+            parts.applier.done_index,
+            fetch,
+            snapshot_error,
+            parts.storage.warning,
+        )
+        if parts.entry_wait is not None and not raft.leader_id:
+            explanation = self.why_no_leader()
+        if parts.quiescence is not None and parts.quiescence.quiescent:
+            explanation += "; is quiescent until there is something to do"
+        leader = raft.leadership
+        if difference := leader.tally.difference if leader is not None else "":
+            explanation += f"; {difference}"
+        not_ready_reason = parts.readiness.not_ready_reason
+        if not_ready_reason and raft.leader_id and not (apply_error or fetch or raft.is_removed):
+            explanation += f"; is not ready: {not_ready_reason}"  # the sentence already has the other reasons
+        return NodeStatus(
+            id=raft.id,
+            address=self._life.address,
+            cluster_id=parts.identity.cluster_id,
+            role=raft.role.value,
+            term=raft.term,
+            leader_id=raft.leader_id,
+            commit_index=raft.commit_index,
+            last_applied=raft.last_applied,
+            last_log_index=raft.log.last_entry.index,
+            snapshot_index=newest.index if newest is not None else 0,
+            snapshot_size_bytes=newest.size_bytes if newest is not None else 0,
+            log_base_index=raft.log.base.index,
+            fetching_from=fetch.leader if fetch is not None else "",
+            fetched_bytes=fetch.offset if fetch is not None else 0,
+            fetch_size_bytes=fetch.size_bytes if fetch is not None else 0,
+            explanation=explanation,
+            apply_error=apply_error,
+            peers=peers,
+            writes_waiting=waiting.writes,
+            reads_waiting=waiting.reads,
+            calls_parked=waiting.parked,
+            membership=membership_of(raft),
+            membership_change=explain_change(raft) if raft.role is Role.LEADER else "",
+            snapshot_error=snapshot_error,
+            process_id=os.getpid(),
+            receivers=parts.dispatcher.receivers,
+            hub_stalls=parts.stalls.count,
+            hub_stalled_seconds=parts.stalls.seconds,
+            feeds=feed_statuses(parts),
+            databases=databases_in(parts.app),
+            app=_name_of(parts.app),
+            log_size_bytes=int((raft.log.last_entry.index - raft.log.base.index) * parts.feed_retention.entry_bytes),
+            release=__version__,
+            wire_version=WIRE_VERSION,
+            log_version=LOG_VERSION,
+            state_error=parts.applier.state_error,
+            state_difference=difference,
+            not_ready_reason=not_ready_reason,
+            identity=parts.applier.sessions.identity,
+            feature_level=parts.applier.sessions.feature_level,
+            feature_level_supported=FEATURE_LEVEL,
+            feature_level_allowed=parts.calls.levels.allowed,
+            clock_ahead_seconds=raft.clock.clock_ahead_seconds(raft.id) if raft.role is Role.LEADER else 0.0,
+            date_ahead_seconds=max(raft.clock.ahead_us(raft.now), 0) / 1e6 if raft.role is Role.LEADER else 0.0,
+        )
+
+    def _fetch_error(self) -> str:
+        """Why the snapshot that this node needs could not be fetched; "" if there is no such error."""
+        fetch, raft = self._parts.applier_events.last_failed_fetch, self._parts.raft
+        if fetch is None or fetch.leader != raft.leader_id or fetch.last_entry.index <= raft.commit_index:
+            return ""
+        return f"the snapshot that this node needs could not be fetched from {fetch.leader}: {fetch.error}"
+
+    def _peers(self) -> tuple[PeerStatus, ...]:
+        heard_at, quiescence = self._heard_at, self._parts.quiescence
+        if quiescence is not None:
+            heard_at = {peer: max(at, quiescence.seen_at(peer)) for peer, at in list(heard_at.items())}
+        return peer_statuses(
+            self._parts.raft, self.configuration, heard_at, self._all_refusals(), self.carriers, monotonic()
+        )
+
+
+def _name_of(app: RaftApp) -> str:
+    """Name of the app as its author knows it: the class, or the name of the replicated object."""
+    inner = getattr(app, "app", app)  # of a SimpleRaftApp
+    name = getattr(getattr(inner, "kind", None), "_geraft_name", "")  # of a replicated object
+    return f"object {name}" if name else type(inner).__name__
+
+
+def peer_statuses(
+    raft: Raft,
+    configuration: Configuration,
+    heard_at: dict[str, float],
+    refusals: Mapping[str, str],
+    carriers: dict[str, str],
+    now_seconds: float,
+) -> tuple[PeerStatus, ...]:
+    statuses = []
+    for id, member in sorted(configuration.members.items()):
+        if id == raft.id:
+            continue
+        heard = heard_at.get(id)
+        progress = raft.progress_of(id)
+        statuses.append(
+            PeerStatus(
+                id=id,
+                address=member.address,
+                voter=id in configuration.voter_ids,
+                connected=id in raft.connected,
+                match_index=progress.match_index if progress is not None else 0,
+                heard_seconds_ago=None if heard is None else max(now_seconds - heard, 0.0),
+                refusal=refusals.get(id, ""),
+                applied_index=progress.applied_index if progress is not None else 0,
+                carrier=carriers.get(id, ""),
+                clock_ahead_seconds=raft.clock.clock_ahead_seconds(id) if progress is not None else 0.0,
+            )
+        )
+    return tuple(statuses)
+
+
+def membership_of(raft: Raft) -> str:
+    if raft.is_removed:
+        return "removed"
+    if raft.id in raft.configuration.voter_ids:
+        return "voter"
+    return "learner" if raft.id in raft.configuration.members else "none"
+
+
+def explain_change(raft: Raft) -> str:
+    """The current change of members and what it waits for; "" if there is none."""
+    leader = raft.leadership
+    change = leader.change if leader is not None else None
+    if change is None:
+        return "the last step of a joint configuration is under way" if raft.configuration.outgoing else ""
+    if change.given_up:
+        return f"given up: {change.given_up}"
+    behind = [
+        f"{id} still lacks {raft.log.last_entry.index - progress.match_index} entries (round {way.round})"
+        for id, way in list(change.catching_up.items())
+        if not way.done and (progress := raft.progress_of(id)) is not None
+    ]
+    return ", ".join(behind) or "a step waits to be committed"
+
+
+def explain(
+    raft: Raft,
+    peers: tuple[PeerStatus, ...],
+    apply_error: str,
+    waiting: WaitingCounts,
+    done_index: int,
+    fetch: SnapshotFetch | None = None,
+    snapshot_error: str = "",
+    storage_warning: str = "",
+) -> str:
+    """The node's state in one sentence: role, lagging members, waiting calls, errors.
+
+    done_index: last entry that the app has applied; the core may not know of it yet.
+    """
+    if raft.role is Role.LEADER:
+        lagging = [
+            _how_it_lags(raft, peer)
+            for peer in peers
+            if peer.match_index < raft.commit_index or not peer.connected or peer.refusal
+        ]
+        sentence = "leads, all members are up to date" if not lagging else f"leads; {', '.join(lagging)}"
+        if change := explain_change(raft):
+            sentence += f"; the membership changes: {change}"
+    elif raft.is_removed:
+        sentence = explain_no_leader(raft, peers)
+    elif raft.leader_id:
+        refusal = next((peer.refusal for peer in peers if peer.id == raft.leader_id), "")
+        learning = " as a learner" if membership_of(raft) == "learner" else ""
+        sentence = f"follows {raft.leader_id}{learning}" + (f", in vain: {refusal}" if refusal else "")
+        if fetch is not None:
+            sentence += f"; fetches a snapshot: {fetch.offset} of {fetch.size_bytes or 'unknown'} bytes have arrived"
+    else:
+        sentence = explain_no_leader(raft, peers)
+    waits = _what_waits(raft, waiting, done_index)
+    parts = [sentence, *explain_lost(raft), waits, apply_error, snapshot_error, storage_warning]
+    return "; ".join(dict.fromkeys(filter(None, parts)))  # without duplicates: errors may have the same cause
+
+
+def explain_lost(raft: Raft) -> list[str]:
+    """For each member known to have lost acknowledged data: that fact, and what to do about it."""
+    members = raft.configuration.members.keys()
+    forgetful = sorted((raft.members_with_lost_data | ({raft.id} if raft.lost_data else set())) & members)
+    how = "" if raft.leader_id else " (that takes a leader: start the other voters, or see geraft recover)"
+    return [
+        f"the store of {id} has lost what it had acknowledged: {advice_after_data_loss(id)}{how}" for id in forgetful
+    ]
+
+
+def _how_it_lags(raft: Raft, peer: PeerStatus) -> str:
+    """What the peer lacks, as far as this leader knows, and why it gets no entries."""
+    progress, lacks = raft.progress_of(peer.id), raft.log.last_entry.index - peer.match_index
+    told = []
+    if progress is not None and progress.state is ReplicationState.SNAPSHOT:
+        told.append(f"lacks {counted(lacks, 'entry', 'entries')} and needs a snapshot")
+    elif peer.match_index and lacks:
+        told.append(f"lacks {counted(lacks, 'entry', 'entries')}")
+    elif peer.connected and not peer.match_index and not peer.refusal:
+        told.append("has not reported yet what it holds")
+    if not peer.connected:
+        silence = f"was heard {peer.heard_seconds_ago:.0f} s ago" if peer.heard_seconds_ago is not None else ""
+        told.append(f"is not connected and {silence or 'was never heard'}")
+    how = ", ".join(told) or "gets no entries"
+    return f"{peer.id} {how}" + (f" ({peer.refusal})" if peer.refusal else "")
+
+
+def _what_waits(raft: Raft, waiting: WaitingCounts, done_index: int) -> str:
+    """What entries and callers wait for; "" if none do."""
+    parts = []
+    if raft.role is Role.LEADER and (uncommitted := raft.log.last_entry.index - raft.commit_index) > 0:
+        parts.append(f"{counted(uncommitted, 'entry', 'entries')} for a quorum")
+    if (unapplied := raft.commit_index - max(raft.last_applied, done_index)) > 0:
+        parts.append(f"{counted(unapplied, 'entry', 'entries')} for the app")
+    if waiting.writes:
+        parts.append(f"{counted(waiting.writes, 'caller')} with a write")
+    if waiting.reads:
+        parts.append(f"{counted(waiting.reads, 'caller')} with a read")
+    if waiting.parked:
+        parts.append(f"{counted(waiting.parked, 'caller')} for a leader")
+    return f"waiting: {', '.join(parts)}" if parts else ""
+
+
+def _silence(peer: PeerStatus) -> str:
+    return "no answer" if peer.heard_seconds_ago is None else f"no answer for {peer.heard_seconds_ago:.0f} s"
+
+
+def _reasons(peers: Iterable[PeerStatus]) -> list[str]:
+    """Why each of the peers does not answer. Peers with the same reason share one sentence."""
+    alike: dict[str, list[PeerStatus]] = {}
+    for peer in peers:
+        told = re.sub(rf"\b{re.escape(peer.id)}\b", "", peer.refusal) if peer.refusal else f"{peer.id} is silent"
+        alike.setdefault(told, []).append(peer)
+    reasons = []
+    for first, *others in alike.values():
+        also = f"; the same holds for {', '.join(f'{peer.id} at {peer.address}' for peer in others)}" if others else ""
+        reasons.append(f"{first.id} at {first.address}: {first.refusal or _silence(first)}{also}")
+    return reasons
+
+
+def explain_no_leader(raft: Raft, peers: tuple[PeerStatus, ...]) -> str:
+    """Why no leader is known, and what to do."""
+    configuration: Configuration = raft.configuration
+    voters = configuration.voter_ids
+    if raft.is_removed:
+        return (
+            f"removed from the cluster as of entry {raft.removed_at}: stop this node; to bring it back, start it over"
+            " an empty store with join"
+        )
+    if not voters:
+        return "no leader: this node is a member of no cluster yet"
+    if raft.term >= INDEX_MAX:
+        return (
+            "no leader: no term is left for another election, as a faulty server has sent the highest one: start a new"
+            " cluster from one member's store (geraft recover)"
+        )
+    recent = 2 * raft.settings.election_timeout_seconds
+    answering = {
+        peer.id
+        for peer in peers
+        if peer.id in voters and peer.heard_seconds_ago is not None and peer.heard_seconds_ago <= recent
+    }
+    if raft.id in voters and not raft.lost_data:
+        answering.add(raft.id)
+    answering -= raft.members_with_lost_data
+    missing = _reasons(
+        [peer for peer in peers if peer.id in voters and peer.id not in answering | raft.members_with_lost_data]
+    )
+    answers = f"{len(answering)} of {len(voters)} voters {'answers' if len(answering) == 1 else 'answer'}"
+    if 2 * len(answering) > len(voters):
+        return f"no leader yet: {answers}, an election is under way"
+    needed = "" if configuration.outgoing else f", and it takes {len(voters) // 2 + 1} to elect one"
+    return f"no leader: {answers} ({'; '.join(missing)}){needed}"
+
+
+def feed_statuses(parts: NodeComponents) -> tuple[FeedStatus, ...]:
+    """Position of each feed that this node knows. Any thread."""
+    raft, identity = parts.raft, parts.identity
+    nodes = {store_id: id for id, store_id in raft.store_ids.copy().items()}
+    nodes |= {member.store_id: member.id for member in raft.configuration.members.values()}
+    nodes |= {identity.store_id: identity.node_id, "": ""}
+    applied_index = parts.applier.applied_index
+    return tuple(
+        FeedStatus(
+            name=mark.name,
+            node_id=nodes.get(mark.store_id, ""),
+            store_id=mark.store_id,
+            index=mark.index,
+            lag_entries=max(applied_index - mark.index, 0),
+        )
+        for mark in parts.applier.sessions.feeds.records
+    )

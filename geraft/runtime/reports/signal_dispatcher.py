@@ -1,0 +1,432 @@
+"""Sends blinker signals on its own threads, so that a receiver that raises or blocks affects neither node nor others.
+
+One thread calls all receivers, in order. If a receiver blocks it, another thread takes over the rest, and the slow
+receiver gets a queue of its own until it has caught up. So there is one thread for each receiver that is slow at the
+moment, and one more.
+
+SignalBuffer keeps sent signals for other processes of the machine that have the same node open.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from blinker import NamedSignal, Signal
+
+from geraft import signals
+from geraft.common.logs import Logger
+from geraft.errors import NodeStopped
+from geraft.pb import geraft_pb2 as pb
+from geraft.runtime.reports.status import ReceiverStatus
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, forward_interrupt
+from geraft.threads.native import monotonic, native_lock
+from geraft.threads.pool import ThreadPool
+from geraft.threads.waiters import Waiter, finish
+from geraft.threads.worker import WorkerThread
+
+log = Logger(__name__)
+
+
+QUEUE_MAX = 10_000
+"""Maximum number of queued signals; beyond it the oldest are dropped. Queues fill up if receivers can't run at all."""
+RECEIVER_QUEUE_MAX = 1_000
+"""Maximum number of signals queued for a slow receiver; beyond it the oldest are dropped, as the newest matter most."""
+PATIENCE_SECONDS = 0.1
+"""How long other receivers wait for one of them."""
+RECEIVER_ERRORS_MAX = 100
+"""Maximum number of receivers whose errors are counted."""
+COALESCED = frozenset({signals.committed, signals.applied, signals.snapshot_fetch, signals.log_compacted})
+"""Several queued signals of these kinds are sent as one, with the fields of the last: they report progress."""
+URGENT = frozenset({signals.leader_confirmed, signals.leader_lost})
+"""Sent before all other signals, in order among themselves: receivers have to end their work in time."""
+CHECK_QUEUES = object()
+
+
+class _QueuedSignal(NamedTuple):
+    signal: Signal
+    fields: dict[str, Any]
+
+    def coalesce(self, later: _QueuedSignal) -> bool:
+        """Merge a later signal into this one if both are of the same coalesced kind; True if it was merged."""
+        if later.signal is not self.signal or self.signal not in COALESCED:
+            return False
+        first_index = self.fields.get("first_index")
+        self.fields.update(later.fields)
+        if first_index is not None:
+            self.fields["first_index"] = first_index
+        return True
+
+
+class _SlowReceiver:
+    """A receiver that blocks its thread, and the signals queued for it meanwhile."""
+
+    def __init__(self, receiver: Callable[..., object]) -> None:
+        self.receiver = receiver
+        self.since = monotonic()
+        self.waiting: deque[_QueuedSignal] = deque()
+
+
+class _SignalQueue:
+    """Queued signals, and the receivers that the current one has yet to reach."""
+
+    def __init__(self) -> None:
+        self.waiting: deque[_QueuedSignal] = deque()
+        self.deliveries: deque[tuple[Callable[..., object], _QueuedSignal]] = deque()
+
+
+class _ReceiverErrors:
+    """Counts of dropped signals and exceptions, by the name of the receiver."""
+
+    def __init__(self) -> None:
+        self.dropped = 0
+        self.failed = 0
+
+
+class _DispatcherThread(WorkerThread):
+    """One thread of the dispatcher.
+
+    running: the running receiver and its start time. slow: the receiver that blocks this thread, which then serves it
+    alone.
+    """
+
+    def __init__(
+        self, dispatcher: SignalDispatcher, on_crash: Callable[[BaseException], None], pool: ThreadPool | None
+    ) -> None:
+        super().__init__("geraft signal dispatcher", on_crash, pool)
+        self._dispatcher = dispatcher
+        self.running: tuple[Callable[..., object], float] | None = None
+        self.slow: _SlowReceiver | None = None
+
+    def work(self, item: Any) -> bool:
+        """Call one receiver, then let other work of the thread run. True if the receiver has blocked the thread."""
+        if self._dispatcher.deliver_next(self) and self.slow is None:
+            self.queue.put(CHECK_QUEUES)
+        return self.slow is not None
+
+    def after_end(self) -> None:
+        """Send the remaining signals. A blocked thread serves only its receiver, as another one has replaced it."""
+        while self.slow is None and self._dispatcher.deliver_next(self):
+            pass
+        if self.slow is not None:
+            self._dispatcher.catch_up(self.slow)
+
+
+class SignalDispatcher:
+    """Sends signals in order to their receivers. sender: the node, which receivers get as the sender.
+
+    on_crash: gets the error that ended one of the threads; receivers can't cause that. label: name of the node in the
+    log.
+    """
+
+    def __init__(
+        self, sender: object, on_crash: Callable[[BaseException], None], pool: ThreadPool | None = None, label: str = ""
+    ) -> None:
+        self.buffer = SignalBuffer()
+        self._sender = sender
+        self._on_crash = on_crash
+        self._pool = pool
+        self._label = label
+        self._threads: ThreadBackend = NATIVE_THREADS
+        self._urgent, self._waiting = _SignalQueue(), _SignalQueue()
+        self._lock = native_lock()  # guards the following; never held across a wait
+        self._thread = _DispatcherThread(self, on_crash, pool)
+        self._all_threads = [self._thread]
+        self._slow: dict[tuple[int, int], _SlowReceiver] = {}
+        self._errors: dict[str, _ReceiverErrors] = {}
+        self._awake = False
+        self._dropping = False
+        self._ending = False
+
+    # Called by the node
+
+    def send(self, signal: Signal, **fields: Any) -> None:
+        """Queue the signal. Any thread; never blocks. Costs next to nothing without receivers."""
+        if self.buffer.wanted or signal in STATE_SIGNALS:
+            self.buffer.note(signal, fields)
+        if not signal.receivers:
+            return
+        waiting = (self._urgent if signal in URGENT else self._waiting).waiting
+        if len(waiting) >= QUEUE_MAX:
+            if not self._dropping:
+                log.warning("%s: receivers of signals are too slow: some signals are dropped", self._label)
+            self._dropping = True
+            try:
+                waiting.popleft()
+            except IndexError:
+                pass  # a dispatcher thread has emptied the queue
+        else:
+            self._dropping = False
+        waiting.append(_QueuedSignal(signal, fields))
+        if not self._awake:
+            self._awake = True
+            self._thread.queue.put(CHECK_QUEUES)
+
+    def has_receivers(self, *of: Signal) -> bool:
+        """Whether one of these signals of this node has a receiver."""
+        return any(signal.receivers and signal.has_receivers_for(self._sender) for signal in of)
+
+    @property
+    def waiting_count(self) -> int:
+        """Number of queued signals. Any thread."""
+        return len(self._waiting.waiting)
+
+    @property
+    def running(self) -> bool:
+        """Whether a receiver is running that may block others. Any thread."""
+        return self._thread.running is not None
+
+    def replace_blocked_thread(self) -> None:
+        """Replace the thread if a receiver blocks it. To be called regularly, on any thread; never blocks."""
+        thread = self._thread
+        running = thread.running
+        if running is None or monotonic() - running[1] < PATIENCE_SECONDS:
+            return
+        successor = _DispatcherThread(self, self._on_crash, self._pool)
+        try:
+            successor.start(self._threads)
+        except NodeStopped:
+            return  # the interpreter is ending
+        with self._lock:
+            needed = thread is self._thread and thread.running is running
+            if needed:
+                receiver = running[0]
+                thread.slow = self._slow[_identity(receiver)] = _SlowReceiver(receiver)
+                self._thread = successor
+                self._all_threads = [one for one in self._all_threads if not one.ended] + [successor]
+        if not needed:
+            successor.end_soon()
+            return
+        log.warning("%s: the receiver %s is slow: it gets its own thread for now", self._label, _name(receiver))
+        successor.queue.put(CHECK_QUEUES)
+        if self._ending:
+            successor.end_soon()
+
+    @property
+    def receivers(self) -> tuple[ReceiverStatus, ...]:
+        """Receivers that are slow at the moment, have raised, or have missed signals."""
+        with self._lock:
+            slow = {_name(one.receiver): one for one in self._slow.values()}
+            errors = dict(self._errors)
+        now, statuses = monotonic(), []
+        for name in sorted(slow.keys() | errors.keys()):
+            one, counts = slow.get(name), errors.get(name) or _ReceiverErrors()
+            statuses.append(
+                ReceiverStatus(
+                    name=name,
+                    waiting=len(one.waiting) if one is not None else 0,
+                    busy_seconds=now - one.since if one is not None else 0.0,
+                    dropped=counts.dropped,
+                    failed=counts.failed,
+                )
+            )
+        return tuple(statuses)
+
+    # Start and end, as for a WorkerThread
+
+    def start(self, threads: ThreadBackend = NATIVE_THREADS) -> None:
+        """Begin to send. threads: the kind of threads to use."""
+        self._threads = threads
+        self._thread.start(threads)
+        self._thread.queue.put(CHECK_QUEUES)
+
+    @property
+    def inside(self) -> bool:
+        """Whether the current call comes from a receiver."""
+        return any(thread.inside for thread in self._all_threads)
+
+    def end_soon(self) -> None:
+        """End the threads once all queued signals are sent. Never blocks; may be repeated."""
+        self._ending = True
+        self._thread.end_soon()
+
+    def wait_until_ended(self, timeout_seconds: float) -> bool:
+        """After end_soon: True once all signals are sent. A receiver that hangs does not delay the others."""
+        deadline = monotonic() + timeout_seconds
+        while not self._thread.wait_until_ended(min(max(deadline - monotonic(), 0.0), PATIENCE_SECONDS)):
+            if monotonic() >= deadline:
+                return False
+            self.replace_blocked_thread()
+        return all(thread.wait_until_ended(max(deadline - monotonic(), 0.0)) for thread in self._all_threads)
+
+    def stop(self, timeout_seconds: float) -> bool:
+        """End the threads once all signals are sent; True if they ended in time."""
+        self.end_soon()
+        return self.wait_until_ended(timeout_seconds)
+
+    # Called by its threads
+
+    def deliver_next(self, thread: _DispatcherThread) -> bool:
+        """Call the next receiver; False if nothing is queued. Only on the thread that no receiver blocks."""
+        self._awake = False  # first: signals queued from now on wake the thread again
+        queue = self._urgent if self._has_delivery(self._urgent) else self._waiting
+        if not self._has_delivery(queue):
+            return False
+        receiver, sending = queue.deliveries.popleft()
+        if not (self._slow and self._queue_if_slow(receiver, sending)):
+            thread.running = receiver, monotonic()
+            self._call(receiver, sending)
+            with self._lock:  # replace_blocked_thread either has marked this receiver as slow, or will not
+                thread.running = None
+        return True
+
+    def _has_delivery(self, queue: _SignalQueue) -> bool:
+        """Whether this queue has a receiver to call. Takes the next signal from it if needed."""
+        waiting = queue.waiting
+        while not queue.deliveries and waiting:
+            try:
+                sending = waiting.popleft()
+                while waiting and sending.coalesce(waiting[0]):
+                    waiting.popleft()
+            except IndexError:
+                continue  # `send` has dropped it from the full queue
+            queue.deliveries.extend(
+                (receiver, sending) for receiver in list(sending.signal.receivers_for(self._sender))
+            )
+        return bool(queue.deliveries)
+
+    def _queue_if_slow(self, receiver: Callable[..., object], sending: _QueuedSignal) -> bool:
+        """Queue the signal for the receiver's own thread if it is slow; True if so."""
+        with self._lock:
+            slow = self._slow.get(_identity(receiver))
+            if slow is None:
+                return False
+            waiting = slow.waiting
+            if waiting and waiting[-1].coalesce(sending):
+                return True
+            waiting.append(_QueuedSignal(sending.signal, dict(sending.fields)))
+            if len(waiting) <= RECEIVER_QUEUE_MAX:
+                return True
+            waiting.popleft()
+            counts = self._errors_of(receiver)
+            counts.dropped += 1
+            first = counts.dropped == 1
+        if first:
+            log.warning(
+                "%s: some signals are dropped for the receiver %s, which is too slow", self._label, _name(receiver)
+            )
+        return True
+
+    def catch_up(self, slow: _SlowReceiver) -> None:
+        """Send a slow receiver its queued signals, on its own thread, until it has caught up."""
+        while True:
+            with self._lock:
+                if not slow.waiting:
+                    del self._slow[_identity(slow.receiver)]
+                    return
+                sending = slow.waiting.popleft()
+                slow.since = monotonic()
+            if slow.receiver in list(sending.signal.receivers_for(self._sender)):  # it may have been disconnected
+                self._call(slow.receiver, sending)
+
+    def _call(self, receiver: Callable[..., object], sending: _QueuedSignal) -> None:
+        try:
+            receiver(self._sender, **sending.fields)
+        except BaseException as error:  # sys.exit() in a receiver must end neither the thread nor the node
+            signal = getattr(sending.signal, "name", sending.signal)
+            if isinstance(error, NodeStopped) and error.cause is None:
+                log.info("a receiver of the signal %s called a stopped node", signal)
+                return
+            log.exception("a receiver of the signal %s raised", signal)
+            with self._lock:
+                self._errors_of(receiver).failed += 1
+            forward_interrupt(error)
+
+    def _errors_of(self, receiver: Callable[..., object]) -> _ReceiverErrors:
+        """The counts of this receiver. Call with the lock held."""
+        name = _name(receiver)
+        if name not in self._errors and len(self._errors) >= RECEIVER_ERRORS_MAX:
+            del self._errors[next(iter(self._errors))]
+        return self._errors.setdefault(name, _ReceiverErrors())
+
+
+def _identity(receiver: Any) -> tuple[int, int]:
+    """Identifies a receiver. Python makes a new object each time a bound method is accessed."""
+    return id(getattr(receiver, "__func__", receiver)), id(getattr(receiver, "__self__", None))
+
+
+def _name(receiver: Any) -> str:
+    name = getattr(receiver, "__qualname__", type(receiver).__qualname__)
+    return f"{getattr(receiver, '__module__', '')}.{name}"
+
+
+PROCESS_SIGNALS = frozenset(
+    {
+        signals.node_started,
+        signals.node_stopping,
+        signals.node_stopped,
+        signals.hub_stalled,
+        signals.leader_confirmed,
+        signals.leader_lost,
+        signals.lease_lost,
+        signals.write_traced,
+    }
+)
+"""Signals about the process that runs the node, or that start work which only one process may do."""
+SHARED_SIGNALS: dict[str, Signal] = {
+    name: signal
+    for name, signal in vars(signals).items()
+    if isinstance(signal, NamedSignal) and signal not in PROCESS_SIGNALS
+}
+STATE_SIGNALS = frozenset({signals.role_changed, signals.leader_changed, signals.configuration_changed})
+"""Signals whose last occurrence describes the present state. A new reader gets them first."""
+KEPT_MAX = 1_000
+WANTED_SECONDS = 30.0
+"""How long other signals are kept after a read, as the reader will ask again."""
+
+
+class SignalBuffer:
+    """Keeps sent signals for other processes that have the node open. Any thread. Costs next to nothing without
+    readers.
+
+    wanted: whether it needs more signals than those of STATE_SIGNALS.
+    """
+
+    def __init__(self) -> None:
+        self.wanted = False
+        self._wanted_until = 0.0
+        self._guard = native_lock()  # protects the attributes below; held for a moment only
+        self._standing: dict[str, pb.Signal] = {}
+        self._kept: deque[pb.Signal] = deque(maxlen=KEPT_MAX)
+        self._last = time.time_ns() // 1000
+        """Number of the newest signal. Starts with the time, so that a later process of the node has higher numbers."""
+        self._waiting: list[Waiter] = []
+
+    def note(self, signal: Signal, fields: dict[str, Any]) -> None:
+        name = getattr(signal, "name", "")
+        if name not in SHARED_SIGNALS:
+            return
+        record = pb.Signal(name=name, fields=json.dumps(fields, default=repr))
+        with self._guard:
+            if signal in STATE_SIGNALS:
+                self._standing[name] = record
+            self._last += 1
+            if monotonic() > self._wanted_until:
+                self.wanted = False
+                self._kept.clear()
+            else:
+                self._kept.append(record)
+            waiting, self._waiting = self._waiting, []
+        finish(waiting, [None] * len(waiting))
+
+    def read(self, after: int, wait_seconds: float) -> pb.ReadSignalsRep:
+        """Signals after the number `after`. Blocks until there is one, at most wait_seconds."""
+        deadline = monotonic() + wait_seconds
+        while True:
+            waiter = Waiter()
+            with self._guard:
+                now = monotonic()
+                self.wanted, self._wanted_until = True, now + wait_seconds + WANTED_SECONDS
+                missed = self._last - after
+                if not 0 <= missed <= len(self._kept):
+                    return pb.ReadSignalsRep(signals=self._standing.values(), last=self._last)
+                if missed or now >= deadline:
+                    return pb.ReadSignalsRep(signals=list(self._kept)[len(self._kept) - missed :], last=self._last)
+                self._waiting.append(waiter)
+            waiter.wait(deadline - now)
+            with self._guard:
+                if waiter in self._waiting:
+                    self._waiting.remove(waiter)

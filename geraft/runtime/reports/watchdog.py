@@ -1,0 +1,173 @@
+"""Detects a stuck app, an unreadable snapshot and repeated stalls of the process, so that another server can lead."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from geraft.calls.requests import TransferRequest
+from geraft.common.logs import Logger
+from geraft.core.effects import Role
+from geraft.core.events import TransferRequested
+from geraft.core.progress import ReplicationState
+from geraft.runtime.applying.applier import Applier
+from geraft.runtime.loop.callers import WaitingCallers
+from geraft.runtime.loop.raft_driver import RaftDriver
+from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
+
+log = Logger(__name__)
+
+
+SNAPSHOT_AGAIN_SECONDS = 5.0
+"""Interval at which the app is asked for a new snapshot while the newest is unreadable. Doubles with each failure."""
+SNAPSHOT_AGAIN_SECONDS_MAX = 300.0
+APP_SLOW_SECONDS = 5.0
+"""An app that works on one entry for longer is reported as hanging."""
+
+STUCK_SECONDS = 60.0
+"""After this time the status says what to do if no node gets past the entry."""
+
+
+class Watchdog:
+    """Checks the app and the snapshots at each tick.
+
+    apply_stuck_seconds: how long a leader's app may be stuck before another server is to lead; 0 for no limit.
+    """
+
+    def __init__(
+        self,
+        driver: RaftDriver,
+        callers: WaitingCallers,
+        applier: Applier,
+        snapshot_manager: SnapshotManager,
+        *,
+        apply_stuck_seconds: float,
+        label: str,
+    ) -> None:
+        self._driver = driver
+        self._raft = driver.raft
+        self._callers = callers
+        self._applier = applier
+        self._snapshot_manager = snapshot_manager
+        self.apply_stuck_seconds = apply_stuck_seconds
+        self._label = label
+        self._app_at = 0  # the entry at which the app made its last progress
+        self._app_progress_at = driver.clock()
+        self._hand_over_at = 0.0  # earliest time of the next transfer because of a stuck app
+        # Time of the next request for a snapshot, made if the newest one is unreadable.
+        self._make_snapshot_at = driver.clock() + SNAPSHOT_AGAIN_SECONDS
+
+    @property
+    def apply_error(self) -> str:
+        """Why the app makes no progress, "" if it does. Any thread."""
+        error, silent_seconds = self._applier.apply_error, self.app_silent_seconds
+        if not error and silent_seconds >= APP_SLOW_SECONDS:
+            error = f"the app has been working on entry {self._applier.position} for {silent_seconds:.0f} s"
+            if why := self._applier.stall_reason:
+                error += f": {why}"
+        if error and silent_seconds >= STUCK_SECONDS and (way_out := self._applier.way_out):
+            error += f". {way_out}"
+        return error
+
+    @property
+    def state_error(self) -> str:
+        """Why the app's state is in quarantine, "" if it is not. Any thread."""
+        return self._applier.state_error
+
+    @property
+    def app_silent_seconds(self) -> float:
+        """How long the app has made no progress with its entries; 0 if it has none to apply. Any thread."""
+        return max(self._driver.clock() - self._app_progress_at, 0.0) if self._raft.applying else 0.0
+
+    def reset_app_timer(self) -> None:
+        """Restart the measurement after quiescence, in which the app had nothing to do."""
+        self._app_progress_at = self._driver.clock()
+
+    def watch_app(self) -> None:
+        """Transfer leadership if this leader's app is stuck in an exception or a hanging call."""
+        now = self._driver.clock()
+        at = self._applier.position
+        if not self._raft.applying or at != self._app_at:
+            self._app_at, self._app_progress_at = at, now
+            self._hand_over_at = 0.0
+            return
+        stuck_seconds = now - self._app_progress_at
+        if (
+            not self.apply_stuck_seconds
+            or stuck_seconds < self.apply_stuck_seconds
+            or now < self._hand_over_at
+            or self._raft.role is not Role.LEADER
+            or self._raft.is_transferring
+        ):
+            return
+        self._hand_over_at = now + self.apply_stuck_seconds
+        log.error(
+            "%s: the app has been stuck at entry %d for %.1f s: looking for a voter with a more advanced app to lead%s",
+            self._label,
+            at,
+            stuck_seconds,
+            f". {way_out}" if (way_out := self._applier.way_out) else "",
+        )
+        self._transfer_leadership(applied_index=at)
+
+    def watch_snapshots(self) -> None:
+        """Ask the app for a new snapshot while the newest one is unreadable.
+
+        Transfer leadership if a follower needs a snapshot meanwhile: other voters have their own.
+        """
+        now, raft = self._driver.clock(), self._raft
+        if not self._snapshot_manager.lacks_newest:
+            self._make_snapshot_at = now + SNAPSHOT_AGAIN_SECONDS
+            return
+        if now < self._make_snapshot_at:
+            return
+        failures = self._snapshot_manager.failures
+        self._make_snapshot_at = now + min(SNAPSHOT_AGAIN_SECONDS * 2.0**failures, SNAPSHOT_AGAIN_SECONDS_MAX)
+        followers = raft.leadership.progress if raft.leadership is not None else {}
+        waiting = [id for id, progress in followers.items() if progress.state is ReplicationState.SNAPSHOT]
+        has_older = raft.snapshot is not None and raft.snapshot.index >= raft.log.base.index
+        if waiting and failures and not has_older and not raft.is_transferring:
+            sentence = "%s: %s can't catch up, as no snapshot can be read or made here: looking for a voter to lead"
+            log.error(sentence, self._label, " and ".join(waiting))
+            self._transfer_leadership()
+        self._snapshot_manager.make()
+
+    def _transfer_leadership(self, applied_index: int = 0) -> None:
+        token = next(self._driver.tokens)
+        self._callers.transfers[token] = TransferRequest("")
+        self._driver.step(TransferRequested(token=token, applied_index=applied_index))
+
+
+STALL_LIMIT = 3
+"""After so many stalls within STALL_WINDOW_SECONDS another server is to lead."""
+STALL_WINDOW_SECONDS = 30.0
+STALL_RECOVERY_SECONDS = 60.0
+"""After so long without a stall this server may lead again. The difference keeps leadership from alternating."""
+
+
+class StallHistory:
+    """Counts stalls of the process and its hub. Any thread may add one; the node loop evaluates them.
+
+    count, seconds: number and total duration since the node was created.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.seconds = 0.0
+        self._recent: deque[float] = deque(maxlen=STALL_LIMIT)  # times of the last ones
+        self._is_starved = False
+
+    def note(self, now: float, seconds: float) -> None:
+        self.count += 1
+        self.seconds += seconds
+        self._recent.append(now)
+
+    def is_starved(self, now: float) -> bool:
+        """Whether the process has stalled so often lately that it should not lead."""
+        if not self.count:
+            return False
+        recent = [*self._recent]
+        if self._is_starved:
+            self._is_starved = now - recent[-1] < STALL_RECOVERY_SECONDS
+        else:
+            self._is_starved = len(recent) == STALL_LIMIT and now - recent[0] < STALL_WINDOW_SECONDS
+        return self._is_starved

@@ -1,0 +1,45 @@
+"""The snapshot that a node makes as it stops, so that an edited class need not apply old entries at the next start.
+
+It is made after the node loop has ended and the app has applied its last entry. So it is recorded without the core.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from geraft.common.logs import Logger
+from geraft.core.compaction import describe_created
+from geraft.core.effects import RecordSnapshot
+from geraft.core.events import SnapshotCreated
+from geraft.runtime.snapshots.snapshot_catalogue import measure
+
+if TYPE_CHECKING:
+    from geraft.runtime.startup.node_components import NodeComponents
+
+log = Logger(__name__)
+
+
+def make_last_snapshot(parts: NodeComponents) -> None:
+    """Make a snapshot if the user's code has applied entries after the newest one. The last work of the applier."""
+    applier, catalogue = parts.applier, parts.snapshot_manager.catalogue
+    index, newest_index = applier.last_whole_index, catalogue.newest_index
+    if parts.user_class is None or index <= newest_index or not parts.snapshot_manager.ended:
+        return
+    feed_indexes = [mark.index for mark in applier.sessions.feeds.records]
+    try:
+        if not parts.is_store_open or not parts.user_class._geraft_wants_last_snapshot(newest_index, feed_indexes):
+            return
+        store = parts.app.copy_snapshot(index)
+        if store is None or not parts.is_store_open:  # after the time limit another process may have the directory
+            return
+        store()
+        size_bytes, checksum = measure(parts.app.open_snapshot(index))
+    except Exception as error:
+        log.warning("%s stops without a snapshot, so its next start applies the log again: %s", parts.label, error)
+        return
+    made = SnapshotCreated(index=index, size_bytes=size_bytes, checksum=checksum, sessions=applier.sessions.encode())
+    snapshot = describe_created(parts.raft, made)
+    if snapshot is not None:
+        parts.log_writer.queue.put(RecordSnapshot(snapshot=snapshot))
+        catalogue.recorded(snapshot)
+        catalogue.collect()  # the next start deletes the files

@@ -1,0 +1,559 @@
+"""SnapshotManager: makes snapshots by copy or fold, has them recorded, and deletes outdated ones."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, NamedTuple, overload
+
+from gevent.event import Event
+
+from geraft import signals
+from geraft.app import RaftApp, needs_copied_snapshots
+from geraft.common.logs import Logger
+from geraft.core.events import ReplaceDivergedState, SnapshotCreated, SnapshotDamaged
+from geraft.core.snapshots import Snapshot
+from geraft.errors import SnapshotFailed, StorageError, StorageFailed
+from geraft.replicated.sessions import SessionTable, commands_for_app
+from geraft.replicated.user_class import user_class_app
+from geraft.runtime.applying.applier import AppliedStateRequest, Applier, SnapshotMaker
+from geraft.runtime.log_io import ForgetSnapshot, LogWriter, read_log
+from geraft.runtime.loop.loop_events import LoopEvents
+from geraft.runtime.reads.feed_retention import FeedLogRetention
+from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
+from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue, measure
+from geraft.storage.base import RaftStorage
+from geraft.threads.native import monotonic, native_lock
+from geraft.threads.pool import ThreadPool
+from geraft.threads.waiters import Waiter, fail, finish
+from geraft.threads.worker import WorkerThread
+from geraft.threads.yield_timer import YieldTimer
+
+log = Logger(__name__)
+
+
+READ_BYTES = 4 * 1024 * 1024
+"""Bytes of the log that a fold reads at a time."""
+
+
+class LoggedCommands(Sequence[bytes]):
+    """Commands for a fold: those that the app got after a snapshot (None: from the start) up to the entry last_index.
+
+    Each iteration reads them from the store, a few MiB at a time. A command that a client repeated appears once, as
+    determined by the session table of the snapshot. Raises StorageFailed if the log has lost some of them.
+    """
+
+    def __init__(self, storage: RaftStorage, after: Snapshot | None, last_index: int) -> None:
+        self._storage = storage
+        self._first_index = after.index + 1 if after is not None else 1
+        self._sessions = after.sessions if after is not None else b""
+        self._last_index = last_index
+        self._length: int | None = None
+
+    def __iter__(self) -> Iterator[bytes]:
+        index, table, yield_timer = self._first_index, SessionTable.decode(self._sessions), YieldTimer()
+        while index <= self._last_index:
+            batches = read_log(self._storage, index, self._last_index, READ_BYTES)
+            if not batches:
+                raise StorageFailed(f"entry {index} is no longer in the log")
+            for command in commands_for_app(table, batches):
+                yield_timer.yield_if_due()
+                yield command
+            index = batches[-1].last_index + 1
+
+    def __len__(self) -> int:
+        if self._length is None:
+            self._length = sum(1 for _ in self)
+        return self._length
+
+    @overload
+    def __getitem__(self, key: int) -> bytes: ...
+
+    @overload
+    def __getitem__(self, key: slice) -> Sequence[bytes]: ...
+
+    def __getitem__(self, key: int | slice) -> bytes | Sequence[bytes]:
+        if isinstance(key, slice):
+            return list(self)[key]
+        wanted = key if key >= 0 else len(self) + key
+        for position, command in enumerate(self):
+            if position == wanted:
+                return command
+        raise IndexError(key)
+
+
+PREPARE_SECONDS = 0.002
+"""Pause between two steps by which an app prepares a copy."""
+FAILURES_MAX = 10
+"""Maximum number of counted failures. Each doubles the time to the next attempt, and an app may fail very often."""
+BATCH_BYTES = 256
+"""Approximate size of a batch in the log beside its entries."""
+ENDED = "the node ended before the snapshot was made and recorded"
+
+
+class CopiedState(NamedTuple):
+    """A copy of the app's state after snapshot_index. store: makes it durable; None if it already is.
+
+    by_growth: whether only the size of the log caused it, not a request.
+    """
+
+    snapshot_index: int
+    sessions: bytes
+    store: Callable[[], None] | None
+    by_growth: bool
+
+
+class FoldWork(NamedTuple):
+    """Have the app fold an older snapshot and the log into a snapshot of snapshot_index. waiting: callers that asked
+    for it.
+
+    by_growth: as in CopiedState.
+    """
+
+    snapshot_index: int
+    sessions: bytes
+    waiting: tuple[Waiter, ...]
+    by_growth: bool
+
+
+class DeleteWork(NamedTuple):
+    """Delete the app's snapshot of snapshot_index, unless one of that index is recorded or about to be."""
+
+    snapshot_index: int
+
+
+class SnapshotManager(WorkerThread, SnapshotMaker):
+    """Makes snapshots on its own thread, beside the hub, the log writer and the applier. Any thread may call it.
+
+    catalogue: the snapshots that exist.
+    """
+
+    def __init__(
+        self,
+        app: RaftApp,
+        storage: RaftStorage,
+        applier: Applier,
+        log_writer: LogWriter,
+        feed_retention: FeedLogRetention,
+        events: LoopEvents,
+        dispatcher: SignalDispatcher,
+        on_crash: Callable[[BaseException], None],
+        pool: ThreadPool | None = None,
+    ) -> None:
+        super().__init__("geraft snapshots", on_crash, pool)
+        self._app = app
+        self._storage = storage
+        self._applier = applier
+        self._log_writer = log_writer
+        self._feed_retention = feed_retention
+        self._events = events
+        self._dispatcher = dispatcher
+        self.catalogue = SnapshotCatalogue(
+            app, forget=self._forget, found_damaged=self._found_damaged, failed=self._report_failure
+        )
+        self.reading = self.catalogue.reading
+        self.recover = self.catalogue.recover
+        self.keep = self.catalogue.keep
+        self._failure = ""  # why the last attempt failed
+        self._failures = 0  # since the last success, FAILURES_MAX at most
+        self._log_bytes_min = 0
+        self._grown_bytes = 0  # growth of the log since the last snapshot was started; the applier's thread only
+        self._due_bytes = math.inf  # growth that starts the next one
+        self._guard = native_lock()  # guards the following; never held across a wait
+        self._asking: list[Waiter] = []  # callers whose snapshot has no index yet
+        self._wanted: dict[int, list[Waiter]] = {}  # callers by the index of the snapshot that they wait for
+        self._copy: CopiedState | None = None  # the newest copy that has to be stored; it replaces older ones
+        self._is_storing = False  # whether a copy is being stored
+        self._postponed: list[Callable[[int, bytes], None]] = []  # requests that wait until no copy has to be stored
+        self._over = False
+        self._asked = False  # whether a snapshot was started for which no caller waits
+
+    # Any thread -------------------------------------------------------------------------------------------------------
+
+    @property
+    def newest(self) -> Snapshot | None:
+        """The newest snapshot that is not known to be damaged."""
+        return self.catalogue.newest
+
+    @property
+    def lacks_newest(self) -> bool:
+        """Whether the newest snapshot is unreadable and no newer one was made."""
+        return self.catalogue.lacks_newest
+
+    @property
+    def failures(self) -> int:
+        """Number of failed attempts since the last success; FAILURES_MAX at most."""
+        return self._failures
+
+    @property
+    def error(self) -> str:
+        """Why the newest snapshot is unreadable or the last attempt failed; "" if there is no error."""
+        return "; ".join(filter(None, [self.catalogue.error, self._failure]))
+
+    def tune(self, compaction_log_bytes: int) -> None:
+        """Apply Config.compaction_log_bytes; 0 for no snapshots because of the size of the log."""
+        self._log_bytes_min = compaction_log_bytes
+        self._set_due()
+
+    def _set_due(self) -> None:
+        """Make the next snapshot once the log has grown by the size of the state, later after failures.
+
+        So no more is written for snapshots than for the log.
+        """
+        newest = self.newest
+        size_bytes = max(self._log_bytes_min, newest.size_bytes if newest is not None else 0)
+        self._due_bytes = size_bytes * 2.0**self._failures if self._log_bytes_min else math.inf
+
+    def log_grew(self, size_bytes: int) -> None:
+        """Count a batch for the app; start a snapshot if the log has grown enough. On the applier's thread."""
+        self._grown_bytes += size_bytes + BATCH_BYTES
+        if self._grown_bytes >= self._due_bytes:
+            self._ask(None, may_copy=True, by_growth=True)
+
+    def copied(self, index: int, sessions: bytes, store: Callable[[], None] | None, *, by_growth: bool = False) -> None:
+        """Have a copy of the state stored, unless the app has done that, and recorded. On the applier's thread."""
+        self._grown_bytes = 0
+        with self._guard:
+            outdated = self._copy
+            if outdated is not None:
+                by_growth &= outdated.by_growth  # False if either was asked for
+                waiting = self._wanted.pop(outdated.snapshot_index, [])
+                self._wanted.setdefault(index, []).extend(waiting)
+            self._copy = CopiedState(index, sessions, store, by_growth)
+        if outdated is None:
+            self.queue.put(self._store_copy)
+        elif outdated.store is None:
+            self.queue.put(DeleteWork(outdated.snapshot_index))
+
+    def failed(self, index: int, error: Exception, *, by_growth: bool = False) -> None:
+        """Record that no snapshot of index could be made. The log is kept, and the next request tries again.
+
+        An app without snapshots causes no error as long as none is asked for.
+        """
+        self._failures = min(self._failures + 1, FAILURES_MAX)
+        self._set_due()
+        if by_growth and isinstance(error, NotImplementedError):
+            log.log(
+                logging.INFO if self._failures > 1 else logging.WARNING,
+                "the app makes no snapshots, so the log grows without end and each start applies all of it: %s",
+                error or "NotImplementedError",
+            )
+            return
+        sentence = f"no snapshot of {index} could be made: {error!r}"
+        log.log(
+            logging.INFO if self._failure else logging.ERROR,  # an app may ask for a snapshot after every write
+            "%s; the log is kept",
+            sentence,
+            exc_info=None if self._failure or isinstance(error, StorageError) else error,
+        )
+        with self._guard:
+            self._failure = sentence
+            waiting = self._wanted.pop(index, [])
+        fail(waiting, SnapshotFailed(sentence))
+        self._report_failure(index, error)
+
+    def arrives(self, index: int) -> None:
+        """A fetched snapshot is about to be stored. Blocks while a snapshot is being deleted."""
+        self.catalogue.arrives(index)
+        if (user_class := user_class_app(self._app)) is not None:
+            user_class._geraft_expect_snapshot(index)
+
+    def discard(self, index: int, *, fetched: bool) -> None:
+        """Delete a snapshot that will not be recorded. fetched: whether it comes from the leader, complete or not."""
+        self.catalogue.discard(index, fetched=fetched)
+        if not self.catalogue.may_be_recorded(index):
+            self._answer_waiters(index, discarded=True)
+        self.queue.put(DeleteWork(index))
+
+    def recorded(self, snapshot: Snapshot) -> None:
+        """The store has recorded the snapshot. Forget all but the two newest."""
+        self.catalogue.recorded(snapshot)
+        with self._guard:
+            self._failure, self._failures = "", 0
+        self._set_due()
+        self._answer_waiters(snapshot.index)
+        self.catalogue.collect()
+
+    def _forget(self, index: int) -> None:
+        self._log_writer.queue.put(ForgetSnapshot(index, then=self.forgotten))
+
+    def forgotten(self, index: int) -> None:
+        """The store has removed the snapshot from its catalogue: delete it from the app."""
+        self.catalogue.forgotten(index)
+        self.queue.put(DeleteWork(index))
+
+    def fold(self) -> None:
+        """Make a snapshot from an older one and the log, one at a time.
+
+        A fold gets commands without their times and feature levels. So an app that uses those is copied instead.
+        """
+        self._ask(None, may_copy=needs_copied_snapshots(self._app))
+
+    def make(self, waiter: Waiter | None = None) -> None:
+        """Make a snapshot of the applied state, by a copy if the app supports that. The waiter gets its index."""
+        self._ask(waiter, may_copy=True)
+
+    def request(self) -> Waiter:
+        """Start a snapshot as `make` does; return the waiter that gets its index."""
+        waiter = Waiter()
+        self.make(waiter)
+        return waiter
+
+    def run_in_background(self, run: Callable[[], None]) -> None:
+        self.queue.put(run)
+
+    def _ask(self, waiter: Waiter | None, *, may_copy: bool, by_growth: bool = False) -> None:
+        if waiter is None:
+            if self._asked:
+                return
+            self._asked = True
+        else:
+            with self._guard:
+                over = self._over
+                if not over:
+                    self._asking.append(waiter)
+            if over:
+                fail([waiter], SnapshotFailed(ENDED))
+                return
+        waiting = (waiter,) if waiter is not None else ()
+
+        def take_state(index: int, sessions: bytes) -> None:
+            if may_copy and self._postpone(take_state):
+                return
+            self._grown_bytes = 0
+            if self._applier.state_error:  # there is nothing to make a snapshot of
+                if waiting:
+                    self._events.put(ReplaceDivergedState())
+                self._assign_index(index, waiting)
+                if self.catalogue.newest_index > index:  # another node's state has arrived and is about to be installed
+                    self._answer_waiters(index)
+                return
+            if may_copy and self._copy_now(index, sessions, waiting, by_growth):
+                return
+            # A fold reads from the store, which may still be writing the last applied entries.
+            self._log_writer.queue.put(lambda: self.queue.put(FoldWork(index, sessions, waiting, by_growth)))
+
+        self._request_applied_state(take_state)
+
+    def _request_applied_state(self, take_state: Callable[[int, bytes], None]) -> None:
+        """Call back on the applier's thread between two entries, with the last index and the encoded session table."""
+        self._applier.queue.put(AppliedStateRequest(take_state))
+
+    def _postpone(self, take_state: Callable[[int, bytes], None]) -> bool:
+        """Repeat the request later if a copy would hold up writes now; return whether this is so.
+
+        Some apps encode their copies beside the writes. For them a second copy at the same time would be expensive.
+        """
+        with self._guard:
+            is_storing = self._is_storing or self._copy is not None
+            if is_storing:
+                self._postponed.append(take_state)
+        if is_storing:
+            return True
+        prepare: Callable[[], bool] | None = getattr(self._app, "_geraft_prepare_snapshot", None)
+        if prepare is None or prepare():
+            return False
+        self.queue.put(partial(self._ask_again, take_state))
+        return True
+
+    def _copy_now(self, index: int, sessions: bytes, waiting: Sequence[Waiter], by_growth: bool) -> bool:
+        """Have the app copy its state if it can and there is no snapshot of it yet. On the applier's thread."""
+        if any(self.catalogue.is_there(index)):
+            return False
+        try:
+            store = self._app.copy_snapshot(index)
+            if store is None:
+                return False
+        except Exception as error:
+            self._assign_index(index, waiting)
+            self.failed(index, error, by_growth=by_growth)
+        else:
+            self._assign_index(index, waiting)
+            self.copied(index, sessions, store, by_growth=by_growth)
+        return True
+
+    def _found_damaged(self, snapshot: Snapshot, error: Exception) -> None:
+        """Report a damaged snapshot, and ask the app for a new one."""
+        self._report_failure(snapshot.index, error)
+        self._report(SnapshotDamaged(last_entry=snapshot.last_entry))
+        self.make()
+
+    def _report(self, event: SnapshotCreated | SnapshotDamaged) -> None:
+        """Report a snapshot. Before that, update what feeds need: the core may compact the log behind the snapshot."""
+        self._feed_retention.renew()
+        self._events.put(event)
+
+    def _report_failure(self, index: int, error: Exception) -> None:
+        self._dispatcher.send(signals.snapshot_failed, index=index, error=error)
+
+    def _answer_waiters(self, index: int, *, discarded: bool = False) -> None:
+        newest = self.catalogue.newest_index
+        with self._guard:
+            ended = [at for at in self._wanted if at <= newest or at == index]
+            waiting = [(at, waiter) for at in ended for waiter in self._wanted.pop(at)]
+        for at, waiter in waiting:
+            if discarded and newest < at:
+                fail([waiter], SnapshotFailed(f"the snapshot of {at} was outdated before it was recorded: ask again"))
+            else:
+                finish([waiter], [max(at, newest)])
+
+    # Its own thread ---------------------------------------------------------------------------------------------------
+
+    def work(self, item: Any) -> bool:
+        match item:
+            case FoldWork():
+                self._fold(item)
+            case DeleteWork():
+                self.catalogue.delete(item.snapshot_index)
+            case _:
+                super().work(item)
+        return False
+
+    def drop(self, item: Any) -> None:
+        if isinstance(item, FoldWork):
+            with self._guard:
+                self._asking = [waiter for waiter in self._asking if waiter not in item.waiting]
+            fail(item.waiting, SnapshotFailed(ENDED))
+
+    def after_end(self) -> None:
+        with self._guard:
+            self._over = True
+            waiting = [*self._asking, *(waiter for waiters in self._wanted.values() for waiter in waiters)]
+            self._asking.clear()
+            self._wanted.clear()
+        fail(waiting, SnapshotFailed(ENDED))
+
+    def _ask_again(self, take_state: Callable[[int, bytes], None]) -> None:
+        time.sleep(PREPARE_SECONDS)
+        self._request_applied_state(take_state)
+
+    def _store_copy(self) -> None:
+        with self._guard:
+            copy, self._copy = self._copy, None
+            self._is_storing = True
+        assert copy is not None, "each copy is queued once"
+        self._store(*copy)
+        del copy  # and with it the copied state
+        with self._guard:
+            self._is_storing = False
+            postponed: list[Callable[[int, bytes], None]] = []
+            if self._copy is None:
+                postponed, self._postponed = self._postponed, postponed
+        for take_state in postponed:
+            self._request_applied_state(take_state)
+
+    def _store(self, index: int, sessions: bytes, store: Callable[[], None] | None, by_growth: bool) -> None:
+        if self._is_there(index):
+            self.catalogue.delete(index)  # the app may have stored this copy itself
+            return
+        if store is not None:
+            try:
+                store()
+            except Exception as error:
+                self.failed(index, error)
+                self.catalogue.delete(index)
+                return
+        self._measure(index, sessions, by_growth)
+
+    def _measure(self, index: int, sessions: bytes, by_growth: bool) -> None:
+        """Read the new snapshot as a follower would get it, and have it recorded.
+
+        An empty snapshot is rejected if only the size of the log caused it: such an app was written without snapshots,
+        and compacting the log would lose its state.
+        """
+        try:
+            size_bytes, checksum = measure(self._app.open_snapshot(index))
+            if by_growth and size_bytes == 0:
+                raise NotImplementedError("its snapshot is empty")
+        except Exception as error:
+            self.failed(index, error, by_growth=by_growth)
+            self.catalogue.delete(index)
+            return
+        self.catalogue.made(index)
+        self._report(SnapshotCreated(index=index, size_bytes=size_bytes, checksum=checksum, sessions=sessions))
+
+    def _fold(self, work: FoldWork) -> None:
+        index = work.snapshot_index
+        self._assign_index(index, work.waiting)
+        if self._is_there(index):
+            return
+        old = None
+        try:
+            if needs_copied_snapshots(self._app):
+                raise NotImplementedError(
+                    "an app with a time_passed or a feature_level_raised needs a copy_snapshot: a fold knows neither"
+                    " times nor feature levels"
+                )
+            with contextlib.ExitStack() as stack:
+                old = self.catalogue.newest_checked(stack)
+                requests = LoggedCommands(self._storage, old, index)
+                self._app.fold_snapshot(old.index if old is not None else None, requests, index)
+        except Exception as error:
+            newest = self.newest
+            if newest is not None and newest is not old:
+                log.info("the fold up to %d was superseded by snapshot %d", index, newest.index)
+                self._answer_waiters(index, discarded=True)
+            else:
+                self.failed(index, error, by_growth=work.by_growth)
+            self.catalogue.delete(index)
+            return
+        self._measure(index, work.sessions, work.by_growth)
+
+    def _is_there(self, index: int) -> bool:
+        """Whether a snapshot of index is recorded or about to be, so that none has to be made.
+
+        Then its bytes must stay as they are. Answers callers that wait for it, once it is recorded.
+        """
+        is_recorded, is_about_to_be = self.catalogue.is_there(index)
+        if is_recorded:
+            self._answer_waiters(index)
+        return is_recorded or is_about_to_be
+
+    def _assign_index(self, index: int, waiting: Sequence[Waiter]) -> None:
+        """The index of the snapshot is known: its callers wait for that index from now on."""
+        if not waiting:
+            self._asked = False
+            return
+        with self._guard:
+            self._asking = [waiter for waiter in self._asking if waiter not in waiting]
+            self._wanted.setdefault(index, []).extend(waiting)
+
+
+class PeriodicFold:
+    """Starts a snapshot at regular intervals, if Config.compaction_interval_seconds is set.
+
+    fold: starts the snapshot; never blocks. now_seconds: of the same clock as in the other methods.
+    """
+
+    def __init__(self, interval_seconds: float, fold: Callable[[], None], now_seconds: float) -> None:
+        self._interval_seconds = interval_seconds
+        self._fold = fold
+        self._folded_at = now_seconds
+        self._changed = Event()
+
+    def tune(self, interval_seconds: float) -> None:
+        """Change the interval; 0 for no periodic snapshots. Hub only."""
+        self._interval_seconds = interval_seconds
+        self._changed.set()
+
+    def run(self) -> None:
+        while True:
+            self._changed.wait(self.seconds_left(monotonic()))
+            self._changed.clear()
+            self.look(monotonic())
+
+    def seconds_left(self, now_seconds: float) -> float | None:
+        """Seconds until the next snapshot is due; None if there are no periodic ones."""
+        if not self._interval_seconds:
+            return None
+        return max(self._folded_at + self._interval_seconds - now_seconds, 0.0)
+
+    def look(self, now_seconds: float) -> None:
+        """Start a snapshot if one is due."""
+        if self.seconds_left(now_seconds) == 0.0:
+            self._folded_at = now_seconds
+            self._fold()

@@ -1,0 +1,252 @@
+"""ClusterJoin: how a node is added to a running cluster, becomes a voter in it, and reports a new address."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from geraft.calls.requests import MembershipRequest
+from geraft.common.logs import Logger
+from geraft.core.effects import Role
+from geraft.core.membership import AddServer, Member
+from geraft.core.raft import Raft
+from geraft.errors import (
+    AccessDenied,
+    GeraftError,
+    JoinRefused,
+    MembershipRefused,
+    OutcomeUnknown,
+    Unreachable,
+    WrongCluster,
+)
+from geraft.replicated.encoding import decode_configuration
+from geraft.runtime.startup.lifecycle import Lifecycle, Phase
+from geraft.runtime.startup.node_components import NodeComponents
+from geraft.runtime.startup.settings import NodeSpec
+from geraft.storage.base import Identity, StoredState
+from geraft.storage.newcomer_mark import NewcomerMark
+from geraft.threads.native import monotonic
+from geraft.transport.clients.seeds import SeedClient
+from geraft.transport.protocol.grpc_mode import sleep
+
+log = Logger(__name__)
+
+
+SEED_PAUSE_SECONDS = 0.25
+"""Pause between two requests to the seeds."""
+MEMBER_PROBE_SECONDS = 0.5
+"""How long a restarted member waits for the seeds, to check that they belong to its cluster."""
+ADD_SECONDS = 5.0
+"""Time limit for one request to be added."""
+SETTLE_SECONDS = 300.0
+"""How long catching up may take until the request to become a voter is repeated."""
+SETTLE_PAUSE_SECONDS = 2.0
+CATCH_UP_POLL_SECONDS = 0.05
+UNSETTLED_SECONDS = 15.0
+"""How long a pending membership goes unlogged: an election or another change may be under way."""
+
+
+class ClusterJoin:
+    """Makes a node a member of an existing cluster, and later a voter in it.
+
+    seeds: creates the client that asks other servers.
+
+    must_request_admission: whether the cluster does not have this node yet. addresses: those of the members according
+    to the seeds, used until the log has some. other_addresses: further addresses at which members may be.
+    """
+
+    def __init__(self, spec: NodeSpec, parts: NodeComponents, life: Lifecycle, seeds: Callable[[], SeedClient]) -> None:
+        self._spec = spec
+        self._id = spec.id
+        self._parts = parts
+        self._life = life
+        self._seeds = seeds
+        self.must_request_admission = False
+        self.addresses: dict[str, str] = {}
+        self.other_addresses: Sequence[str] = ()
+
+    def cluster_to_join(self, state: StoredState, deadline: float) -> str:
+        """Id of the cluster of the seeds, which this node joins; "" if it is a member already.
+
+        Raises JoinRefused with the reason.
+        """
+        identity, seeds = state.identity, self._seeds()
+        if identity is not None and state.configurations:
+            member = state.configurations[-1][1].members.get(self._id)
+            if member is not None and member.store_id in ("", identity.store_id):
+                self._refuse_foreign_seeds(identity, seeds)
+                return ""  # it has joined in an earlier run
+        while True:
+            answers, reasons = seeds.cluster_infos(self._spec.join)
+            known = [answer for answer in answers if answer.configuration.voters and not answer.undecided]
+            if known:
+                break
+            final = bool(reasons) and all(isinstance(reason, AccessDenied) for reason in reasons)
+            if final or self._life.stop_wanted or monotonic() + SEED_PAUSE_SECONDS > deadline:
+                why = "; ".join(map(str, reasons)) or "the servers that answer are members of no cluster themselves"
+                raise JoinRefused(f"no seed of {', '.join(self._spec.join)} knows a cluster: {why}")
+            sleep(SEED_PAUSE_SECONDS)
+        clusters = sorted({answer.cluster_id for answer in known})
+        if len(clusters) > 1:
+            raise JoinRefused(f"the seeds belong to different clusters, {', '.join(clusters)}: name those of one only")
+        if identity is not None and identity.cluster_id != clusters[0] and (state.configurations or state.ballot.term):
+            raise _foreign(identity, clusters[0])
+        configuration = decode_configuration(max(known, key=lambda answer: answer.term).configuration)
+        # The first thing to arrive may be the offer of a snapshot, which this node fetches from a member.
+        self.addresses = {id: each.address for id, each in configuration.members.items() if id != self._id}
+        member = configuration.members.get(self._id)
+        store_id = identity.store_id if identity is not None else ""
+        if member is None:
+            if state.last_entry.index:
+                raise JoinRefused(
+                    f"the store holds old state of cluster {clusters[0]}, from which {self._id} was removed:"
+                    " start this node over an empty store to join again"
+                )
+            self.must_request_admission = True
+        elif member.store_id not in ("", store_id):
+            raise JoinRefused(
+                f"the id {self._id!r} is taken by another store, the server at {member.address}: join under another"
+                f" id, or remove {self._id!r} first if its store is lost"
+            )
+        return clusters[0]
+
+    def _refuse_foreign_seeds(self, identity: Identity, seeds: SeedClient) -> None:
+        """Raise JoinRefused if a member was told to join another cluster than its own. Waits only briefly for seeds."""
+        answers, _ = seeds.cluster_infos(self._spec.join, MEMBER_PROBE_SECONDS)
+        for answer in answers:
+            if answer.cluster_id != identity.cluster_id and not answer.undecided:
+                raise _foreign(identity, answer.cluster_id)
+
+    def moved(self, address: str) -> None:
+        """Note that this node has a new address; complete_membership tells the cluster."""
+        self._spec = replace(self._spec, advertise=address)
+
+    def request_membership(self, deadline: float) -> None:
+        """Become a learner: block until the leader has added and reached this node. Raises JoinRefused."""
+        seeds = self._seeds()
+        address = self._spec.advertise or self._life.address
+        admin_request = MembershipRequest(
+            AddServer(id=self._id, address=address, store_id=self._parts.identity.store_id, learner=True), deadline
+        )
+        reason: object = "no time was left"
+        for seed in itertools.cycle(self._spec.join):
+            left = deadline - monotonic()
+            if left <= 0 or self._life.stop_wanted:
+                raise JoinRefused(f"{self._id} could not join in time: {reason}")
+            try:
+                seeds.fulfil(seed, admin_request, self._parts.identity.cluster_id, min(left, ADD_SECONDS))
+                break
+            except (MembershipRefused, AccessDenied) as error:
+                raise JoinRefused(str(error)) from None
+            except GeraftError as error:
+                reason = error
+                sleep(SEED_PAUSE_SECONDS)
+        while not self._parts.raft.leader_id:
+            if monotonic() > deadline or self._life.phase is not Phase.RUNNING:
+                raise JoinRefused(
+                    f"{self._id} was added as a learner, but the leader does not reach it at {address}: correct"
+                    f" advertise or listen, remove {self._id!r} and start over an empty store"
+                )
+            sleep(0.05)
+
+    def complete_membership(self, mark: NewcomerMark) -> None:
+        """Report a changed address to the cluster, and become a voter if this node joined as one.
+
+        Runs in its own greenlet and retries until that is done. Then the store is no newcomer any more.
+        """
+        said, patience_ends = "", monotonic() + UNSETTLED_SECONDS
+        while self._life.phase is Phase.RUNNING and self._life.hub is not None:
+            raft = self._parts.raft
+            member = raft.configuration.members.get(self._id)
+            try:
+                if raft.is_newcomer and not (raft.was_member and raft.commit_index >= raft.log.configuration_index):
+                    sleep(CATCH_UP_POLL_SECONDS)
+                elif member is not None and self._spec.advertise not in ("", member.address):
+                    self._tell_address(member)
+                elif (self._spec.join or raft.is_newcomer) and not self._spec.learner and _still_to_be_voter(raft):
+                    address = member.address if member is not None else self._spec.advertise or self._life.address
+                    change = AddServer(id=self._id, address=address, store_id=self._parts.identity.store_id)
+                    admin_request = MembershipRequest(change, monotonic() + SETTLE_SECONDS)
+                    self._life.put(admin_request)
+                    admin_request.result(
+                        SETTLE_SECONDS + 1.0, lambda: OutcomeUnknown("no answer of the leader in time")
+                    )
+                else:
+                    if raft.is_newcomer:
+                        self._parts.log_writer.queue.put(mark.clear)
+                    return
+            except MembershipRefused as error:
+                log.error("%s: %s", self._spec.label, error)
+                return
+            except GeraftError as error:
+                if str(error) != said and self._life.phase is Phase.RUNNING and monotonic() > patience_ends:
+                    said = str(error)
+                    log.warning("%s is not a full member of the cluster yet: %s", self._spec.label, error)
+                sleep(SETTLE_PAUSE_SECONDS)
+
+    def _tell_address(self, member: Member) -> None:
+        """Have the cluster change the address of this node, at which the leader can't reach it any more."""
+        change = AddServer(
+            id=self._id, address=self._spec.advertise, store_id=self._parts.identity.store_id, learner=True
+        )
+        admin_request = MembershipRequest(change, monotonic() + ADD_SECONDS)
+        peers = [*self.other_addresses, *self._parts.raft.addresses.values(), *self._spec.join]
+        if self._parts.raft.role is Role.LEADER or not peers:
+            self._life.put(admin_request)
+            admin_request.result(ADD_SECONDS, lambda: OutcomeUnknown("no answer in time"))
+            return
+        error: GeraftError = Unreachable("no other member is known")
+        for address in peers:
+            try:
+                seeds = self._seeds()
+                self._check_own_cluster(seeds, address)
+                seeds.fulfil(address, admin_request, self._parts.identity.cluster_id, ADD_SECONDS)
+            except MembershipRefused:
+                raise
+            except GeraftError as reason:
+                error = reason
+            else:
+                log.info(
+                    "%s: the cluster has its new address %s, in place of %s",
+                    self._spec.label,
+                    self._spec.advertise,
+                    member.address,
+                )
+                wait_until = monotonic() + ADD_SECONDS
+                while monotonic() < wait_until and self._parts.raft.configuration.members.get(self._id) == member:
+                    sleep(0.1)  # until the leader has sent the entry with the new address
+                return
+        raise error
+
+    def _check_own_cluster(self, seeds: SeedClient, address: str) -> None:
+        """Raise unless the members of the server include this node or a store that it knows (docs/hazards.md, rule 22).
+
+        A founder that returns with an empty store leads a second cluster with the same id, and would add this node.
+        """
+        answers, reasons = seeds.cluster_infos([address], ADD_SECONDS)
+        if not answers:
+            raise reasons[0]
+        identity, members = self._parts.identity, self._parts.raft.configuration.members
+        known = {(self._id, ""), (self._id, identity.store_id)}
+        known |= {(id, member.store_id) for id, member in members.items() if member.store_id}
+        listed = answers[0].configuration  # empty if the server is a member of no cluster yet
+        theirs = {(member.id, member.store_id) for member in (*listed.voters, *listed.learners, *listed.outgoing)}
+        if answers[0].cluster_id != identity.cluster_id or known.isdisjoint(theirs):
+            raise WrongCluster(f"the server at {address} is not a member of this node's cluster")
+
+
+def _foreign(identity: Identity, cluster_id: str) -> JoinRefused:
+    return JoinRefused(
+        f"the store holds the state of cluster {identity.cluster_id}, and the seeds belong to {cluster_id}: start this"
+        " node over an empty store to join that one"
+    )
+
+
+def _still_to_be_voter(raft: Raft) -> bool:
+    """Whether this store's node was never a voter. A voter that was made a learner later stays a learner.
+
+    Earlier servers with the same id and another store do not count.
+    """
+    voters = [member for _, known in list(raft.log.configurations) for member in (*known.voters, *known.outgoing)]
+    return not any(member.id == raft.id and member.store_id == raft.store_id for member in voters)

@@ -1,0 +1,460 @@
+"""Start, stop and failure of a node. A node starts once and ends once, whatever hangs.
+
+A node ends in this order, whether it is stopped or fails:
+
+1. It announces the end by the health service and the signal node_stopping. A stopped node with a user's class
+   applies the commands in its log. A stopped leader transfers its leadership.
+2. The node loop ends, and with it the core. The stall detector no longer watches the hub for this node.
+3. Quiescence ends, the inbox closes, and every waiting caller gets an answer.
+4. After those answers have left, the transport stops. Then the signal node_stopped is sent.
+5. The threads that work for the app end after their queued work: applier, snapshots, reads, log reads, signals. Calls
+   that wait for a hanging app get an error. If a user's class has applied entries, the applier of a stopped node makes
+   a snapshot first.
+6. The log writer ends last, as the others may still write, and closes the store.
+7. The node releases its hub.
+
+A failing node takes steps 1 to 4 by itself, and the others when `stop` is called.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from enum import Enum
+from functools import partial
+from typing import Any, Protocol
+
+import gevent
+from gevent.event import Event as GeventEvent
+
+from geraft import signals
+from geraft.calls.requests import TransferRequest
+from geraft.common.logs import Logger
+from geraft.core import leaving
+from geraft.core.effects import Role
+from geraft.errors import GeraftError, NodeForked, NodeStopped, OutcomeUnknown, StorageFailed
+from geraft.names import join_address, split_address
+from geraft.runtime.snapshots.last_snapshot import make_last_snapshot
+from geraft.runtime.startup.node_components import NodeComponents
+from geraft.threads.log_queue import flush_logs
+from geraft.threads.native import fork_generation, monotonic, native_rlock
+from geraft.threads.signal_handlers import raised_by_signal_handler
+from geraft.threads.waiters import Waiter, fail, finish
+
+log = Logger(__name__)
+
+LEAVE_SECONDS = 2.0
+"""Time limit for steps 2 to 4 of a failing node."""
+TEAR_DOWN_SECONDS = 5.0
+"""Time limit for releasing everything after a failed start."""
+LOG_SECONDS = 1.0
+"""Longest wait of a stop for the handlers of its last log records."""
+SETTLE_POLL_SECONDS = 0.002
+HANG_MESSAGES = {
+    "applier": "process_write hangs; its thread is abandoned",
+    "snapshot_manager": "the app hangs while it makes a snapshot; its thread is abandoned",
+    "readers": "process_read hangs; its thread is abandoned",
+    "dispatcher": "a receiver of a signal hangs; its thread is abandoned",
+    "log_reader": "a read of the log store hangs; its thread is abandoned",
+}
+"""The components that end in step 5, each with the log message if it does not end in time."""
+
+
+class Phase(Enum):
+    """Phases of a node, which it goes through once and in this order. The values complete "node n1 ..."."""
+
+    NEW = "was not started"
+    STARTING = "is starting"
+    RUNNING = "runs"
+    STOPPING = "is stopping"
+    STOPPED = "was stopped"
+    FAILED = "failed"
+
+
+class NodeHub(Protocol):
+    """The event loop that runs the node's greenlets (threads.hub.HubThread)."""
+
+    def spawn(self, run: Callable[..., object], *args: Any) -> None: ...
+
+    def call(self, run: Callable[..., Any], *args: Any, timeout_seconds: float | None = None) -> Any: ...
+
+    def post(self, run: Callable[..., object], *args: Any) -> None: ...
+
+
+class NodeNetwork(Protocol):
+    """The part of the transport that the lifecycle uses (transport.transport.Transport)."""
+
+    @property
+    def address(self) -> str: ...
+
+    def report_unhealthy(self) -> None: ...
+
+    def stop(self, timeout_seconds: float) -> None: ...
+
+
+class StartDeadline:
+    """Time limit of a start, shared by its steps."""
+
+    def __init__(self, timeout_seconds: float, check: Callable[[], None]) -> None:
+        self.deadline = monotonic() + timeout_seconds
+        self._timeout_seconds = timeout_seconds
+        self._check = check
+
+    def left(self) -> float:
+        """Seconds left for the next step. Raises NodeStopped if `stop` was called meanwhile."""
+        self._check()
+        return float(max(self.deadline - monotonic(), 0.1))
+
+    def too_long(self, what: str) -> Callable[[], BaseException]:
+        return lambda: StorageFailed(f"{what} took longer than {self._timeout_seconds} s")
+
+
+class Lifecycle:
+    """Starts and stops the components of one node. Methods may be called on any thread unless they say otherwise.
+
+    hub, network, greenlets: set by the function that starts the node, once they exist. release: releases the hub.
+    listen: the node's address until there is a network.
+    """
+
+    def __init__(self, parts: NodeComponents, label: str, listen: str = "") -> None:
+        self.parts = parts
+        self._label = label
+        self._listen = listen
+        self.attached_to = ""
+        """Address of the running node, if this process was forked from the one that runs it."""
+        self.phase = Phase.NEW
+        self.cause: BaseException | None = None
+        self.generation = fork_generation()
+        self.hub: NodeHub | None = None
+        self.release: Callable[[float], object] = lambda timeout_seconds: None
+        self.network: NodeNetwork | None = None
+        self.greenlets: list[gevent.Greenlet[[], None]] = []
+        self.stop_ticks: Callable[[], None] = lambda: None  # for timers, and a ticker that many nodes share
+        self.stop_watch: Callable[[], None] = lambda: None
+        self.offline: GeventEvent | None = None
+        """Set once the node has left the network (step 4)."""
+        self.stop_wanted = False
+        self._ran = False
+        self._stopped_signal_sent = False
+        self._lock = native_rlock()  # guards phase and the following; reentrant, as a signal handler may call stop()
+        self._transition_owner: object = None  # the greenlet or thread that is starting or stopping the node
+        self._transition_waiters: list[Waiter] = []  # other callers of stop()
+
+    # Start
+
+    def start(self, begin: Callable[[StartDeadline], None], timeout_seconds: float) -> None:
+        """Run `begin`, which starts the components and calls `runs`. If it raises, everything is released again."""
+        with self._lock:
+            if self.phase is not Phase.NEW:
+                raise NodeStopped(f"node {self._label} {self.phase.value}: a node starts once; make a new RaftNode")
+            self.phase = Phase.STARTING
+            self._transition_owner = gevent.getcurrent()
+            self.generation = fork_generation()  # a node that was created before a fork may be started in the child
+        try:
+            begin(StartDeadline(timeout_seconds, self._check_not_stopped))
+        except BaseException as error:
+            with self._lock:
+                self.parts.events.is_open = False
+                self.phase, self.cause = Phase.FAILED, error
+            self._tear_down(TEAR_DOWN_SECONDS)
+            raise
+        finally:
+            self._end_transition()
+
+    def _check_not_stopped(self) -> None:
+        if self.stop_wanted:
+            raise NodeStopped(f"node {self._label} was stopped while it started")
+
+    def runs(self) -> None:
+        """Accept callers and events from now on. Raises NodeStopped if `stop` was called meanwhile."""
+        with self._lock:
+            self._check_not_stopped()
+            if self.phase is not Phase.STARTING:
+                raise self.cause or NodeStopped(f"node {self._label} {self.phase.value}")
+            self.phase = Phase.RUNNING
+            self._ran = self.parts.events.is_open = True
+
+    def _end_transition(self) -> None:
+        with self._lock:
+            if self.stop_wanted and self.phase is Phase.FAILED:
+                self.phase = Phase.STOPPED
+            self._transition_owner = None
+            waiters, self._transition_waiters = self._transition_waiters, []
+        finish(waiters, [None] * len(waiters))
+
+    # While it runs
+
+    @property
+    def address(self) -> str:
+        """The address that the node listens on."""
+        return self.network.address if self.network is not None else self._listen
+
+    @property
+    def reached_at(self) -> str:
+        """The address at which other processes of this machine reach the node."""
+        host, port = split_address(self.attached_to or self.address)
+        return join_address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port)
+
+    def check(self) -> None:
+        """Raise NodeStopped unless the node runs, or NodeForked if it runs in the parent process."""
+        if self.attached_to:
+            raise NodeForked(
+                f'node {self._label} runs in the process that started this one: use Client("{self.attached_to}") here'
+            )
+        if self.phase is not Phase.RUNNING:
+            raise self.ended()
+        if self.generation != fork_generation():
+            raise NodeForked(
+                f"node {self._label} was started before a fork and runs in the parent process: use"
+                f' Client("{self.reached_at}") in the child'
+            )
+
+    @property
+    def runs_here(self) -> bool:
+        """Whether the node runs in this process."""
+        return self.phase is Phase.RUNNING and self.generation == fork_generation()
+
+    def put(self, item: Waiter) -> None:
+        """Pass a call to the node loop, which will answer it. Raises as `check` does; never blocks."""
+        if not self.runs_here:
+            self.check()
+        inbox = self.parts.inbox
+        inbox.put(item)
+        if inbox.closed and inbox.take_back(item):  # the loop has ended without it
+            raise self.ended()
+
+    def put_all(self, items: Sequence[Waiter]) -> None:
+        """Pass calls to the node loop. Never raises: if the node does not run, the calls fail instead."""
+        try:
+            if not self.runs_here:
+                self.check()
+        except GeraftError as error:
+            fail(items, error)
+            return
+        inbox = self.parts.inbox
+        inbox.put(*items)
+        if inbox.closed:
+            fail([item for item in items if inbox.take_back(item)], self.ended())
+
+    def post(self, run: Callable[..., object], *args: Any) -> None:
+        """Run a function on the hub. Raises as `check` does; never blocks."""
+        hub = self.hub
+        self.check()
+        if hub is None:
+            raise self.ended()
+        hub.post(run, *args)
+
+    def ended(self) -> NodeStopped:
+        """The error for calls before the start or after the end."""
+        because = f": {self.cause}" if self.cause is not None else ""
+        todo = ": call start() first" if self.phase is Phase.NEW else ""
+        return NodeStopped(f"node {self._label} {self.phase.value}{because}{todo}", cause=self.cause)
+
+    # The end
+
+    def failed(self, cause: BaseException) -> None:
+        """Stop the node, as one of its components failed: every waiting call gets an error."""
+        with self._lock:
+            if self.phase not in (Phase.STARTING, Phase.RUNNING):
+                return
+            was_running = self.phase is Phase.RUNNING
+            self.parts.events.is_open = False
+            self.phase, self.cause = Phase.FAILED, _explained(cause)
+        log.error("node %s stops: %s", self._label, self.cause, exc_info=cause)
+        hub = self.hub
+        if was_running and hub is not None:
+            self._report_unhealthy()
+            self.parts.dispatcher.send(signals.node_stopping)
+            self.parts.applier.give_up_retries()
+            hub.spawn(self.go_offline, LEAVE_SECONDS)
+
+    def greenlet_died(self, greenlet: gevent.Greenlet[[], None]) -> None:
+        self.failed(greenlet.exception or GeraftError("a greenlet of the node ended"))
+
+    def go_offline(self, timeout_seconds: float) -> None:
+        """Steps 2 to 4: end the node loop, answer all callers, leave the network. A second call waits for the first.
+
+        On the hub.
+        """
+        if self.offline is not None:
+            self.offline.wait(timeout_seconds)
+            return
+        self.offline = GeventEvent()
+        parts = self.parts
+        self.stop_watch()
+        try:
+            for greenlet in self.greenlets:
+                greenlet.unlink(self.greenlet_died)
+            # Blocks, as a logging handler of the user may have switched away from the loop in the middle of a step.
+            gevent.killall(self.greenlets, block=True, timeout=timeout_seconds / 2)
+            self.stop_ticks()
+            if parts.quiescence is not None:
+                parts.quiescence.end()
+            unprocessed = parts.inbox.close()
+            because = f": {self.cause}" if self.cause is not None else ""
+            parts.raft_signals.end()
+            parts.loop.end(
+                OutcomeUnknown(
+                    f"node {self._label} {self.phase.value}{because}; the other members may still commit the write"
+                ),
+                self.ended,
+                unprocessed,
+            )
+        finally:
+            if self.network is not None:
+                self.network.stop(timeout_seconds / 2)
+            self._send_stopped_signal()
+            self.offline.set()
+
+    def _send_stopped_signal(self) -> None:
+        """Send node_stopped once. Two paths lead here, as the hub may hang."""
+        if self._ran and not self._stopped_signal_sent:
+            self._stopped_signal_sent = True
+            self.parts.dispatcher.send(signals.node_stopped, cause=self.cause)
+
+    def stop(self, timeout_seconds: float) -> None:
+        """Transfer leadership, answer all callers and release everything, within the time limit.
+
+        If another thread is starting or stopping the node, wait for that. Calls from the node's own threads, and from a
+        signal handler that interrupted a start or stop, return at once.
+        """
+        self.attached_to = ""
+        if self.generation != fork_generation():
+            self.phase = Phase.STOPPED
+            return
+        transition: Waiter | None = None
+        with self._lock:
+            if self.phase is Phase.NEW:
+                self.phase = Phase.STOPPED
+            if self.phase is Phase.STOPPED and self._transition_owner is None:
+                return
+            self.stop_wanted = True
+            if self._transition_owner is not None:
+                if self._transition_owner is gevent.getcurrent() or self._on_own_thread():
+                    return
+                transition = Waiter()
+                self._transition_waiters.append(transition)
+            else:
+                self._transition_owner = gevent.getcurrent()
+        if transition is not None:
+            transition.wait(timeout_seconds)
+            return
+        deadline = monotonic() + timeout_seconds
+        try:
+            if self.phase is Phase.RUNNING:
+                self._report_unhealthy()
+                self.parts.dispatcher.send(signals.node_stopping)
+                if self.parts.has_user_code:
+                    self._settle_log(timeout_seconds / 8)
+                self._hand_over((deadline - monotonic()) / 2)
+                if self.parts.has_user_code and self.parts.raft.needs_exclusive_lease:
+                    self._settle_log(timeout_seconds / 8)  # the writes during the wait for the end of the lease
+            with self._lock:
+                if self.phase is Phase.RUNNING:
+                    self.phase = Phase.STOPPING
+            self._tear_down(max(deadline - monotonic(), 0.5))
+            with self._lock:
+                self.parts.events.is_open = False
+                self.phase = Phase.STOPPED
+        finally:
+            self._end_transition()
+
+    def _report_unhealthy(self) -> None:
+        """Report the end by the health service, before anything stops."""
+        if self.network is not None:
+            self.network.report_unhealthy()
+
+    def _on_own_thread(self) -> bool:
+        parts = self.parts
+        workers = (parts.applier, parts.dispatcher, parts.log_writer, parts.snapshot_manager)
+        return parts.readers.inside or any(worker.inside for worker in workers)
+
+    def _settle_log(self, timeout_seconds: float) -> None:
+        """Take no new commands, and wait until the last snapshots can contain those in the log (core/leaving.py)."""
+        raft, hub = self.parts.raft, self.hub
+        until = monotonic() + min(timeout_seconds, raft.settings.election_timeout_seconds / 2)
+
+        def settle() -> None:
+            raft.is_leaving = True
+            while not leaving.is_settled(raft) and monotonic() < until:
+                if raft.leadership is not None:
+                    raft.leadership.heartbeat_at_seconds = raft.now
+                    self.parts.ticks.tick_now()
+                gevent.sleep(SETTLE_POLL_SECONDS)
+
+        if hub is not None and raft.peer_ids:
+            with suppress(GeraftError, TimeoutError):  # the hub hangs or has ended, which the next steps report
+                hub.call(settle, timeout_seconds=2 * timeout_seconds)
+
+    def _hand_over(self, timeout_seconds: float) -> None:
+        raft = self.parts.raft
+        if raft.role is not Role.LEADER or not raft.connected & raft.configuration.voter_ids:
+            return
+        transfer = TransferRequest("")
+        try:
+            self.put(transfer)
+            transfer.wait(min(timeout_seconds, 2 * raft.settings.election_timeout_seconds))
+        except GeraftError:
+            pass  # the node is ending already; without a transfer the other members elect a leader after a timeout
+
+    def _tear_down(self, timeout_seconds: float) -> None:
+        """Steps 2 to 7, whatever state the components are in. Hanging ones get a part of the time. May be repeated."""
+        deadline = monotonic() + timeout_seconds
+
+        def left(part: float) -> float:
+            return float(max(part * (deadline - monotonic()), 0.05))
+
+        parts, hub = self.parts, self.hub
+        if hub is not None:
+            try:
+                hub.call(self._leave_hub, left(0.3), timeout_seconds=left(0.5))
+            except Exception as error:
+                log.warning("node %s did not leave the network in time: %s", self._label, error)
+        self._send_stopped_signal()
+        if self.phase is Phase.STOPPING and self.offline is not None and self.offline.is_set() and parts.has_user_code:
+            parts.applier.give_up_retries()
+            parts.snapshot_manager.stop(left(0.3))
+            parts.applier.queue.put(partial(make_last_snapshot, parts))
+            parts.applier.stop(left(0.8))
+            if not parts.applier.ended:
+                log.warning(
+                    "node %s may stop without a snapshot: its time ran out, or the caller of stop() can't wait, as in a"
+                    " signal handler of a patched process",
+                    self._label,
+                )
+        for name in HANG_MESSAGES:
+            getattr(parts, name).end_soon()
+        for name, sentence in HANG_MESSAGES.items():
+            if not getattr(parts, name).wait_until_ended(left(0.3)):
+                log.error("node %s: %s", self._label, sentence)
+                if name == "applier":
+                    parts.applier.drop_queue()
+        parts.log_writer.end_soon(last=parts.close_store)
+        if not parts.log_writer.wait_until_ended(left(0.8)):
+            log.error("node %s: the log store hangs; its thread is abandoned", self._label)
+        if hub is not None:
+            self.hub = None
+            self.release(left(1.0))
+        flush_logs(min(left(1.0), LOG_SECONDS))
+
+    def _leave_hub(self, timeout_seconds: float) -> None:
+        """On the hub."""
+        if hasattr(self.parts, "loop"):
+            self.go_offline(timeout_seconds)
+        elif hasattr(self.parts, "inbox"):  # the start failed before the components were connected
+            self.parts.inbox.close()
+
+
+def _explained(cause: BaseException) -> BaseException:
+    """The cause, or a GeraftError in its place if its text does not explain what happened."""
+    if raised_by_signal_handler(cause):
+        error = GeraftError(
+            f"a signal handler raised {cause!r} inside work of the node or the app that must not be repeated: start the"
+            " node again. To limit a call, use its timeout_seconds or gevent.Timeout"
+        )
+    elif not str(cause):
+        error = GeraftError(repr(cause))
+    else:
+        return cause
+    error.__cause__ = cause
+    return error

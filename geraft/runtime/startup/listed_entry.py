@@ -1,0 +1,180 @@
+"""ListedEntry: asks the listed members on behalf of a node with an empty log, and carries out core/founding.py."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+import gevent
+
+from geraft.calls.requests import MembershipRequest
+from geraft.common.logs import Logger
+from geraft.core.entries import Ballot
+from geraft.core.events import Found
+from geraft.core.founding import Applicant, Enter, Request, Standing, Wait, next_move
+from geraft.core.membership import NO_MEMBERS, RemoveServer
+from geraft.errors import AccessDenied, ConfigError, GeraftError, StorageFailed, Unreachable
+from geraft.names import printable
+from geraft.pb import geraft_pb2 as pb
+from geraft.replicated.encoding import BadRecord, decode_configuration
+from geraft.runtime.startup.node_components import NodeComponents
+from geraft.runtime.startup.settings import NodeSpec
+from geraft.storage.base import is_store_of
+from geraft.storage.newcomer_mark import NewcomerMark
+from geraft.threads.native import monotonic
+from geraft.transport.clients.seeds import SeedClient
+
+log = Logger(__name__)
+
+PAUSE_SECONDS_MIN = 0.025
+PAUSE_SECONDS_MAX = 1.0
+"""The pause between two rounds of questions is a twentieth of the time waited so far, within these limits."""
+REQUEST_SECONDS = 5.0
+"""Time limit for one change of members."""
+STORE_SECONDS = 60.0
+"""Time limit for a write to the store."""
+QUIET_SECONDS = 10.0
+"""How long the node waits before it logs a warning: the other machines may be starting."""
+
+
+class ListedEntry:
+    """Brings a node with a list of members into a cluster. For the hub.
+
+    set_addresses: gets the addresses of the other members according to the cluster, as the log lacks them so far.
+    """
+
+    def __init__(
+        self,
+        spec: NodeSpec,
+        parts: NodeComponents,
+        mark: NewcomerMark,
+        seeds: SeedClient,
+        set_addresses: Callable[[dict[str, str]], None],
+    ) -> None:
+        self._label = spec.label
+        self._own = Applicant(
+            id=spec.id,
+            store_id=parts.identity.store_id,
+            listed=spec.bootstrap or {},
+            cluster_name=spec.cluster_name,
+            has_secret=spec.has_secret,
+        )
+        self._parts = parts
+        self._mark = mark
+        self._seeds = seeds
+        self._set_addresses = set_addresses
+        self._others = {id: address for id, address in sorted(self._own.listed.items()) if id != spec.id}
+        if parts.is_undecided:
+            parts.entry_wait = self._move({}, {id: Unreachable("no answer") for id in self._others})
+        elif not parts.raft.configuration.voters:
+            set_addresses(self._others)  # the first thing to arrive may be the offer of a snapshot
+
+    def run(self) -> None:
+        """Block until the node is a founder, or until its log has the entry that added it as a learner."""
+        parts, began_at, warned = self._parts, monotonic(), None
+        while parts.is_undecided or (parts.raft.is_newcomer and not parts.raft.was_member):
+            wait = parts.entry_wait = self._move(*self._ask())
+            waited_seconds = monotonic() - began_at
+            if wait is not None and wait != warned and (wait.refused_by or waited_seconds > QUIET_SECONDS):
+                warned = wait
+                log.warning("%s has an empty store, and waits: %s", self._label, wait.reason)
+            gevent.sleep(min(max(waited_seconds / 20, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX))
+        parts.entry_wait = None
+
+    def _move(self, answers: dict[str, Standing], errors: Mapping[str, Exception]) -> Wait | None:
+        """Make the move for a round of answers. Return what the node waits for; None if it has made progress."""
+        move = next_move(self._own, answers, "" if self._parts.is_undecided else self._parts.identity.cluster_id)
+        decided = {id for id, answer in answers.items() if not answer.is_undecided}
+        self._own = replace(self._own, seen_decided=self._own.seen_decided | decided)
+        if isinstance(move, Enter):
+            self._enter(move)
+            return None
+        wait = self._request(move) if isinstance(move, Request) else move
+        if wait is None:
+            return None
+        silent = "; ".join(
+            f"{id} at {self._others[id]}: {str(error).removeprefix(f'{self._others[id]}: ')}"
+            for id, error in errors.items()
+        )
+        denied = next((id for id, error in errors.items() if isinstance(error, AccessDenied | ConfigError)), "")
+        return Wait(printable(f"{wait.reason} ({silent})" if silent else wait.reason), wait.refused_by or denied)
+
+    def _ask(self) -> tuple[dict[str, Standing], dict[str, Exception]]:
+        """Return the answer or the error of each other listed member, by id."""
+        replies = self._seeds.ask(self._others.values())
+        answers: dict[str, Standing] = {}
+        errors: dict[str, Exception] = {}
+        for id, address in self._others.items():
+            reply = replies[address]
+            if isinstance(reply, GeraftError):
+                errors[id] = reply
+            elif reply.node_id not in ("", id):
+                errors[id] = ConfigError(f"node {reply.node_id} answers there: correct the address")
+            else:
+                try:
+                    answers[id] = self._standing(reply)
+                except BadRecord as error:
+                    errors[id] = error
+        return answers, errors
+
+    def _standing(self, reply: pb.ClusterInfoRep) -> Standing:
+        has_other_name = is_store_of(reply.store_id, self._own.cluster_name) is False
+        listed: Mapping[str, str] = {} if has_other_name else {member.id: member.address for member in reply.listed}
+        return Standing(
+            cluster_id=reply.cluster_id,
+            store_id=reply.store_id,
+            is_undecided=reply.undecided,
+            term=reply.term,
+            leader_id=reply.leader_id,
+            configuration=decode_configuration(reply.configuration) if reply.configuration.voters else NO_MEMBERS,
+            listed=listed,
+        )
+
+    def _request(self, request: Request) -> Wait | None:
+        own, replaces = self._own, isinstance(request.change, RemoveServer)
+        if self._parts.storage.durable and not self._parts.storage.path:
+            return Wait("its store has no path beside which to mark it as a newcomer: give it one", request.via)
+        if replaces and not self._is_at_listed_address():
+            reason = (
+                f"this node does not answer at {own.listed[own.id]}, so it does not replace the member {own.id}:"
+                f" correct its id or address; if only calls to itself are blocked, run geraft remove-server {own.id}"
+            )
+            return Wait(reason, request.via)
+        if not self._parts.raft.is_newcomer:
+            self._store(self._mark.set)
+            self._parts.raft.is_newcomer = True
+        admin_request = MembershipRequest(request.change, monotonic() + REQUEST_SECONDS)
+        try:
+            self._seeds.fulfil(self._own.listed[request.via], admin_request, request.cluster_id, REQUEST_SECONDS)
+        except GeraftError as error:
+            what = f"remove the earlier {self._own.id}" if replaces else "add this node"
+            return Wait(f"cluster {request.cluster_id} does not {what} yet: {error}")
+        if replaces:
+            log.warning("%s has an empty store, and replaces the member of that id", self._label)
+        return None
+
+    def _is_at_listed_address(self) -> bool:
+        """Whether the own address in the list leads to this store. If not, the real member may be restarting."""
+        (reply,) = self._seeds.ask([self._own.listed[self._own.id]], use_dial=False).values()
+        return not isinstance(reply, GeraftError) and reply.store_id == self._own.store_id
+
+    def _enter(self, enter: Enter) -> None:
+        parts = self._parts
+        if parts.is_undecided:
+            if parts.raft.is_newcomer and self._own.id in enter.configuration.voter_ids:
+                self._store(self._mark.clear)  # of an earlier request, which had no effect
+                parts.raft.is_newcomer = False
+            identity = parts.identity._replace(cluster_id=enter.cluster_id)
+            if identity != parts.identity:
+                self._store(lambda: parts.storage.recover(identity, Ballot(0), []))
+                parts.identity = identity
+            if enter.is_first:
+                parts.events.put(Found(configuration=enter.configuration))  # ahead of every message of a member
+            parts.is_undecided = False
+            log.info("%s %s cluster %s", self._label, "founds" if enter.is_first else "joins", enter.cluster_id)
+        if not enter.is_first:
+            members = enter.configuration.members
+            self._set_addresses({id: member.address for id, member in members.items() if id != self._own.id})
+
+    def _store(self, write: Callable[[], None]) -> None:
+        self._parts.log_writer.run(write, STORE_SECONDS, lambda: StorageFailed("a write to the log store hangs"))

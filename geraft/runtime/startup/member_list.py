@@ -1,0 +1,226 @@
+"""What the list of members in a node's settings means for its store, when the node starts.
+
+A list of members (bootstrap=..., members=...) brings empty stores into a cluster (listed_entry.py). Over existing state
+it changes nothing, as the log has the members, and the list in a node's settings is often outdated: it may name the
+founders although one was replaced. So a list is rejected only if it can't be meant for the cluster of the store. A
+differing list is still useful for addresses: MovedMembers tries them for members that do not answer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from itertools import count
+
+import gevent
+
+from geraft.common.logs import Logger
+from geraft.core.entries import Ballot, EntryBatch
+from geraft.core.founding import first_entry
+from geraft.core.membership import (
+    Configuration,
+    initial_cluster_id,
+    initial_configuration,
+    is_founded_by,
+)
+from geraft.errors import (
+    BootstrapRefused,
+    ConfigError,
+    StorageForeign,
+)
+from geraft.runtime.startup.settings import NodeSpec
+from geraft.storage.base import Identity, RaftStorage, StoredState, is_store_of, new_store_id
+
+log = Logger(__name__)
+
+
+def is_undecided(spec: NodeSpec, state: StoredState) -> bool:
+    """Whether the node has to ask the listed members before it founds or joins a cluster (listed_entry.py).
+
+    Groups of a RaftHost do not ask, as thousands of them would each open connections.
+    """
+    return len(spec.bootstrap or ()) > 1 and not spec.group and state.took_no_part and not state.last_entry.index
+
+
+def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, joined_id: str = "") -> StoredState:
+    """Check that the store belongs to this node and the given cluster; initialise it if it is empty.
+
+    state: what the open store holds; the possibly changed state is returned. joined_id: id of the cluster to join, ""
+    if there is none. Raises ConfigError, BootstrapRefused, StorageForeign.
+    """
+    id, listed, name, identity = spec.id, spec.bootstrap, spec.cluster_name, state.identity
+    if listed is not None and id not in listed:
+        raise ConfigError(f"the bootstrap list {sorted(listed)} does not name this node, {id!r}")
+    is_blank = state.took_no_part and not state.last_entry.index
+    if listed is not None and is_undecided(spec, state):
+        if spec.has_secret and type(storage).recover is RaftStorage.recover:
+            raise ConfigError(f"{type(storage).__name__} needs the method recover to enter a cluster with a secret")
+        # The store id stays, as other servers may have founded a cluster with it.
+        keeps_id = identity is not None and identity.node_id == id and is_store_of(identity.store_id, name) is not False
+        store_id = identity.store_id if identity is not None and keeps_id else new_store_id(name)
+        return _label(storage, state, Identity(initial_cluster_id(listed, name), id, store_id), [])
+    if listed is not None and (is_blank or _is_corrected(spec, listed, state)):
+        if identity is not None:
+            log.warning("%s: the first start never completed, so its store takes the new bootstrap list", spec.label)
+        founder = Identity(initial_cluster_id(listed, name), id, new_store_id(name))
+        return _label(storage, state, founder, [first_entry(initial_configuration(listed))])
+    if joined_id and (identity is None or (is_blank and identity.cluster_id != joined_id)):
+        return _label(storage, state, Identity(joined_id, id, new_store_id(name or None)), [])
+    if identity is None or (is_blank and not joined_id):
+        raise BootstrapRefused(
+            "the store is empty and no voters are given: pass bootstrap={id: address, ...}, or members=... to"
+            " geraft.open, the same on each node, to found a cluster; or join=[address, ...] of members to join one"
+        )
+    if identity.node_id != id:
+        raise StorageForeign(
+            f"the store belongs to node {identity.node_id!r}, not to {id!r}: give each node a store of its own"
+        )
+    return state
+
+
+def _is_corrected(spec: NodeSpec, listed: Mapping[str, str], state: StoredState) -> bool:
+    """Whether the store holds nothing but the first entry of another list, which this list replaces.
+
+    With a secret a list of several members does not, as it may found a cluster only after all of them have answered.
+    """
+    identity = state.identity
+    if identity is None or not state.took_no_part or (spec.has_secret and len(listed) > 1):
+        return False
+    return identity.node_id != spec.id or not is_founded_by(identity.cluster_id, listed, spec.cluster_name)
+
+
+def _label(storage: RaftStorage, state: StoredState, identity: Identity, batches: Sequence[EntryBatch]) -> StoredState:
+    """Give the identity and the entries to a store that took no part in a cluster. Return what it holds then."""
+    if identity == state.identity:
+        return state
+    if state.identity is None:
+        storage.initialise(identity, batches)
+    else:
+        storage.recover(identity, Ballot(0), batches)
+    storage.close()
+    return storage.open()
+
+
+TRY_SECONDS = 2.0
+TRIES = 4
+"""At every fourth try the less likely of a member's two addresses is used: its node may be starting there."""
+
+
+def check_member_list(spec: NodeSpec, state: StoredState) -> None:
+    """Reject a list of members that can't be meant for the cluster of the store. Raises BootstrapRefused.
+
+    That is a list under another cluster name, or one that neither has all known voters nor a majority in common with
+    the known members. For an accepted list, logs how it differs from the known members.
+    """
+    listed, identity = spec.bootstrap, state.identity
+    if listed is None or identity is None or is_founded_by(identity.cluster_id, listed, spec.cluster_name):
+        return
+    known = _known(state)
+    if not _has_name(state, identity, spec.cluster_name):
+        name = f"named {spec.cluster_name!r}" if spec.cluster_name else "without a name"
+        raise BootstrapRefused(
+            f"the store already holds the state of cluster {identity.cluster_id}, which is not known to be one {name}:"
+            " start with the cluster_name, or the group, under which it was founded; or without bootstrap, to go on"
+            " whatever its name is; or with an empty store to start over"
+        )
+    common = listed.keys() & known.members.keys()
+    if not known.voter_ids <= common and 2 * len(common) <= max(len(listed), len(known.voters)):
+        raise BootstrapRefused(
+            f"the store already holds the state of cluster {identity.cluster_id}, whose members are"
+            f" {_in_words({id: each.address for id, each in known.members.items()})}; the list given,"
+            f" {_in_words(listed)}, is that of another one ({initial_cluster_id(listed, spec.cluster_name)}): start"
+            " without bootstrap, or without members in geraft.open, or with the list of its members, to go on; or with"
+            " an empty store to start over. A list removes no members: geraft remove-server does"
+        )
+    strangers, missing = sorted(listed.keys() - common), sorted({each.id for each in known.voters} - common)
+    if strangers and not missing:
+        log.info("%s: the cluster admits %s, once started with the same list", spec.label, ", ".join(strangers))
+    elif missing:
+        differences = [f"{id} is not a member as far as this node knows" for id in strangers]
+        differences += [f"{id} is a member and not in the list" for id in missing]
+        log.warning(
+            "%s: the given list of members is out of date, or this node's log is: %s. The list removes no"
+            " members: see geraft status, and correct the list or use geraft remove-server",
+            spec.label,
+            ", ".join(differences),
+        )
+
+
+def _known(state: StoredState) -> Configuration:
+    return state.configurations[-1][1] if state.configurations else Configuration(voters=())
+
+
+def _has_name(state: StoredState, identity: Identity, name: str) -> bool:
+    """Whether the cluster was founded under this name. Its id tells, as long as the log still has the founders."""
+    for _, configuration in state.configurations:
+        voters = {member.id: member.address for member in configuration.voters}
+        if is_founded_by(identity.cluster_id, voters, name):
+            return True
+    of_name = is_store_of(identity.store_id, name)
+    if of_name is not None:
+        return of_name
+    # Earlier releases did not record the name. Without one, the founders may have been replaced since.
+    return not name and bool(state.configurations) and state.configurations[0][0] > 1
+
+
+def _in_words(members: Mapping[str, str]) -> str:
+    return ",".join(f"{id}={members[id]}" for id in sorted(members))
+
+
+class MovedMembers:
+    """Finds members whose address in the list differs from the one in the log, by trying both in turn.
+
+    The list of the founders often stays in the settings for good, so with that list the address of the log comes first.
+    For the hub.
+
+    own_address: address of this node according to a newer list, if it has moved; otherwise "".
+    """
+
+    def __init__(self, spec: NodeSpec, state: StoredState) -> None:
+        listed, identity, known = spec.bootstrap or {}, state.identity, _known(state).members
+        is_newer = identity is not None and not is_founded_by(identity.cluster_id, listed, spec.cluster_name)
+        moved = {id: at for id, at in listed.items() if id in known and known[id].address != at}
+        own = moved.pop(spec.id, "")
+        self.own_address = own if is_newer and not own.endswith(":0") else ""
+        self.left_address = known[spec.id].address if self.own_address else ""
+        """Where this node was before. "" if it has not moved, or if another member has that address now."""
+        if self.left_address in {*moved.values(), *(each.address for id, each in known.items() if id != spec.id)}:
+            self.left_address = ""
+        self._places = {id: (known[id].address, at) for id, at in moved.items()}
+        self._elsewhere = set(self._places) if is_newer else set()
+        self.is_whole_cluster = bool(self._places) and is_newer and len(moved) == len(listed.keys() - {spec.id})
+        """Whether the list has another address for every other member: all have moved, or it names another cluster."""
+
+    @property
+    def addresses(self) -> list[str]:
+        """The addresses in the list that the log does not have."""
+        return [listed for _, listed in self._places.values()]
+
+    def find(self, peers: Mapping[str, str]) -> dict[str, str]:
+        """The address to try for each peer now. peers: addresses according to the log."""
+        found = dict(peers)
+        for id in self._elsewhere & self._places.keys() & peers.keys():
+            known, listed = self._places[id]
+            if peers[id] == known:  # otherwise the log has a newer address than the list
+                found[id] = listed
+        return found
+
+    def seek(
+        self, peers: Callable[[], Mapping[str, str]], connected: Callable[[], frozenset[str]], look: Callable[[], None]
+    ) -> None:
+        """Switch the address of each member that does not answer, until the log has the addresses of the list.
+
+        peers: returns the addresses in the log. look: reconnects with the addresses of `find`. Runs in its own
+        greenlet.
+        """
+        preferred = frozenset(self._elsewhere)
+        for turn in count(1):
+            gevent.sleep(TRY_SECONDS)
+            now, up = peers(), connected()
+            self._places = {id: place for id, place in self._places.items() if now.get(id) == place[0]}
+            if not self._places:
+                return
+            lost = self._places.keys() - up
+            sought = lost - preferred if turn % TRIES == 0 else lost & preferred
+            if lost & self._elsewhere != sought:
+                self._elsewhere = self._elsewhere - lost | sought
+                look()

@@ -1,0 +1,360 @@
+"""Creates the components of a node and connects them. Clock, threads and transport are passed in.
+
+The simulator builds its servers with the same class, so it tests the code that runs in production.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable
+from functools import partial
+
+from geraft import signals
+from geraft.app import RaftApp, overrides_state_hash
+from geraft.core import compaction
+from geraft.core.effects import CompactLog, LoadEntries, Persist, RecordSnapshot
+from geraft.core.entries import NO_TIME
+from geraft.core.founding import Wait
+from geraft.core.raft import Raft
+from geraft.core.snapshots import Snapshot
+from geraft.replicated.app_files import AppWithFiles
+from geraft.replicated.user_class import user_class_app
+from geraft.runtime.applying.applier import Applier
+from geraft.runtime.applying.applier_events import NodeApplierEvents, cluster_view
+from geraft.runtime.log_io import LogReader, LogWriter, read_log
+from geraft.runtime.loop.admin_requests import AdminRequestHandler
+from geraft.runtime.loop.call_handler import CallHandler
+from geraft.runtime.loop.callers import WaitingCallers
+from geraft.runtime.loop.effect_handlers import CommitHandler, PeerHandler
+from geraft.runtime.loop.loop_events import LoopEvents
+from geraft.runtime.loop.node_loop import NodeLoop
+from geraft.runtime.loop.quiescence import Quiescence, QuiescenceTransport
+from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver, raft_from, time_of_last_entry
+from geraft.runtime.loop.snapshot_handler import SnapshotHandler
+from geraft.runtime.loop.tick_schedule import TickSchedule
+from geraft.runtime.reads.feed_retention import FeedLogRetention
+from geraft.runtime.reads.feeds import AppliedLog
+from geraft.runtime.reads.key_authorizer import KeyAuthorizer
+from geraft.runtime.reads.read_workers import ReadWorkers
+from geraft.runtime.reports.measurements import Timings, TraceSpans
+from geraft.runtime.reports.node_signals import ConditionMonitor, RaftSignals
+from geraft.runtime.reports.readiness import Readiness
+from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
+from geraft.runtime.reports.watchdog import StallHistory, Watchdog
+from geraft.runtime.snapshots.snapshot_manager import PeriodicFold, SnapshotManager
+from geraft.runtime.startup.settings import ComponentSettings
+from geraft.storage.base import Identity, RaftStorage, StoredState
+from geraft.threads.inbox import Inbox
+from geraft.threads.native import monotonic
+from geraft.threads.pool import ThreadPool
+from geraft.threads.stalls import Stall
+
+
+class NodeComponents:
+    """The components of one node. Each is created once, after those that it needs, and calls them directly.
+
+    They are created in three steps: the constructor makes those that work on threads; `begin` makes the core, once the
+    store is open and the app is restored; `connect` makes the node loop and its handlers, once there is a transport.
+
+    on_crash: gets the error that ended a component. storage_pool, app_pool: threads for the store's and the app's work;
+    without them each component starts its own. wall_clock: Unix time in seconds. label: name of the node in the log.
+    """
+
+    events_kind: type[LoopEvents] = LoopEvents
+    applier_kind: type[Applier] = Applier
+    applier_events_kind: type[NodeApplierEvents] = NodeApplierEvents
+    readers_kind: type[ReadWorkers] = ReadWorkers
+    snapshot_manager_kind: type[SnapshotManager] = SnapshotManager
+    raft_kind: type[Raft] = Raft
+
+    identity: Identity
+    raft: Raft
+    inbox: Inbox
+
+    def __init__(
+        self,
+        app: RaftApp,
+        storage: RaftStorage,
+        settings: ComponentSettings,
+        *,
+        dispatcher: SignalDispatcher,
+        on_crash: Callable[[BaseException], None],
+        storage_pool: ThreadPool | None = None,
+        app_pool: ThreadPool | None = None,
+        clock: Callable[[], float] = monotonic,
+        wall_clock: Callable[[], float] = time.time,
+        label: str = "",
+    ) -> None:
+        self.app = app
+        self.user_class = user_class_app(app)
+        self.storage = storage
+        self.label = label
+        self.is_undecided = False
+        """Whether the node has an empty log, and has neither founded nor joined a cluster (core/founding.py)."""
+        self.entry_wait: Wait | None = None
+        """What a node with an empty store and a list of members waits for."""
+        self.quiescence: Quiescence | None = None
+        self._settings = settings
+        self.clock = clock
+        self._wall_clock = wall_clock
+        self.is_store_open = False
+        self._edited_index = 0
+        self._log_time = NO_TIME
+        self.stalls = StallHistory()
+        self.began_at = 0  # commit index at the start
+        self.dispatcher = dispatcher
+        self.events = events = self.events_kind()
+        self.log_writer = LogWriter(storage, events.persisted, events.put, on_crash, storage_pool)
+        self.log_writer.traced = self._spans("log_write")
+        self.log_reader = LogReader(storage, events.put, on_crash, storage_pool)
+        self.applier = applier = self.applier_kind(
+            app,
+            storage,
+            retry_seconds=settings.apply_retry_seconds,
+            retry_max_seconds=settings.apply_retry_max_seconds,
+            on_crash=on_crash,
+            pool=app_pool,
+            label=label,
+        )
+        self.feed_retention = FeedLogRetention(applier, events.put_without_waking, settings.feed_log_bytes_max)
+        self.snapshot_manager = self.snapshot_manager_kind(
+            app, storage, applier, self.log_writer, self.feed_retention, events, dispatcher, on_crash, app_pool
+        )
+        self.snapshot_manager.tune(settings.compaction_log_bytes)
+        self.applied_log = AppliedLog(applier, storage, self.snapshot_manager, lambda: self.raft.durable_index)
+        self.key_authorizer = KeyAuthorizer(app, lambda: applier.sessions.access)
+        self.readers = self.readers_kind(app, settings.read_threads, on_crash, app_pool, self.key_authorizer)
+
+    def _spans(self, name: str) -> TraceSpans:
+        return TraceSpans(name, partial(self.dispatcher.send, signals.write_traced))
+
+    @property
+    def has_user_code(self) -> bool:
+        """Whether the app runs commands of a user's class, so that the node makes a snapshot as it stops."""
+        return self.user_class is not None and self.user_class._geraft_has_user_code
+
+    # The store and the app, each called on its own thread
+
+    def open_store(self) -> StoredState:
+        state = self.storage.open()
+        self.is_store_open = True
+        self._log_time = time_of_last_entry(self.storage, state)
+        return state
+
+    def close_store(self) -> None:
+        """Close the store, if this node opened it: otherwise it may belong to another node. On the writer's thread."""
+        if self.is_store_open:
+            self.is_store_open = False
+            self.storage.close()
+
+    def recover_app(self, state: StoredState) -> Snapshot | None:
+        """Restore the app from its own disk, or else from the newest readable snapshot.
+
+        Returns the newest snapshot that is not newer than the restored state. Raises ClassEdited.
+        """
+        if isinstance(self.app, AppWithFiles):
+            self.app._geraft_open_files(partial(self._read_command, state))
+        if self.applier.resume_from_app_disk(state):
+            snapshot = self.snapshot_manager.keep(state)
+        else:
+            snapshot = self.snapshot_manager.recover(state)
+            self.applier.resume_from_snapshot(snapshot)
+        index = self.applier.done_index
+        if self.user_class is not None and (directory := self.storage.snapshots_path):
+            assert state.identity is not None
+            self._edited_index = self.user_class._geraft_check_code(directory, state.identity.store_id, index)
+        return snapshot
+
+    def _read_command(self, state: StoredState, index: int) -> bytes:
+        """Return the command of an entry in the store; b"" if the store has no such entry."""
+        if not state.base.index < index <= state.last_entry.index:
+            return b""
+        batch = read_log(self.storage, index, index, 1)[0]
+        return batch.commands[index - batch.first_index]
+
+    # The core and the node loop
+
+    def begin(self, state: StoredState, snapshot: Snapshot | None, inbox: Inbox, rng: random.Random) -> Raft:
+        """Create the core from what the store holds. snapshot: the result of recover_app."""
+        assert state.identity is not None
+        self.identity = identity = state.identity
+        self.inbox = inbox
+        usable = [each for each in state.snapshots if snapshot is not None and each.index <= snapshot.index]
+        core, now = self._settings.core, self.clock()
+        log_time = max(self._log_time, self.applier.time)
+        self.raft = raft_from(
+            identity.node_id,
+            identity.store_id,
+            state,
+            usable,
+            core,
+            rng,
+            now,
+            self.raft_kind,
+            log_time,
+            self.applier.done_index,
+        )
+        self.events.connect(inbox, self.raft)
+        checker = self.applier.hash_checker
+        checker.is_newest_check = lambda index: index == self.raft.last_check_index
+        self.raft.checks_are_advisory = checker.is_advisory
+        self.raft.hashes_state = overrides_state_hash(self.app) or checker.is_advisory
+        self.raft.edited_index = self._edited_index
+        self.began_at = self.raft.commit_index
+        needed = self.feed_retention.begin(identity.store_id, state.last_entry.index)
+        if needed is not None:
+            compaction.note_retention(self.raft, needed)
+        return self.raft
+
+    def connect(
+        self,
+        transport: PeerTransport,
+        *,
+        why_no_leader: Callable[[], str],
+        why_refused: Callable[[str], str],
+        readiness_changed: Callable[[str], None],
+    ) -> None:
+        """Create the node loop and the handlers of its items and of the core's effects.
+
+        why_no_leader: explains NoLeader errors. why_refused: as in AdminRequestHandler. readiness_changed: as in
+        Readiness.
+        """
+        settings, label, inbox, events, dispatcher = (
+            self._settings,
+            self.label,
+            self.inbox,
+            self.events,
+            self.dispatcher,
+        )
+        applier, log_writer, snapshot_manager = self.applier, self.log_writer, self.snapshot_manager
+        committing, applying = self._spans("commit"), self._spans("apply")
+        self.driver = driver = RaftDriver(self.raft, self.clock, self._wall_clock)
+        self.callers = callers = WaitingCallers()
+        self.snapshot_handler = snapshots = SnapshotHandler(
+            driver, callers, transport, applier, snapshot_manager, dispatcher, label
+        )
+        self.ticks = ticks = TickSchedule(driver, inbox, callers, snapshots)
+
+        self.raft_signals = RaftSignals(driver, dispatcher, label)
+        self.watchdog = watchdog = Watchdog(
+            driver, callers, applier, snapshot_manager, apply_stuck_seconds=settings.apply_stuck_seconds, label=label
+        )
+        self.readiness = readiness = Readiness(driver, transport, watchdog, readiness_changed)
+        self.monitor = ConditionMonitor(
+            driver, dispatcher, watchdog, readiness, applier, log_writer, snapshots, self.stalls, label
+        )
+
+        self.calls = calls = CallHandler(
+            driver,
+            callers,
+            inbox,
+            transport,
+            self.readers,
+            watchdog,
+            committing,
+            append_bytes_max=int(settings.core.append_bytes_max),
+            session_limits=settings.sessions,
+            why_no_leader=why_no_leader,
+            key_authorizer=self.key_authorizer,
+            cluster_level=lambda: applier.sessions.feature_level,
+            level_allowed=settings.level_allowed,
+            label=label,
+        )
+        calls.follower_reads.enabled = settings.followers_read
+        admin_requests = AdminRequestHandler(
+            driver,
+            callers,
+            transport,
+            dispatcher,
+            not_leader=calls.not_leader,
+            why_no_leader=why_no_leader,
+            why_refused=why_refused,
+            label=label,
+        )
+
+        # Like the handlers above, these register with the driver for their kinds of effects.
+        CommitHandler(driver, callers, applier, ticks, dispatcher, committing, applying)
+        PeerHandler(driver, callers, transport, calls, readiness, self.raft_signals, label)
+        driver.add_handlers(
+            {
+                Persist: log_writer.queue.put,
+                RecordSnapshot: log_writer.queue.put,
+                CompactLog: log_writer.queue.put,
+                LoadEntries: self.log_reader.queue.put,
+            }
+        )
+
+        # These two threads already run, as they have opened the store and the app. They get the rest now.
+        self.applier_events = self.applier_events_kind(
+            applier,
+            driver,
+            events,
+            dispatcher,
+            self.feed_retention,
+            snapshot_manager.catalogue,
+            calls.topic_waits,
+            applying,
+        )
+        applier.connect(self.applier_events, snapshot_manager, cluster_view(self.raft, events, transport))
+        log_writer.connect(transport)
+
+        self.compactor = PeriodicFold(settings.compaction_interval_seconds, snapshot_manager.fold, self.clock())
+        self.loop = NodeLoop(
+            driver, events, callers, calls, admin_requests, snapshots, self.monitor, ticks, self.applier
+        )
+
+    def enable_quiescence(
+        self,
+        transport: QuiescenceTransport,
+        *,
+        idle_seconds: float,
+        keepalive_seconds: float,
+        pause: Callable[[], None],
+        resume: Callable[[], None],
+        wake_in: Callable[[float], None],
+    ) -> None:
+        """Let the node quiesce while it is idle, for processes with many groups. Arguments as in Quiescence."""
+        self.ticks.may_quiesce = True
+        self.quiescence = self.loop.quiescence = Quiescence(
+            self.driver,
+            self.inbox,
+            self.callers,
+            transport,
+            self.readiness,
+            self.watchdog,
+            self.dispatcher,
+            idle_seconds=idle_seconds,
+            keepalive_seconds=keepalive_seconds,
+            pause=pause,
+            resume=resume,
+            wake_in=wake_in,
+        )
+
+    # While the node runs
+
+    def tune(self, settings: ComponentSettings) -> None:
+        """Apply changed settings to all components but the core. On the node loop, between two steps of the core."""
+        self._settings = settings
+        self.calls.append_bytes_max = int(settings.core.append_bytes_max)
+        self.calls.session_limits = settings.sessions
+        self.calls.levels.allowed = settings.level_allowed
+        self.watchdog.apply_stuck_seconds = settings.apply_stuck_seconds
+        self.applier.retry_seconds = settings.apply_retry_seconds
+        self.applier.retry_max_seconds = settings.apply_retry_max_seconds
+        self.compactor.tune(settings.compaction_interval_seconds)
+        self.snapshot_manager.tune(settings.compaction_log_bytes)
+        self.feed_retention.log_bytes_max = settings.feed_log_bytes_max
+
+    def measure(self) -> Timings:
+        """The node's latencies, which are measured from the first call on. Any thread."""
+        timings = self.driver.timings
+        if timings is None:
+            timings = self.driver.timings = Timings()
+            self.log_writer.latency = timings.log_write
+        return timings
+
+    def stalled(self, stall: Stall) -> None:
+        """Count and report a stall of a hub or of the process. On the stall detector's thread."""
+        self.stalls.note(self.clock(), stall.seconds)
+        self.dispatcher.send(signals.hub_stalled, what=stall.what, seconds=stall.seconds, stack=stall.stack)

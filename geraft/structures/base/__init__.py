@@ -1,0 +1,14 @@
+"""The parts that all structures share.
+
+state            StructureState: names, deadlines and state hash on the nodes
+snapshots        the state after one entry, encoded while later commands change it
+argument_checks  checks of the arguments of commands before a command runs
+levels           the feature level that introduced each command and parameter
+hashes           the share of a structure in the hash of the state
+own_code         the boundary between the structures and the commands of a subclass
+copies           copies of values that share nothing mutable with the original
+loans            the values that a command of a subclass shares with the structures until it ends
+handle           StructureHandle, the base class of all handles
+pages            reading of large structures page by page
+views            keys(), items() and values() of dicts and sorted sets
+"""

@@ -1,0 +1,173 @@
+"""Loans: how a command of a subclass exchanges values with the structures.
+
+The command shares the values that it reads or stores, so a change in place takes effect without an assignment, as in
+`self.dict("d").setdefault(key, []).append(1)`. Programs and logs of earlier releases depend on that. The sharing ends
+with the command: a stored value is replaced by a copy before the command gets it, as a snapshot may be reading it, and
+again at the end, as the command may have kept a reference to it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from geraft.objects.methods import Method
+from geraft.structures.base.copies import STRICT_LEVEL, copy_argument, copy_value, needs_copy
+
+BY_KEY = frozenset(
+    {
+        *("dict_get", "dict_get_many", "dict_pop", "dict_set", "dict_set_default", "dict_update"),
+        *("cache_get", "cache_set", "cache_add"),
+    }
+)
+"""Methods that return or store the values of the keys that they name."""
+TRANSACTIONS = frozenset({"dicts_change", "change_and_put"})
+REORDERING = frozenset({"list_reverse", "list_sort", "list_replace"})
+FOLLOWED_POSITIONS_MAX = 64
+"""If the items of a list move, and more positions than these may hold shared ones, the whole list is searched."""
+
+
+class Loans:
+    """The values that one running command shares with the structures. state: the StructureState.
+
+    From STRICT_LEVEL on, `call` and `end` raise ArgumentRefused for keys and values that a snapshot could not hold.
+    """
+
+    def __init__(self, state: Any, feature_level: int) -> None:
+        self._state = state
+        self._is_strict = feature_level >= STRICT_LEVEL
+        self._keys: dict[tuple[str, Any], None] = {}
+        """Name and key of the shared values of dicts and caches."""
+        self._messages: list[tuple[str, range]] = []
+        """Name and numbers of the messages that the command has stored."""
+        self._items: dict[int, Any] = {}
+        """The shared items of lists, by their ids."""
+        self._positions: dict[str, set[int] | None] = {}
+        """Where they may be, by the name of the list; None for anywhere."""
+
+    def call(self, method: Method[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        """Run a command or query of the structures for the command."""
+        state, name = self._state, method.name
+        given = dict(zip(method.parameters, args, strict=False), **kwargs)
+        is_checked = self._is_strict and method.noun == "command"
+        if name.startswith("list_"):
+            return self._call_on_list(method, given)
+        if name in BY_KEY or name in TRANSACTIONS or name == "queue_put":
+            return self._call_with_values(method, _with_copied_keys(given) if is_checked else given)
+        if is_checked or name in ("claim", "queues_exchange"):  # the only other commands that store values
+            copy = copy_argument if is_checked else copy_value
+            given = {parameter: copy(value) for parameter, value in given.items()}
+        result = method.run(state, **given)
+        if name == "dict_pop_last" and result and (given["name"], result[0]) in self._keys:
+            return [copy_value(result[0]), result[1]]
+        return copy_value(result)
+
+    def end(self) -> None:
+        """Replace the shared values by copies."""
+        copy = copy_argument if self._is_strict else copy_value
+        for name, key in self._keys:
+            if (held := self._held(name, "dict", "cache")) and needs_copy(value := held.items.get(key)):
+                held.items[key] = copy(value)
+        for name, numbers in self._messages:
+            if held := self._held(name, "queue"):
+                for number in filter(held.messages.__contains__, numbers):
+                    priority, value, *rest = held.messages[number]
+                    held.messages[number] = [priority, copy(value), *rest]
+                for number in filter(held.dead.__contains__, numbers):
+                    value, *rest = held.dead[number]
+                    held.dead[number] = [copy(value), *rest]
+        for name, positions in self._positions.items():
+            items = self._items_of(name)
+            for position in range(len(items)) if positions is None else sorted(positions):
+                if 0 <= position < len(items) and id(items[position]) in self._items:
+                    items[position] = copy(items[position])
+
+    def _held(self, name: str, *kinds: str) -> Any:
+        """Return the structure for a change; None if there is none of these kinds."""
+        held = self._state._held.get(name)
+        self._state._touch(name)
+        return held if held is not None and held.kind in kinds else None
+
+    # Dicts, caches and queues
+
+    def _call_with_values(self, method: Method[..., Any], given: Mapping[str, Any]) -> Any:
+        if method.name in BY_KEY:
+            keys = [given["key"]] if "key" in given else given.get("keys", given.get("items", ()))
+            self._lend_values((given["name"], key) for key in keys)
+        else:
+            self._lend_values((change[0], change[1]) for change in given.get("changes", ()))
+        result = method.run(self._state, **given)
+        puts = [(given["name"], given["values"])] if method.name == "queue_put" else given.get("puts", ())
+        for queue, *_ in puts if result else ():
+            if held := self._held(queue, "queue"):
+                count = sum(len(put[1]) for put in puts if put[0] == queue)
+                self._messages.append((queue, range(held.last_number - count + 1, held.last_number + 1)))
+        return result
+
+    def _lend_values(self, places: Iterable[tuple[str, Any]]) -> None:
+        for name, key in places:
+            if (name, key) not in self._keys:
+                self._keys[name, key] = None
+                if (held := self._held(name, "dict", "cache")) and needs_copy(value := held.items.get(key)):
+                    held.item_changes(key)
+                    held.items[key] = copy_value(value)
+
+    # Lists
+
+    def _items_of(self, name: str) -> list[Any]:
+        return held.items if (held := self._held(name, "list")) else []
+
+    def _call_on_list(self, method: Method[..., Any], given: Mapping[str, Any]) -> Any:
+        if method.name == "list_get":
+            self._lend_items(given["name"], given["place"])
+            return method.run(self._state, **given)
+        length = len(self._items_of(given["name"]))
+        result = method.run(self._state, **given)
+        if method.noun == "command":
+            self._follow_items(method.name, given, length)
+        is_shared = method.name == "list_pop" and result and id(result[0]) in self._items
+        return result if is_shared else copy_value(result)
+
+    def _lend_items(self, name: str, place: Any) -> None:
+        if not (held := self._held(name, "list")):
+            return
+        part = slice(place, place + 1 or None) if isinstance(place, int) else slice(*place)
+        for position in range(len(held.items))[part]:
+            value = held.items[position]
+            if needs_copy(value) and id(value) not in self._items:
+                held.thaw()
+                value = held.items[position] = copy_value(value)
+                self._items[id(value)] = value
+                if (known := self._positions.setdefault(name, set())) is not None:
+                    known.add(position)
+
+    def _follow_items(self, method: str, given: Mapping[str, Any], length: int) -> None:
+        """Record where shared items may be after a command has changed a list. length: that before the change."""
+        name, values, place = given["name"], given.get("values", ()), given.get("place", given.get("index"))
+        stored = {id(value): value for value in values if needs_copy(value)}
+        self._items.update(stored)
+        known = self._positions.setdefault(name, set()) if stored else self._positions.get(name)
+        if known is None:
+            return
+        start, _, step = place if isinstance(place, tuple | list) else (place, None, None)
+        is_at_end = (method, place) in (("list_insert", None), ("list_pop", -1))
+        shift = 0 if is_at_end else len(self._items_of(name)) - length
+        if method in REORDERING or step not in (None, 1) or (shift and len(known) > FOLLOWED_POSITIONS_MAX):
+            self._positions[name] = None
+            return
+        if shift:  # the items behind the change have moved
+            known |= {position + shift for position in known}
+        if stored:
+            first = length if is_at_end else slice(start, None).indices(length)[0]
+            known.update(range(first, first + len(values)))
+
+
+def _with_copied_keys(given: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a command with copies of the keys that it may store. Raises ArgumentRefused."""
+    if "key" in given:
+        given["key"] = copy_argument(given["key"])
+    elif "items" in given:
+        given["items"] = {copy_argument(key): value for key, value in given["items"].items()}
+    elif "changes" in given:
+        given["changes"] = [(name, copy_argument(key), *rest) for name, key, *rest in given["changes"]]
+    return given

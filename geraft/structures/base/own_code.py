@@ -1,0 +1,108 @@
+"""The boundary between the structures and Python code that calls them directly: a subclass, or a test.
+
+A value that both sides refer to could be changed in place behind a snapshot or a hash, and would no longer be shared
+after a restart. So values are copied when they cross the boundary, as they are for callers. The commands of a subclass,
+and its time_passed, __init__ and restore, share them until they return (loans.py).
+
+The app calls `Method.run`, with arguments that it has just decoded, and encodes the result at once. Python code calls
+`Method.function`. So the copies are made in `function`, and cost the calls of clients nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from inspect import getattr_static
+from typing import Any
+
+from geraft.errors import ArgumentRefused, Refused
+from geraft.objects.methods import Method
+from geraft.structures.base.copies import IMMUTABLE, copy_argument, copy_value
+from geraft.structures.base.loans import Loans
+
+IS_WRAPPED = "_geraft_is_own_command"
+
+
+def is_built_in(function: Callable[..., Any]) -> bool:
+    """Return whether a method belongs to this package, and not to a user's subclass."""
+    return function.__module__.startswith("geraft.structures.")
+
+
+def add_boundary(kind: Any) -> None:
+    """Wrap the methods of a new subclass of StructureState."""
+    for attribute, method in kind._geraft_methods.items():
+        if not is_built_in(method.function):
+            if method.noun == "command":
+                method.run, method.function = _as_own_command(method.run), _as_own_command(method.function)
+        elif attribute in vars(kind) and method.function is method.run:
+            method.function = _with_copies(method)
+    for name in ("__init__", "restore", "time_passed"):
+        function = getattr_static(kind, name)
+        if not is_built_in(function) and not hasattr(function, IS_WRAPPED):
+            own = function if name in vars(kind) else _inherited(kind, name, function)
+            setattr(kind, name, _as_own_command(own, is_entry=name == "time_passed"))
+
+
+def _inherited(kind: Any, name: str, of_mixin: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a method that calls the one of a mixin; in a subclass of `kind`, another mixin may precede that."""
+
+    @wraps(of_mixin)
+    def call(state: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if type(state) is kind:
+            return of_mixin(state, *args, **kwargs)
+        return getattr(super(kind, state), name)(*args, **kwargs)
+
+    return call
+
+
+def _with_copies(method: Method[..., Any]) -> Callable[..., Any]:
+    run, stores = method.run, method.noun == "command"
+
+    @wraps(run)
+    def call(state: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if state._geraft_loans is not None:
+            return state._geraft_loans.call(method, args, kwargs)
+        if stores and (kwargs or not IMMUTABLE.issuperset(map(type, args))):
+            args = (*map(copy_argument, args),)
+            kwargs = {name: copy_argument(value) for name, value in kwargs.items()}
+        result = run(state, *args, **kwargs)
+        return result if type(result) in IMMUTABLE else copy_value(result)
+
+    return call
+
+
+def _as_own_command(run: Callable[..., Any], *, is_entry: bool = True) -> Callable[..., Any]:
+    """Return the function with the beginning and the end of a user's command around it.
+
+    is_entry: it applies an entry of the log; else it creates or restores the object.
+    """
+    if hasattr(run, IS_WRAPPED):
+        return run
+
+    @wraps(run)
+    def call(state: Any, /, *args: Any, **kwargs: Any) -> Any:
+        # A method of a mixin may belong to other objects too, and commands may call each other.
+        if getattr(state, "_geraft_loans", ()) is not None:
+            return run(state, *args, **kwargs)
+        if state._geraft_initial_attributes is None and is_entry:
+            state._geraft_initial_attributes = frozenset(vars(state))
+        loans = Loans(state, state.context.feature_level if is_entry else 1)
+        state._geraft_loans, state._geraft_windows = loans, {}
+        try:
+            try:
+                result = run(state, *args, **kwargs)
+            except Refused:  # after other errors the app discards the state
+                loans.end()
+                raise
+            loans.end()
+            return result
+        except ArgumentRefused as error:
+            if not state.context._on_node:
+                raise
+            # The app would take an error of geraft for one of this node, and apply the entry again for ever.
+            raise TypeError(str(error)) from error
+        finally:
+            state._geraft_loans = state._geraft_windows = None
+
+    setattr(call, IS_WRAPPED, True)
+    return call

@@ -1,0 +1,235 @@
+"""StructuresSnapshot: encodes all structures as they are after one entry, while later commands change them.
+
+Nothing large is copied for it. Before a command uses a structure for the first time, the snapshot keeps the attributes:
+small ones as copies, a large dict or list as it is. The commands then change a layer above the dict
+(geraft.replicated.layered_dict). The other structures are kept by the thread that encodes, some at a time.
+
+The values in a dict or list must never be changed in place, only replaced. Code of users gets copies of them.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from itertools import chain, islice
+from operator import itemgetter
+from typing import Any, ClassVar, NamedTuple, Protocol
+
+from geraft.objects.snapshots import ADD, ITEMS, SET, pieces_of
+from geraft.objects.values import new_packer, pack
+from geraft.replicated.background_work import STEP_SECONDS
+from geraft.replicated.layered_dict import LayeredDict
+from geraft.replicated.seeded_dict import SeededDict
+from geraft.replicated.state_hash import IncrementalStateHash
+from geraft.structures.base.hashes import make_item_hash
+
+FORMAT = 1
+BEGIN = "begin"
+"""The snapshot record with which a structure begins."""
+PIECE_BYTES = 64 * 1024
+"""Approximate size of a piece with many items."""
+ITEMS_AT_ONCE = 250
+"""Maximum number of items in a piece: to encode and hash more would take longer than a millisecond."""
+ITEMS_FIRST = 16
+"""Number of items in the first piece of an attribute, which shows how large they are."""
+DICTS = (dict, SeededDict)
+
+
+class Structure(Protocol):
+    """What a snapshot uses of geraft.structures.base.state.Structure."""
+
+    kind: ClassVar[str]
+    items_attribute: ClassVar[str]
+    hashed_part: ClassVar[itemgetter[Any] | None]
+    _hash: IncrementalStateHash | None
+
+
+class State(Protocol):
+    """What a snapshot uses of geraft.structures.base.state.StructureState."""
+
+    _last_number: int
+    _pack: Callable[[Any], bytes]
+
+    def _check_hash(self, name: str) -> None: ...
+
+    def _hash_anew(self, name: str) -> None: ...
+
+    def _end_snapshot(self, snapshot: StructuresSnapshot) -> None: ...
+
+
+class FrozenAttributes:
+    """The dicts and lists that a snapshot reads while commands change what replaces them."""
+
+    def __init__(self, pack: Callable[[Any], bytes]) -> None:
+        self._pack = pack  # of the commands
+        self._frozen: list[tuple[Any, str]] = []
+
+    def freeze(self, owner: Any, attribute: str) -> Any:
+        """Return the content of an attribute. It stays as it is, except that items may be appended to a large list.
+
+        Only owners with the attribute `_is_frozen` respect that for their lists; other lists are copied.
+        """
+        content = getattr(owner, attribute)
+        kind = type(content)
+        if kind not in (*DICTS, list, OrderedDict):
+            return content
+        if len(content) <= ITEMS or (kind not in DICTS and not hasattr(owner, "_is_frozen")):
+            return dict(content) if kind is SeededDict else content.copy()
+        self._frozen.append((owner, attribute))
+        if kind in DICTS:
+            self._replace(owner, attribute, LayeredDict(content))
+        else:
+            owner._is_frozen = True
+        return content
+
+    def merge(self, changes_max: int) -> bool:
+        """Merge changes into a dict that nothing reads any more; return whether no frozen attribute is left."""
+        if self._frozen:
+            owner, attribute = self._frozen[-1]
+            content = getattr(owner, attribute)
+            if type(content) is list:
+                owner._is_frozen = False
+            elif isinstance(content, LayeredDict):  # else a command has replaced it
+                if not content.merge(changes_max):
+                    return False
+                self._replace(owner, attribute, content.frozen)
+            self._frozen.pop()
+        return not self._frozen
+
+    def give_away(self) -> None:
+        """Copy all attributes for the commands, while the snapshot goes on reading. Takes time for each item."""
+        for owner, attribute in self._frozen:
+            content = getattr(owner, attribute)
+            if isinstance(content, LayeredDict):
+                self._replace(owner, attribute, content.copy())
+            elif type(content) is list:
+                owner.thaw()
+        self._frozen.clear()
+
+    def _replace(self, owner: Any, attribute: str, content: Any) -> None:
+        setattr(owner, attribute, content)
+        if attribute == getattr(owner, "items_attribute", None) and owner._hash is not None:
+            owner._hash.read_from(make_item_hash(content, self._pack, owner.hashed_part))
+
+
+class KeptStructure(NamedTuple):
+    """A structure as it was. hash_of_items: computes the sum of the hashes of its items, as the commands update it."""
+
+    name: str
+    kind: type[Structure]
+    attributes: dict[str, Any]
+    sizes: dict[str, int]
+    """The lengths of the lists, as commands may append to them."""
+    hash_of_items: Callable[[Callable[[Hashable], int]], int] | None
+
+
+class StructuresSnapshot:
+    """Created between two commands, by the thread that applies them.
+
+    attributes: of the state itself, for a subclass with its own. check_hashes: compare the hash that commands update
+    with that of the whole state, which detects changes outside of commands: the next state hash then shows them.
+    """
+
+    def __init__(self, state: State, attributes: Mapping[str, Any], *, check_hashes: bool) -> None:
+        self._state = state
+        self._check_hashes = check_hashes
+        self._head = b"".join([pack([FORMAT, state._last_number]), *pieces_of(attributes)])
+        self.frozen = FrozenAttributes(state._pack)
+        self._structures: Mapping[str, Structure] = self.frozen.freeze(state, "_held")
+        self._kept: dict[str, KeptStructure | None] = {}
+        """The structures that commands have used since then; None for those that are encoded."""
+
+    def keep(self, name: str) -> None:
+        """Keep the state of a structure before a command changes it."""
+        structure = None if name in self._kept else self._structures.get(name)
+        if structure is None:
+            return
+        hash = structure._hash.later() if self._check_hashes and structure._hash is not None else None
+        attributes = {
+            attribute: self.frozen.freeze(structure, attribute)
+            for attribute in sorted(vars(structure))
+            if attribute[0] != "_"
+        }
+        sizes = {attribute: len(value) for attribute, value in attributes.items() if type(value) is list}
+        self._kept[name] = KeptStructure(name, type(structure), attributes, sizes, hash)
+
+    def give_away(self) -> None:
+        """Keep all structures now, so that the commands can go on without this snapshot."""
+        for name in self._structures:
+            self.keep(name)
+        self.frozen.give_away()
+
+    def pieces(self, guard: AbstractContextManager[Any]) -> Iterator[bytes]:
+        """Encode the snapshot in pieces that take about a millisecond each.
+
+        guard: the lock that commands run under. It is held while structures are kept, and not while they are encoded.
+        """
+        yield self._head
+        names = iter(self._structures)
+        while kept := self._keep_next(names, guard):
+            small: list[bytes] = []
+            for one in kept:
+                small.append(pack([BEGIN, one.name, one.kind.kind]))
+                for attribute, value in one.attributes.items():
+                    if type(value) in (*DICTS, list) and len(value) > ITEMS_FIRST:
+                        yield b"".join(small)
+                        small.clear()
+                        yield from self._encode_items(one, attribute, value, guard)
+                    else:
+                        small += pieces_of({attribute: value})
+            yield b"".join(small)
+
+    def end(self) -> None:
+        """Nothing reads the snapshot any more: what it has frozen can be merged."""
+        self._state._end_snapshot(self)
+
+    def merge(self, changes_max: int) -> bool:
+        """Merge changes into what was frozen, at most this many; return whether all is merged."""
+        return self.frozen.merge(changes_max)
+
+    def _keep_next(self, names: Iterator[str], guard: AbstractContextManager[Any]) -> list[KeptStructure]:
+        """Keep the next structures for about a millisecond, and return them."""
+        found = []
+        with guard:
+            until = time.perf_counter() + STEP_SECONDS
+            for name in names:
+                self.keep(name)
+                kept = self._kept[name]
+                assert kept is not None, "each structure is encoded once"
+                found.append(kept)
+                self._kept[name] = None
+                if self._check_hashes:
+                    self._state._check_hash(name)
+                if time.perf_counter() > until:
+                    break
+        return found
+
+    def _encode_items(
+        self, kept: KeptStructure, attribute: str, content: Any, guard: AbstractContextManager[Any]
+    ) -> Iterator[bytes]:
+        hash_of: Callable[[Hashable], int] | None = None
+        if type(content) is not list:
+            yield pack([SET, attribute, {}])
+            count, pairs = len(content), iter(content.items())
+            if attribute == kept.kind.items_attribute and kept.hash_of_items is not None:
+                hash_of = make_item_hash(content, new_packer(), kept.kind.hashed_part)
+        else:
+            yield pack([SET, attribute, []])
+            count, pairs = kept.sizes[attribute], iter(())
+        done, at_once, hash = 0, ITEMS_FIRST, 0
+        while done < count:
+            if type(content) is not list:
+                items = list(chain.from_iterable(islice(pairs, at_once)))
+                if hash_of is not None:
+                    hash += sum(map(hash_of, items[::2]))
+            else:
+                items = content[done : min(done + at_once, count)]
+            done += at_once
+            piece = pack([ADD, attribute, items])
+            at_once = max(min(at_once * PIECE_BYTES // len(piece), ITEMS_AT_ONCE), 1)
+            yield piece
+        if hash_of is not None and kept.hash_of_items is not None and hash != kept.hash_of_items(hash_of):
+            with guard:
+                self._state._hash_anew(kept.name)

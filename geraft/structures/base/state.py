@@ -1,0 +1,531 @@
+"""StructureState: what all structures share on the nodes: names, kinds, deadlines, tokens and snapshots."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Sequence
+from contextlib import nullcontext
+from heapq import heapify, heappop, heappush
+from io import BytesIO
+from operator import itemgetter
+from typing import Any, ClassVar, TypeVar
+from weakref import ref
+
+from geraft.errors import Refused, WrongKind
+from geraft.objects.methods import LINK, Method, command, query
+from geraft.objects.replicated import ReplicatedObject
+from geraft.objects.snapshots import ADD, apply_piece
+from geraft.objects.values import PLAIN, ClassMismatch, new_packer, unpack_stream
+from geraft.replicated.layered_dict import seeded
+from geraft.replicated.state_hash import CHANGED_MAX, IncrementalStateHash, encode_hash
+from geraft.rights import Key
+from geraft.structures.base.argument_checks import check_arguments
+from geraft.structures.base.hashes import (
+    GradualStructuresHash,
+    LargeStructure,
+    hash_structure,
+    hashed_parts,
+    make_item_hash,
+)
+from geraft.structures.base.levels import level_of
+from geraft.structures.base.loans import Loans
+from geraft.structures.base.own_code import add_boundary, is_built_in
+from geraft.structures.base.pages import KeyWindow
+from geraft.structures.base.snapshots import BEGIN, FORMAT, FrozenAttributes, StructuresSnapshot
+from geraft.watches.changes import KeyChanges
+from geraft.watches.listener import TopicListener, listener_of
+from geraft.watches.notifications import deletion_topic, notify
+
+NAMES_PER_ANSWER = 1000
+"""Maximum number of names in one answer."""
+SECONDS_MAX = 1e9
+"""The longest time to live: about 31 years."""
+STALE_DEADLINES_MIN = 64
+"""The heap of deadlines is cleaned when it has this many outdated ones, or as many as valid ones if that is more."""
+HASH_METHOD = 1 << 31
+"""Set in state_hash_version, also in that of a subclass, as releases before 0.3.0 hashed equal states differently."""
+DELETED = "_geraft_deleted"
+"""The attribute of a snapshot that names the attributes and structures of __init__ that no longer exist."""
+
+
+class Structure:
+    """One named structure on a node. Its attributes are its state, except those that begin with an underscore.
+
+    Commands replace the values in its dicts, and never change them in place, as a snapshot may be reading them.
+    It exists only while it contains something; then its name is free for another kind.
+    """
+
+    kind: ClassVar[str]
+    """Its name in error messages and snapshots."""
+    items_attribute: ClassVar[str] = ""
+    """The attribute whose items are hashed one by one, as it may be large: item_changes is called before each change of
+    an item. Other attributes are hashed as a whole.
+    """
+    hashed_part: ClassVar[itemgetter[Any] | None] = None
+    """Selects the hashed part of each item; None: all of it."""
+    chosen_keys: ClassVar[frozenset[str]] = frozenset()
+    """Dicts whose keys are chosen by clients: seed is called before one is added that is no text."""
+    unhashed: ClassVar[frozenset[str]] = frozenset({"deadlines", "expiring", "removed"})
+    """Attributes that are not hashed; their effects are."""
+
+    def __init__(self) -> None:
+        self.deadlines: dict[bytes, float] = {}
+        """Deadlines in log time, by a key that the structure chooses. Only StructureState changes it."""
+        self._hash: IncrementalStateHash | None = None
+        self._name = ""
+        """Its name, for the topics that it notifies. Set by StructureState."""
+
+    def is_empty(self) -> bool:
+        raise NotImplementedError
+
+    def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
+        """Handle a deadline, which has been removed already. what: its key."""
+        raise NotImplementedError
+
+    def clock_set_back(self, now: float) -> bool:
+        """Handle that date and time went back to `now`, in Unix time, as a wrong clock was corrected; return whether
+        the state changed.
+        """
+        return False
+
+    def item_changes(self, key: Any) -> None:
+        """Record that an item of items_attribute is about to be changed, added or removed."""
+        if self._hash is not None:
+            self._hash.changes(key)
+
+    def structure_hash(self, name: str, pack: Callable[[Any], bytes], *, anew: bool) -> int:
+        """Return the hash of the structure under this name. pack: from new_packer, always the same one."""
+        counted = self._hash_of_items(pack).value(anew=anew) if self.items_attribute else 0
+        return hash_structure(self.kind, name, self._hashed_parts(), counted)
+
+    def begin_hash(self, name: str, pack: Callable[[Any], bytes], *, anew: bool) -> LargeStructure | None:
+        """Begin to hash the structure beside commands; None if structure_hash takes little time."""
+        if not self.items_attribute:
+            return None
+        items = self._hash_of_items(pack).begin(len(getattr(self, self.items_attribute)), anew=anew)
+        if items is None:
+            return None
+        parts = {
+            key: value.copy() if isinstance(value, dict | list) else value
+            for key, value in self._hashed_parts().items()
+        }
+        return LargeStructure(self.kind, name, parts, items)
+
+    def _hash_of_items(self, pack: Callable[[Any], bytes]) -> IncrementalStateHash:
+        if self._hash is None:
+            hash_of = make_item_hash(getattr(self, self.items_attribute), pack, self.hashed_part)
+            self._hash = IncrementalStateHash(hash_of, lambda: getattr(self, self.items_attribute))
+        return self._hash
+
+    def _hashed_parts(self) -> dict[str, Any]:
+        whole = {
+            key: value
+            for key, value in sorted(vars(self).items())  # their order depends on when the node was restored
+            if key[0] != "_" and key != self.items_attribute and key not in self.unhashed
+        }
+        return hashed_parts(whole)
+
+    def seed(self, attribute: str, key: Any) -> None:
+        """Prepare a dict for a key that could make it slow if it is large."""
+        items = getattr(self, attribute)
+        ready = seeded(items, key)
+        if ready is not items:
+            setattr(self, attribute, ready)
+            if attribute == self.items_attribute:
+                self._hash = None  # it reads the earlier dict
+
+    def restored(self) -> None:
+        """Rebuild the attributes that are derived from the state, and not in snapshots."""
+
+    def record_changes_in(self, changes: KeyChanges | None) -> None:
+        """Record changed keys for the watches of this name from now on; None: stop."""
+
+
+class Collection(Structure):
+    """A structure of distinct elements: the keys of a dict, or the values of a set."""
+
+    def __contains__(self, one: Any) -> bool:
+        raise NotImplementedError
+
+    def remove(self, one: Any) -> Any:
+        """Remove the element, and return its value. Raises KeyError."""
+        raise NotImplementedError
+
+
+S = TypeVar("S", bound=Structure)
+
+UNSAVED_ATTRIBUTES = frozenset(
+    {
+        *("_held", "_due", "_due_max", "_last_number", "_watched", "_geraft_beside", "_counted", "_touched", "_sum"),
+        *("_pack", "_snapshot", "_frozen", "_geraft_loans", "_geraft_windows"),
+        *("_geraft_initial_attributes", "_geraft_initial_names"),
+    }
+)
+"""Attributes that snapshots contain in another form, or that are not part of the state."""
+
+kinds: dict[str, type[Structure]] = {}
+"""The classes by kind, for snapshots."""
+
+
+def register_structure(kind: type[S]) -> type[S]:
+    """Register a class of structures for use in snapshots."""
+    kinds[kind.kind] = kind
+    return kind
+
+
+class StructureState(ReplicatedObject):
+    """The state that the commands of all kinds work on. One heap contains the deadlines of all structures.
+
+    A subclass may have attributes and commands of its own. Its __init__ has to call that of this class first.
+    """
+
+    _geraft_date = 0.0
+    """Date and time of the last applied entry, in Unix time, from feature level 2 on."""
+    _geraft_loans: Loans | None = None
+    """The values that a running command of a subclass shares with the structures; None while none runs."""
+    _geraft_windows: dict[Structure, list[KeyWindow]] | None = None
+    """The windows of a running command of a subclass, by structure; None while no such command runs."""
+    _geraft_initial_attributes: frozenset[str] | None = None
+    """The attributes that __init__ has set; None until a command of a subclass or a snapshot could delete one."""
+    state_hash_version = 1 | HASH_METHOD
+
+    def __init_subclass__(cls, **others: Any) -> None:
+        super().__init_subclass__(**others)
+        if LINK in vars(cls):
+            return  # a stand-in
+        default = StructureState.state_hash_version
+        versions = (vars(base).get("state_hash_version", default) for base in cls.__mro__)
+        cls.state_hash_version = next((one for one in versions if one != default), default) | HASH_METHOD
+        add_boundary(cls)
+
+    def __init__(self) -> None:
+        self._held: dict[str, Structure] = {}
+        self._due: list[tuple[float, str, bytes]] = []
+        self._due_max = STALE_DEADLINES_MIN
+        self._last_number = 0
+        self._watched: dict[str, KeyChanges] = {}
+        """The changes recorded for watches, by structure. Local to this node, and not part of the state."""
+        self._sum = 0
+        self._counted: dict[str, int] = {}
+        """The hash of each structure when the state was last hashed; _sum is their sum."""
+        self._pack = new_packer()
+        self._touched: set[str] | None = None
+        """Structures that may have changed since then; None until a hash is requested."""
+        self._snapshot: ref[StructuresSnapshot] | None = None
+        """The snapshot that is being encoded; it ends when nothing refers to it."""
+        self._frozen: FrozenAttributes | None = None
+        """What the last snapshot has frozen, until all of it is merged."""
+        self._geraft_initial_names: set[str] = set()
+        """The structures that were added before the object followed a log: by __init__."""
+
+    @query
+    def names(self, prefix: str = "", after: str = "") -> dict[str, str]:
+        """Return the kinds of the structures by name, sorted: at most a thousand, those that follow `after`."""
+        found = sorted(name for name in self._held if name.startswith(prefix) and name > after)
+        return {name: self._held[name].kind for name in found[:NAMES_PER_ANSWER]}
+
+    @command
+    def delete(self, name: str) -> bool:
+        """Delete a structure with all its contents; return whether it existed. Leases on it are lost."""
+        self._watched.pop(name, None)
+        self._touch(name)
+        notify(deletion_topic(name))
+        return self._held.pop(name, None) is not None
+
+    @classmethod
+    def _geraft_keys_of(cls, method: Method[..., Any], arguments: Sequence[Any]) -> list[Key] | None:
+        """Return the names of the structures as keys for access rules; None for commands of a user's subclass."""
+        if not is_built_in(method.function):
+            return None
+        changes = method.noun == "command"
+        given = dict(zip(method.parameters, arguments, strict=False))
+        try:
+            match method.name:
+                case "names":
+                    keys = [Key(given["prefix"], begins=True)]
+                case "dicts_change":
+                    keys = [Key(guard[0]) for guard in given["guards"]]
+                    keys += [Key(change[0], changes) for change in given["changes"]]
+                case "change_and_put":
+                    keys = [Key(guard[0]) for guard in given["guards"]]
+                    keys += [Key(one[0], changes) for one in [*given["changes"], *given["puts"]]]
+                case "queues_exchange":
+                    keys = [Key(guard[0]) for guard in given["guards"]]
+                    parts = "finished", "changes", "puts", "wanted"
+                    keys += [Key(one[0], changes) for part in parts for one in given[part]]
+                case "claims_renew" | "queues_assigned":
+                    keys = [Key(claim[0], changes) for claim in given["claims"]]
+                case _:
+                    keys = [Key(given["name"], changes)]
+        except (KeyError, IndexError, TypeError):
+            return None
+        return keys if all(type(key.name) is str for key in keys) else None
+
+    @classmethod
+    def _geraft_level_of(cls, method: Method[..., Any]) -> int:
+        return level_of(method)
+
+    def _geraft_check(self, method: Method[..., Any], arguments: Sequence[Any]) -> bool:
+        return not is_built_in(method.function) or check_arguments(self._held, method, arguments)
+
+    def _geraft_listener(self) -> TopicListener | None:
+        """Return what wakes the waiting callers of this process; None if the leader runs in this process."""
+        return listener_of(self)
+
+    # For the commands of subclasses
+
+    def _find(self, kind: type[S], name: str) -> S | None:
+        """Return the structure, None if it is empty. Raises WrongKind."""
+        found = self._held.get(name)
+        if self._touched is not None or self._snapshot is not None:
+            self._touch(name)
+        if found is None or type(found) is kind:
+            return found
+        raise WrongKind(f"wrong kind: {name!r} is a {found.kind}, and no {kind.kind}")
+
+    def _find_or_add(self, kind: type[S], name: str) -> S:
+        found = self._held.get(name)
+        if self._touched is not None or self._snapshot is not None:
+            self._touch(name)
+        if type(found) is kind:
+            return found
+        if found is not None:
+            raise WrongKind(f"wrong kind: {name!r} is a {found.kind}, and no {kind.kind}")
+        check_name(name)
+        added = self._held[name] = kind()
+        added._name = name
+        if not self.context._on_node:
+            self._geraft_initial_names.add(name)
+        if name in self._watched:
+            added.record_changes_in(self._watched[name])
+        return added
+
+    def _drop_if_empty(self, name: str) -> None:
+        if self._held[name].is_empty():
+            del self._held[name]
+
+    def _remove_all(self, kind: type[Collection], name: str, wanted: list[Any]) -> int:
+        """Remove the elements that exist; return how many did."""
+        held = self._find(kind, name)
+        if held is None:
+            return 0
+        found = [one for one in dict.fromkeys(wanted) if one in held]
+        for one in found:
+            held.remove(one)
+        self._drop_if_empty(name)
+        return len(found)
+
+    def _windows_of(self, held: Structure) -> list[KeyWindow]:
+        """Return the windows for make_page. A command has its own, as those of readers differ between nodes."""
+        if self._geraft_windows is not None:
+            return self._geraft_windows.setdefault(held, [])
+        windows: list[KeyWindow] = vars(held).setdefault("_windows", [])
+        return windows
+
+    def _next_number(self) -> int:
+        """Return a number higher than all before it. Numbers recur only after the cluster was restored or recovered."""
+        self._last_number = max(self._last_number + 1, self.context.index)
+        return self._last_number
+
+    # The hash of the state
+
+    def _touch(self, name: str) -> None:
+        """Record that the structure of this name may be about to change. Call it before the change."""
+        if self._snapshot is not None and (snapshot := self._snapshot()) is not None:
+            snapshot.keep(name)
+        touched = self._touched
+        if touched is not None:
+            touched.add(name)
+            if len(touched) > CHANGED_MAX:
+                self._touched = None
+
+    def state_hash(self, anew: bool) -> bytes:
+        """Return the hash of all structures, updated incrementally. Attributes of a subclass are not hashed."""
+        return encode_hash(self._update_hash(anew, ()))
+
+    def _geraft_begin_hash(self, anew: bool) -> GradualStructuresHash | None:
+        if type(self).state_hash is not StructureState.state_hash:
+            return None
+        names = self._held if anew or self._touched is None else self._touched
+        found = [(name, self._held[name]) for name in names if name in self._held]
+        large = [one for name, held in found if (one := held.begin_hash(name, self._pack, anew=anew)) is not None]
+        if not large:
+            return None
+        left_out = {one.name for one in large}
+        begun = GradualStructuresHash(self._update_hash(anew, left_out), large)
+        self._touched = left_out  # the next hash includes them
+        return begun
+
+    def _update_hash(self, anew: bool, left_out: Container[str]) -> int:
+        """Return the sum of the hashes of all structures except those of these names."""
+        if anew or self._touched is None:
+            self._counted, self._sum = {}, 0
+            self._touched = set(self._held)
+        counted, held = self._counted, self._held
+        for name in self._touched:
+            is_hashed = name in held and name not in left_out
+            counts = held[name].structure_hash(name, self._pack, anew=anew) if is_hashed else 0
+            self._sum += counts - counted.pop(name, 0)
+            if counts:
+                counted[name] = counts
+        self._touched = set()
+        return self._sum
+
+    def _check_hash(self, name: str) -> None:
+        """Have the next hash include this structure again if it has changed without a command. Ignores its items."""
+        if self._touched is not None and name not in self._touched and name in self._held:
+            counts = self._held[name].structure_hash(name, self._pack, anew=False)
+            if counts != self._counted.get(name, 0):
+                self._touched.add(name)
+
+    def _hash_anew(self, name: str) -> None:
+        """Have the next hash include all items of this structure again."""
+        found = self._held.get(name)
+        if found is not None and found._hash is not None:
+            found._hash.forget()
+            if self._touched is not None:
+                self._touched.add(name)
+
+    # Deadlines
+
+    def _set_deadline(self, name: str, what: bytes, seconds: float) -> None:
+        """Have deadline_passed called after this much log time, in place of an earlier deadline of the same key.
+
+        seconds: as check_seconds requires.
+        """
+        deadline = self.context.elapsed_seconds + seconds
+        self._held[name].deadlines[what] = deadline
+        heappush(self._due, (deadline, name, what))
+        if len(self._due) > self._due_max:
+            self._due = [one for one in self._due if self._holds(*one)]
+            heapify(self._due)
+            self._due_max = 2 * len(self._due) + STALE_DEADLINES_MIN
+
+    def _holds(self, deadline: float, name: str, what: bytes) -> bool:
+        found = self._held.get(name)
+        return found is not None and found.deadlines.get(what) == deadline
+
+    def time_passed(self) -> None:
+        if self.context.feature_level > 1:
+            date, self._geraft_date = self._geraft_date, self.context.time.wall_seconds
+            if self._geraft_date < date or not date:  # time may have gone back with the first entry of this level
+                for name, found in list(self._held.items()):
+                    if type(found).clock_set_back is not Structure.clock_set_back:
+                        self._touch(name)
+                        found.clock_set_back(self._geraft_date)
+        now = self.context.elapsed_seconds
+        while self._due and self._due[0][0] <= now:
+            deadline, name, what = heappop(self._due)
+            if self._holds(deadline, name, what):
+                self._touch(name)
+                found = self._held[name]
+                del found.deadlines[what]
+                found.deadline_passed(self, name, what)
+                if found.is_empty():
+                    del self._held[name]
+
+    def next_deadline(self) -> float | None:
+        while self._due and not self._holds(*self._due[0]):
+            heappop(self._due)
+        return self._due[0][0] if self._due else None
+
+    # Snapshots
+
+    def snapshot(self) -> bytes:
+        snapshot = self._begin_snapshot(check_hashes=False)
+        encoded = b"".join(snapshot.pieces(nullcontext()))
+        snapshot.end()
+        while not snapshot.merge(CHANGED_MAX):
+            pass
+        return encoded
+
+    def _geraft_begin_snapshot(self, check_hashes: bool) -> StructuresSnapshot | None:
+        return self._begin_snapshot(check_hashes) if type(self).snapshot is StructureState.snapshot else None
+
+    def _begin_snapshot(self, check_hashes: bool) -> StructuresSnapshot:
+        """Begin a snapshot of the present state. It is encoded while later commands change the state."""
+        earlier = self._snapshot() if self._snapshot is not None else None
+        if earlier is not None:
+            earlier.give_away()
+        elif self._frozen is not None:
+            while not self._frozen.merge(CHANGED_MAX):
+                pass
+        attributes = {key: value for key, value in vars(self).items() if key not in UNSAVED_ATTRIBUTES}
+        deleted = (
+            sorted((self._geraft_initial_attributes or frozenset()) - vars(self).keys()),
+            sorted(name for name in self._geraft_initial_names if name not in self._held),
+        )
+        if any(deleted):
+            attributes[DELETED] = deleted
+        snapshot = StructuresSnapshot(self, attributes, check_hashes=check_hashes)
+        self._snapshot, self._frozen = ref(snapshot), snapshot.frozen
+        return snapshot
+
+    def _end_snapshot(self, snapshot: StructuresSnapshot) -> None:
+        """Nothing reads the snapshot any more: what it has frozen can be merged."""
+        if self._snapshot is not None and self._snapshot() is snapshot:
+            self._snapshot = None
+
+    def restore(self, snapshot: bytes) -> None:
+        records = unpack_stream(BytesIO(snapshot))
+        form, self._last_number = next(records)
+        if form != FORMAT:
+            raise ClassMismatch(
+                f"the snapshot has form {form!r}, which this geraft doesn't know: restart with a newer one"
+            )
+        self._geraft_initial_attributes = frozenset(vars(self))
+        initial, self._held = self._held, {}
+        attributes, owner, restored = vars(self), None, set()
+        for record, name, value in records:
+            if record == BEGIN:
+                if value not in kinds:
+                    raise ClassMismatch(
+                        f"{name!r} is a {value}, which this geraft doesn't know: restart with a newer one"
+                    )
+                owner = self._held[name] = kinds[value]()
+                attributes = vars(owner)
+            else:
+                if record == ADD and owner is not None and name in owner.chosen_keys:
+                    owner.seed(name, next((key for key in value[::2] if type(key) is not str), ""))
+                elif owner is None:
+                    restored.add(name)
+                apply_piece(attributes, record, name, value)
+        # What __init__ has made stays, as a newer class may have more of it, unless it was deleted. Earlier releases
+        # pass DELETED on from snapshot to snapshot, so it may name something that exists again.
+        deleted_attributes, deleted_names = vars(self).pop(DELETED, ((), ()))
+        for name in set(deleted_attributes) - restored:
+            vars(self).pop(name, None)
+        for name, found in initial.items():
+            if name not in deleted_names:
+                self._held.setdefault(name, found)
+        for name, found in self._held.items():
+            found._name = name
+            found.restored()
+            self._due += [(deadline, name, what) for what, deadline in found.deadlines.items()]
+        heapify(self._due)
+        self._due_max = 2 * len(self._due) + STALE_DEADLINES_MIN
+
+
+def last_key(items: dict[Any, Any]) -> Any:
+    """Return the key that was added last. Reversed iteration would get slower with each key deleted at the end."""
+    key, value = items.popitem()
+    items[key] = value
+    return key
+
+
+def check_name(name: str) -> None:
+    """Raises Refused unless a structure may have this name. Call it before any change."""
+    if type(name) is not str or not name:
+        raise Refused(f"the name of a structure must be text, not {describe_argument(name)}")
+
+
+def check_seconds(seconds: float) -> None:
+    """Raises Refused unless this is a valid time to live. Call it before any change."""
+    if type(seconds) not in (int, float) or not 0 <= seconds <= SECONDS_MAX:  # also refuses NaN
+        raise Refused(
+            f"a time must be a number of seconds from 0 to {SECONDS_MAX:.0f}, not {describe_argument(seconds)}"
+        )
+
+
+def describe_argument(value: Any) -> str:
+    """Return an invalid argument for an error message. The repr of a container may differ between nodes."""
+    return repr(value) if type(value) in PLAIN else f"a value of the type {type(value).__name__}"

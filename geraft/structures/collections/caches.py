@@ -1,0 +1,260 @@
+"""Cache: a replicated cache with a time to live and a maximum size; and its state on the nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from heapq import nsmallest
+from typing import Any, Generic, TypeVar
+
+from geraft.errors import FeatureLevelTooLow, ReadFailed, Refused
+from geraft.objects.methods import command, query
+from geraft.replicated.layered_dict import first_keys
+from geraft.structures.base.handle import StructureHandle, call_store, checked_key, checked_ttl, is_unknown_query
+from geraft.structures.base.pages import PAGE_BYTES, StructurePage, make_page
+from geraft.structures.base.state import StructureState, check_seconds, describe_argument, register_structure
+from geraft.structures.collections.dict_state import DictState, add_numbers, seconds_left, set_time_to_live
+
+V = TypeVar("V")
+
+PAGE_KEYS = 10_000
+"""Maximum number of keys in an answer of cache_keys. It is high because each answer takes a pass over the cache."""
+MOVES_LEVEL = 3
+"""From this feature level on, an item that is written again counts as removed for cache_page: it moves to the end, and
+the items behind it move forward. Nodes must count alike, as a reader may continue at another node.
+"""
+
+
+@register_structure
+class CacheState(DictState):
+    """The items are ordered by the time of their last write."""
+
+    kind = "cache"
+
+    def put(self, key: Any, value: Any) -> None:
+        self.item_changes(key)
+        self.items.pop(key, None)
+        super().put(key, value)
+
+    def make_room(self, maxsize: int, cull_frequency: int) -> None:
+        """If there are maxsize items, drop one in cull_frequency of them, at least one; all if that is 0."""
+        count = len(self.items)
+        if 0 < maxsize <= count:
+            dropped = max(count // cull_frequency, 1) if cull_frequency else count
+            for key in first_keys(self.items, dropped):
+                self.remove(key)
+
+
+class CacheCommands(StructureState):
+    """Commands and queries of caches. seconds: time to live of an item, 0 for no limit."""
+
+    @command
+    def cache_set(
+        self, name: str, items: dict[Any, Any], seconds: float = 0, maxsize: int = 0, cull_frequency: int = 3
+    ) -> None:
+        check_seconds(seconds)
+        _check_limits(maxsize, cull_frequency)
+        if not items:
+            return
+        held = self._find_or_add(CacheState, name)
+        for key, value in items.items():
+            self._put(held, name, key, value, seconds, maxsize, cull_frequency)
+
+    @command
+    def cache_add(
+        self, name: str, key: Any, value: Any, seconds: float = 0, maxsize: int = 0, cull_frequency: int = 3
+    ) -> bool:
+        """Set a missing key; return whether it was missing."""
+        check_seconds(seconds)
+        _check_limits(maxsize, cull_frequency)
+        held = self._find_or_add(CacheState, name)
+        if key in held.items:
+            return False
+        self._put(held, name, key, value, seconds, maxsize, cull_frequency)
+        return True
+
+    def _put(
+        self, held: CacheState, name: str, key: Any, value: Any, seconds: float, maxsize: int, cull_frequency: int
+    ) -> None:
+        if key not in held.items:
+            held.make_room(maxsize, cull_frequency)
+        elif self.context.feature_level >= MOVES_LEVEL:
+            held.removed += 1
+        held.put(key, value)
+        held.last(self, name, key, seconds)
+
+    @command
+    def cache_increase(self, name: str, key: Any, amount: Any) -> list[Any]:
+        """Add to the number of a key; return [sum], or [] if it is missing. The time to live stays as it is."""
+        held = self._find(CacheState, name)
+        if held is None or key not in held.items:
+            return []
+        sum = add_numbers(held.items[key], amount)
+        held.item_changes(key)
+        held.items[key] = sum
+        return [sum]
+
+    @command
+    def cache_expire(self, name: str, key: Any, seconds: float) -> bool:
+        """Set the time to live from now on; return whether the key exists."""
+        return set_time_to_live(self, CacheState, name, key, seconds)
+
+    @command
+    def cache_delete(self, name: str, keys: list[Any]) -> int:
+        """Delete the keys; return how many existed."""
+        return self._remove_all(CacheState, name, keys)
+
+    @command
+    def cache_clear(self, name: str) -> None:
+        if self._find(CacheState, name) is not None:
+            del self._held[name]
+
+    @query
+    def cache_get(self, name: str, keys: list[Any]) -> dict[Any, Any]:
+        """Return the values of the keys that exist."""
+        held = self._find(CacheState, name)
+        return {} if held is None else held.get_many(keys)
+
+    @query
+    def cache_seconds_left(self, name: str, key: Any) -> float | None:
+        """Return the seconds until the key expires; None if it never does, or does not exist."""
+        return seconds_left(self, CacheState, name, key)
+
+    @query
+    def cache_page(self, name: str, position: int, removed_before: int) -> StructurePage:
+        """Return keys with their values, as dict_page does. Below MOVES_LEVEL, a write may hide other items."""
+        held = self._find(CacheState, name)
+        if held is None:
+            return 0, 0, []
+        items = held.items
+        return make_page(held, self._windows_of(held), items, lambda key: (key, items[key]), position, removed_before)
+
+    cache_page.of_node = True
+
+    @query
+    def cache_keys(self, name: str, prefix: str, after: str | None) -> tuple[list[str], bool]:
+        """Return the first text keys with the prefix that sort behind `after`, and whether more of them follow.
+
+        Unlike a position, `after` stays valid while writes reorder the items, and on every node.
+        """
+        held = self._find(CacheState, name)
+        keys = () if held is None else held.items
+        wanted = [key for key in keys if type(key) is str and key.startswith(prefix) and (after is None or key > after)]
+        page, characters = [], 0
+        for key in nsmallest(PAGE_KEYS, wanted):
+            page.append(key)
+            characters += len(key)
+            if characters >= PAGE_BYTES:
+                break
+        return page, len(page) < len(wanted)
+
+    @query
+    def cache_length(self, name: str) -> int:
+        held = self._find(CacheState, name)
+        return 0 if held is None else len(held.items)
+
+
+def _check_limits(maxsize: int, cull_frequency: int) -> None:
+    if type(maxsize) is not int or type(cull_frequency) is not int or maxsize < 0 or cull_frequency < 0:
+        given = " and ".join(map(describe_argument, (maxsize, cull_frequency)))
+        raise Refused(f"maxsize and cull_frequency must be 0 or more, not {given}")
+
+
+class Cache(StructureHandle[CacheCommands], Generic[V]):
+    """A replicated cache for values that can be computed again. Each method is one command or query, also for many
+    keys.
+
+        pages = store.cache("pages", maxsize=10_000)
+        pages.set("/", "<h1>...", ttl_seconds=60)
+
+    When a new key is added to a cache of maxsize items, one in cull_frequency items is dropped, those written first; 0
+    drops all. maxsize 0 means no limit. Each write applies the limits of its own caller, so give the same everywhere.
+    Reading an item does not extend its life.
+    """
+
+    kind = "cache"
+
+    def __init__(self, store: CacheCommands, name: str, maxsize: int = 0, *, cull_frequency: int = 3) -> None:
+        super().__init__(store, name)
+        if maxsize < 0 or cull_frequency < 0:
+            raise ValueError(f"maxsize and cull_frequency must be 0 or more, not {maxsize} and {cull_frequency}")
+        self.maxsize = maxsize
+        self.cull_frequency = cull_frequency
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        return call_store(self.store.cache_get, self.name, [checked_key(key)]).get(key, default)
+
+    def get_many(self, keys: Iterable[Any]) -> dict[Any, V]:
+        """Return the values of the keys that exist, by key."""
+        return call_store(self.store.cache_get, self.name, [checked_key(key) for key in keys])
+
+    def __contains__(self, key: object) -> bool:
+        return bool(self.get_many([key]))
+
+    def __len__(self) -> int:
+        return call_store(self.store.cache_length, self.name)
+
+    def iter_keys(self, prefix: str = "") -> Iterator[str]:
+        """Iterate over the text keys that begin with the prefix, in sorted order, with one query for some thousand.
+
+        Keys that exist throughout come once; added and removed ones may come. Each query passes over the whole cache.
+        Raises FeatureLevelTooLow if a member of a release before 0.3.0 answers.
+        """
+        if type(prefix) is not str:
+            raise TypeError(f"the prefix must be text, not {describe_argument(prefix)}")
+        after, has_more = None, True
+        while has_more:
+            try:
+                page, has_more = call_store(self.store.cache_keys, self.name, prefix, after)
+            except ReadFailed as error:
+                if not is_unknown_query(error):
+                    raise
+                raise FeatureLevelTooLow("listing keys of a cache needs geraft 0.3.0: upgrade all members") from None
+            after = page[-1] if page else None
+            yield from page
+
+    def set(self, key: Any, value: V, *, ttl_seconds: float | None = None) -> None:
+        """Set the key; it expires after ttl_seconds."""
+        self.set_many({key: value}, ttl_seconds=ttl_seconds)
+
+    def set_many(self, items: Mapping[Any, V], *, ttl_seconds: float | None = None) -> None:
+        """Set all the keys atomically; they expire after ttl_seconds."""
+        limits = (self.maxsize, self.cull_frequency)
+        call_store(self.store.cache_set, self.name, dict(items), checked_ttl(ttl_seconds), *limits)
+
+    def add(self, key: Any, value: V, *, ttl_seconds: float | None = None) -> bool:
+        """Set the key only if it is missing; return whether it was set."""
+        limits = (self.maxsize, self.cull_frequency)
+        return call_store(self.store.cache_add, self.name, checked_key(key), value, checked_ttl(ttl_seconds), *limits)
+
+    def incr(self, key: Any, amount: Any = 1) -> V:
+        """Add to the number of the key, and return the sum. The time to live stays as it is. Raises KeyError.
+
+        Numbers are int, float or Decimal. Raises WrongKind, a TypeError, for anything else.
+        """
+        found = call_store(self.store.cache_increase, self.name, checked_key(key), amount)
+        if not found:
+            raise KeyError(key)
+        sum: V = found[0]
+        return sum
+
+    def expire(self, key: Any, ttl_seconds: float | None) -> None:
+        """Let the key expire after ttl_seconds from now; None: never. Raises KeyError."""
+        if not call_store(self.store.cache_expire, self.name, checked_key(key), checked_ttl(ttl_seconds)):
+            raise KeyError(key)
+
+    def ttl_seconds(self, key: Any) -> float | None:
+        """Return the seconds from the cluster's last write until the key expires; None if it never does, or if it does
+        not exist.
+        """
+        return call_store(self.store.cache_seconds_left, self.name, checked_key(key))
+
+    def delete(self, key: Any) -> bool:
+        """Delete the key; return whether it existed."""
+        return bool(self.delete_many([key]))
+
+    def delete_many(self, keys: Iterable[Any]) -> int:
+        """Delete the keys; return how many existed."""
+        return call_store(self.store.cache_delete, self.name, [checked_key(key) for key in keys])
+
+    def clear(self) -> None:
+        call_store(self.store.cache_clear, self.name)

@@ -1,0 +1,316 @@
+"""SortedSet: members ordered by their scores; and its state on the nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, MutableMapping
+from typing import Any, TypeVar
+
+from sortedcontainers import SortedList
+
+from geraft.errors import ReadFailed, Refused
+from geraft.objects.methods import command, query
+from geraft.objects.values import pack, unpack
+from geraft.structures.base.handle import StructureHandle, call_store, checked_key, is_unknown_query, slice_parts
+from geraft.structures.base.pages import PAGE_ITEMS, is_last, pack_page
+from geraft.structures.base.state import Collection, StructureState, register_structure
+from geraft.structures.base.views import PagedItems, PagedKeys, PagedValues
+from geraft.structures.collections.dict_state import add_numbers
+from geraft.structures.collections.dicts import MISSING
+
+T = TypeVar("T")
+
+SortKey = tuple[Any, bytes, Any]
+"""Score, tie-breaker for members of equal score, and the member."""
+
+
+@register_structure
+class SortedSetState(Collection):
+    kind = "sorted set"
+    items_attribute = "scores"
+    chosen_keys = frozenset({"scores"})
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.scores: dict[Any, Any] = {}
+        self._places: dict[Any, SortKey] = {}
+        self._order: Any = SortedList()
+
+    def restored(self) -> None:
+        places = ((member, (score, member_order(member), member)) for member, score in self.scores.items())
+        self._places = type(self.scores)(places)
+        self._order = SortedList(self._places.values())
+
+    def is_empty(self) -> bool:
+        return not self.scores
+
+    def __contains__(self, member: Any) -> bool:
+        return member in self.scores
+
+    def put(self, member: Any, score: Any) -> None:
+        if type(member) is not str:
+            self.seed("scores", member)
+            self.seed("_places", member)
+        self.item_changes(member)
+        order, earlier = member_order(member), self._places.get(member)
+        if earlier is not None:
+            self._order.remove(earlier)
+            if earlier[1] != order:  # such as 7.0 after 7: a dict would keep the first, and `restored` would sort by it
+                del self.scores[member]
+        self.scores[member] = score
+        place = self._places[member] = score, order, member
+        self._order.add(place)
+
+    def remove(self, member: Any) -> Any:
+        self.item_changes(member)
+        self._order.remove(self._places.pop(member))
+        return self.scores.pop(member)
+
+
+class SortedSetCommands(StructureState):
+    """Commands and queries of sorted sets."""
+
+    @command
+    def sorted_put(self, name: str, scores: dict[Any, Any]) -> None:
+        for score in scores.values():
+            check_score(score)
+        if scores:
+            held = self._find_or_add(SortedSetState, name)
+            for member, score in scores.items():
+                held.put(member, score)
+
+    @command
+    def sorted_set_default(self, name: str, member: Any, score: Any) -> Any:
+        """Return the score of the member; a missing member is added with the given score."""
+        held = self._find(SortedSetState, name)
+        if held is None or member not in held.scores:
+            check_score(score)
+            held = self._find_or_add(SortedSetState, name)
+            held.put(member, score)
+        return held.scores[member]
+
+    @command
+    def sorted_increase(self, name: str, member: Any, amount: Any) -> Any:
+        """Add to the score of the member, 0 if it is missing, and return the sum."""
+        held = self._find(SortedSetState, name)
+        score = add_numbers(0 if held is None else held.scores.get(member, 0), amount)
+        check_score(score)
+        self._find_or_add(SortedSetState, name).put(member, score)
+        return score
+
+    @command
+    def sorted_remove(self, name: str, members: list[Any]) -> int:
+        """Remove the members; return how many existed."""
+        return self._remove_all(SortedSetState, name, members)
+
+    @command
+    def sorted_pop(self, name: str, last: bool = False) -> list[Any]:
+        """Remove the member with the lowest score, or the highest; return [member, score], or [] if there is none."""
+        held = self._find(SortedSetState, name)
+        if held is None:
+            return []
+        score, _, member = held._order[-1 if last else 0]
+        held.remove(member)
+        self._drop_if_empty(name)
+        return [member, score]
+
+    @command
+    def sorted_clear(self, name: str) -> None:
+        if self._find(SortedSetState, name) is not None:
+            del self._held[name]
+
+    @query
+    def sorted_score(self, name: str, member: Any) -> list[Any]:
+        """Return [score], or [] if the member is missing."""
+        held = self._find(SortedSetState, name)
+        return [held.scores[member]] if held is not None and member in held.scores else []
+
+    @query
+    def sorted_rank(self, name: str, member: Any) -> tuple[int, int]:
+        """Return the rank of the member from 0 on, -1 if it is missing, and the number of members."""
+        held = self._find(SortedSetState, name)
+        if held is None:
+            return -1, 0
+        place = held._places.get(member)
+        return -1 if place is None else held._order.index(place), len(held.scores)
+
+    @query
+    def sorted_slice(self, name: str, start: int | None, stop: int | None) -> list[tuple[Any, Any]]:
+        """Return members and scores by rank."""
+        held = self._find(SortedSetState, name)
+        return [] if held is None else [(member, score) for score, _, member in held._order[start:stop]]
+
+    @query
+    def sorted_page(self, name: str, after: list[Any]) -> list[bytes]:
+        """Return the packed members and scores that follow [member, score], or the first ones for []."""
+        held = self._find(SortedSetState, name)
+        if held is None:
+            return []
+        least = (after[1], member_order(after[0]), after[0]) if after else None
+        return pack_page((member, score) for score, _, member in held._order.irange(least, inclusive=(False, True)))
+
+    @query
+    def sorted_between(self, name: str, low: Any, high: Any, limit: int) -> list[tuple[Any, Any]]:
+        """Return at most `limit` members with scores from low to high, both inclusive; None: unbounded."""
+        held = self._find(SortedSetState, name)
+        if held is None:
+            return []
+        order = held._order
+        start = 0 if low is None else order.bisect_left((low,))
+        found: list[tuple[Any, Any]] = []
+        for score, _, member in order.islice(start):
+            if len(found) >= limit or (high is not None and score > high):
+                break
+            found.append((member, score))
+        return found
+
+
+class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
+    """Members ordered by score, the lowest first, for rankings and due times; like a sorted set of Redis.
+
+        points = store.sorted_set("points")
+        points["ann"] = 50
+        points.incr("ann", 5)
+        points.top(10)
+
+    It is a mapping of members to scores. Members of equal score are ordered by the members themselves. A score is an
+    int, a float or a Decimal.
+    """
+
+    kind = "sorted set"
+
+    def __getitem__(self, member: T) -> Any:
+        found = call_store(self.store.sorted_score, self.name, checked_key(member))
+        if not found:
+            raise KeyError(member)
+        return found[0]
+
+    def __setitem__(self, member: T, score: Any) -> None:
+        call_store(self.store.sorted_put, self.name, {checked_key(member): score})
+
+    def __delitem__(self, member: T) -> None:
+        if not call_store(self.store.sorted_remove, self.name, [checked_key(member)]):
+            raise KeyError(member)
+
+    def __contains__(self, member: object) -> bool:
+        return bool(call_store(self.store.sorted_score, self.name, checked_key(member)))
+
+    def __len__(self) -> int:
+        return call_store(self.store.sorted_rank, self.name, None)[1]
+
+    def __iter__(self) -> Iterator[T]:
+        """Iterate over the members in the order of their scores, page by page. A member whose score stays the same
+        comes exactly once.
+        """
+        return (member for member, _ in self._pairs())
+
+    def __reversed__(self) -> Iterator[T]:
+        return reversed(list(self))
+
+    def _pairs(self) -> Iterator[tuple[T, Any]]:
+        after: list[Any] = []
+        count = 0
+        while True:
+            try:
+                packed = call_store(self.store.sorted_page, self.name, after)
+            except ReadFailed as error:
+                if not is_unknown_query(error):
+                    raise
+                break  # a member of 0.1.0 finds them by rank
+            for member, score in map(unpack, packed):
+                yield member, score
+                after = [member, score]
+            count += len(packed)
+            if is_last(packed):
+                return
+        while page := self.slice(count, count + PAGE_ITEMS):
+            count += len(page)
+            yield from page
+
+    def keys(self) -> PagedKeys[T]:
+        return PagedKeys(self)
+
+    def items(self) -> PagedItems[T, Any]:
+        return PagedItems(self)
+
+    def values(self) -> PagedValues[Any]:
+        return PagedValues(self)
+
+    def copy(self) -> dict[T, Any]:
+        """Return members and scores as a plain dict."""
+        return dict(self.items())
+
+    def pop(self, member: T, default: Any = MISSING, /) -> Any:
+        """Remove the member, and return its score. Of several callers that pop the same member, exactly one gets it."""
+        while found := call_store(self.store.sorted_score, self.name, checked_key(member)):
+            if call_store(self.store.sorted_remove, self.name, [member]):
+                return found[0]
+        if default is MISSING:
+            raise KeyError(member)
+        return default
+
+    def setdefault(self, member: T, score: Any = 0, /) -> Any:
+        """Return the score of the member; a missing one is added with the given score. One log entry."""
+        return call_store(self.store.sorted_set_default, self.name, checked_key(member), score)
+
+    def update(self, other: Any = (), /, **others: Any) -> None:
+        """Update like dict.update, atomically: one log entry."""
+        call_store(self.store.sorted_put, self.name, dict(other, **others))
+
+    def clear(self) -> None:
+        call_store(self.store.sorted_clear, self.name)
+
+    def incr(self, member: T, amount: Any = 1) -> Any:
+        """Add to the score of the member, 0 if it is missing, and return the sum."""
+        return call_store(self.store.sorted_increase, self.name, checked_key(member), amount)
+
+    def rank(self, member: T, *, reverse: bool = False) -> int:
+        """Return the rank of the member, 0 for the lowest score, or with reverse for the highest. Raises KeyError."""
+        rank, count = call_store(self.store.sorted_rank, self.name, checked_key(member))
+        if rank < 0:
+            raise KeyError(member)
+        return count - 1 - rank if reverse else rank
+
+    def slice(self, start: int | None = None, stop: int | None = None) -> list[tuple[T, Any]]:
+        """Return members and scores by rank, like a slice of a list: slice(-10) returns the ten highest."""
+        return call_store(self.store.sorted_slice, self.name, *slice_parts(slice(start, stop))[:2])
+
+    def top(self, count: int) -> list[tuple[T, Any]]:
+        """Return the `count` members with the highest scores, the highest first."""
+        return self.slice(-count)[::-1] if count > 0 else []
+
+    def between(self, low: Any = None, high: Any = None, *, limit: int = 1000) -> list[tuple[T, Any]]:
+        """Return at most `limit` members with scores from low to high, both inclusive, the lowest first."""
+        for end in (low, high):
+            if end is not None:
+                call_store(check_score, end)
+        return call_store(self.store.sorted_between, self.name, low, high, limit)
+
+    def pop_first(self) -> tuple[T, Any]:
+        """Remove and return the member with the lowest score, and the score. Raises KeyError."""
+        return self._pop(False)
+
+    def pop_last(self) -> tuple[T, Any]:
+        """Remove and return the member with the highest score, and the score. Raises KeyError."""
+        return self._pop(True)
+
+    popitem = pop_last
+
+    def _pop(self, last: bool) -> tuple[T, Any]:
+        found = call_store(self.store.sorted_pop, self.name, last)
+        if not found:
+            raise KeyError("pop from an empty sorted set")
+        return found[0], found[1]
+
+
+def member_order(member: Any) -> bytes:
+    """Return the sort key of a member: text first, then bytes, then all other types."""
+    if type(member) is str:
+        return b"0" + member.encode()
+    return b"1" + member if type(member) is bytes else b"2" + pack(member)
+
+
+def check_score(score: Any) -> None:
+    """Raises Refused for a score that has no order, such as NaN, and WrongKind for anything but a number."""
+    add_numbers(score, 0)
+    if isinstance(score, complex) or score != score:
+        raise Refused(f"a score must be a number that others can be compared with, not {score!r}")

@@ -1,0 +1,189 @@
+"""Transactions over several keys and dicts, with optimistic concurrency control."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator, MutableMapping
+from typing import Any, TypeVar
+
+from geraft.errors import Conflict, Refused
+from geraft.objects.methods import command
+from geraft.objects.values import Unserializable, pack, unpack
+from geraft.structures.base.copies import STRICT_LEVEL
+from geraft.structures.base.handle import call_store, checked_key, checked_ttl
+from geraft.structures.base.state import check_name, check_seconds
+from geraft.structures.collections.dict_state import DictChange, DictCommands, DictGuard
+from geraft.structures.queueing.queue_state import QueueCommands, QueueState, check_priority
+from geraft.threads.native import monotonic
+from geraft.threads.waiters import Waiter
+
+R = TypeVar("R")
+
+PAUSE_SECONDS_MAX = 0.1
+TRANSACTION_SECONDS = 30.0
+"""Default time limit for the attempts of a transaction with conflicts."""
+
+Put = tuple[str, list[Any], float, float]
+"""Name of a queue, values, priority, and delay in seconds."""
+
+
+class TransactionCommands(DictCommands, QueueCommands):
+    """Commands that change several structures atomically."""
+
+    @command
+    def change_and_put(self, guards: list[DictGuard], changes: list[DictChange], puts: list[Put]) -> bool:
+        """Apply all changes of dicts and add all messages if all guards hold, else nothing; return whether they did.
+
+        The maxsize of the queues is not applied.
+        """
+        changed = {name for name, *_ in changes}
+        for name, _, priority, delay_seconds in puts:
+            if name in changed:
+                raise Refused(f"{name!r} can't be both a dict and a queue")
+            self._find(QueueState, name)
+            check_priority(priority)
+            check_seconds(delay_seconds)
+            if self.context.feature_level >= STRICT_LEVEL:
+                check_name(name)
+        commands = type(self)  # `run` saves the copies that a call from Python makes
+        if not commands.dicts_change.run(self, guards, changes):
+            return False
+        for name, values, priority, delay_seconds in puts:
+            commands.queue_put.run(self, name, values, priority, delay_seconds)
+        return True
+
+
+class Transaction:
+    """The argument of a transaction's function: gives access to dicts, and adds messages to queues."""
+
+    def __init__(self, store: TransactionCommands) -> None:
+        self._store = store
+        self._dicts: dict[str, TransactionDict] = {}
+        self._puts: list[Put] = []
+
+    def dict(self, name: str) -> TransactionDict:
+        """Return the dict of this name; it supports single keys only."""
+        return self._dicts.setdefault(name, TransactionDict(self._store, name))
+
+    def put(self, queue: str, value: Any, *, priority: float = 0, delay_seconds: float = 0) -> None:
+        """Add a message to the queue of this name when the transaction commits, in the same log entry."""
+        self._puts.append((queue, [value], priority, delay_seconds))
+
+    def parts(self) -> tuple[list[DictGuard], list[DictChange], list[Put]]:
+        """Return the guards, changes and messages for a command. Raises Refused for an invalid name."""
+        guards = [guard for one in self._dicts.values() for guard in one.guards()]
+        changes = [change for one in self._dicts.values() for change in one.changes()]
+        if self._store._geraft_link_or_none() is not None:  # below STRICT_LEVEL the nodes would apply a part of it
+            for name in [change[0] for change in changes if change[2]] + [put[0] for put in self._puts]:
+                check_name(name)
+        return guards, changes, self._puts
+
+    def commit(self) -> bool:
+        """Apply the changes, unless a value that was read has changed; return whether they were applied."""
+        guards, changes, puts = self.parts()
+        if puts:
+            return call_store(self._store.change_and_put, guards, changes, puts)
+        if not changes and len(guards) < 2:
+            return True
+        return call_store(self._store.dicts_change, guards, changes)
+
+    def commit_in_steps(self) -> bool:
+        """Commit at any feature level, with an entry for each message. After an error, a new call does the rest."""
+        guards, changes, puts = self.parts()
+        if (guards or changes) and not call_store(self._store.dicts_change, guards, changes):
+            return False
+        self._dicts = {}
+        while puts:
+            call_store(self._store.queue_put, *puts[0])
+            del puts[0]
+        return True
+
+
+class TransactionDict(MutableMapping[Any, Any]):
+    """A dict inside a transaction. It has keys, but neither length nor order, as these could not be guarded.
+
+    Returned values belong to the transaction, as with Python's dict: accounts["ann"].append(5) is a change.
+    """
+
+    def __init__(self, store: DictCommands, name: str) -> None:
+        self._store = store
+        self._name = name
+        self._read: dict[Any, bytes] = {}
+        """The values read, packed, so that the function can't change them."""
+        self._given: dict[Any, list[Any]] = {}
+        """The same values as objects, which the function may have changed."""
+        self._written: dict[Any, list[Any]] = {}
+        self._lasting: dict[Any, float] = {}
+        """The time to live of written keys, in seconds, where there is one."""
+
+    def _look(self, key: Any) -> list[Any]:
+        """Return [value], or [] if the key is missing."""
+        if checked_key(key) in self._written:
+            return self._written[key]
+        if key not in self._read:
+            self._read[key] = pack(call_store(self._store.dict_get, self._name, key))
+            self._given[key] = unpack(self._read[key])
+        return self._given[key]
+
+    def __getitem__(self, key: Any) -> Any:
+        found = self._look(key)
+        if not found:
+            raise KeyError(key)
+        return found[0]
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self.set(key, value)
+
+    def set(self, key: Any, value: Any, *, ttl_seconds: float | None = None) -> None:
+        """Set the key; it expires after ttl_seconds."""
+        self._lasting[key] = checked_ttl(ttl_seconds)
+        self._written[key] = [value]
+
+    def __delitem__(self, key: Any) -> None:
+        if not self._look(key):
+            raise KeyError(key)
+        self._written[key] = []
+
+    def __iter__(self) -> Iterator[Any]:
+        raise TypeError("a transaction reads and changes single keys: it can't go through a dict")
+
+    def __len__(self) -> int:
+        raise TypeError("a transaction reads and changes single keys: it has no length")
+
+    def __bool__(self) -> bool:
+        return True
+
+    def guards(self) -> list[DictGuard]:
+        return [(self._name, key, unpack(found)) for key, found in self._read.items()]
+
+    def changes(self) -> list[DictChange]:
+        changed = {key: value for key, value in self._given.items() if key not in self._written and self._differs(key)}
+        written = {**changed, **self._written}
+        return [(self._name, key, value, self._lasting.get(key, 0) if value else 0) for key, value in written.items()]
+
+    def _differs(self, key: Any) -> bool:
+        """Return whether the function has changed the value in place."""
+        try:
+            return pack(self._given[key]) != self._read[key]
+        except Unserializable:
+            return True  # the command that writes it raises a clear error
+
+
+def transact(
+    store: TransactionCommands,
+    change: Callable[[Transaction], R],
+    timeout_seconds: float,
+    commit: Callable[[Transaction], bool] = Transaction.commit,
+) -> R:
+    """Run a transaction; see Structures.transact."""
+    deadline = monotonic() + timeout_seconds
+    pause_seconds = 0.001
+    while True:
+        transaction = Transaction(store)
+        result = change(transaction)
+        if commit(transaction):
+            return result
+        if monotonic() + pause_seconds > deadline:
+            raise Conflict("other callers changed the values that were read, at each attempt until the timeout")
+        Waiter().wait(random.uniform(0, pause_seconds))
+        pause_seconds = min(2 * pause_seconds, PAUSE_SECONDS_MAX)

@@ -1,0 +1,13 @@
+"""Structures that callers hold under a lease: locks, elections, barriers and scheduled jobs.
+
+lease_state    leases on the nodes
+lease_renewer  renewal of the leases of a process, by a thread of its own
+block_exit     detection of the end of a `with` block, also after an exception of a signal handler
+claims         ClaimHandle: acquire, wait and release
+claim_state    held and waiting claims on the nodes
+locks          Lock, RLock, RWLock, Semaphore
+elections      Election, Party
+barriers       Barrier, DoubleBarrier
+once           Once, a scheduled job that runs in one process
+schedules      the times of a job, by a cron expression or an interval
+"""

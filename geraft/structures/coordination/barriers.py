@@ -1,0 +1,150 @@
+"""Barrier and DoubleBarrier: callers that wait for each other."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from threading import BrokenBarrierError
+
+from geraft.structures.base.handle import call_store
+from geraft.structures.coordination.claim_state import HAS_ACTION, ClaimCommands
+from geraft.structures.coordination.claims import LEASE_SECONDS, ClaimHandle, deadline_after
+from geraft.structures.coordination.lease_renewer import Lease
+from geraft.watches.notifications import wait_for
+
+
+class Barrier(ClaimHandle):
+    """Blocks callers until `parties` of them have arrived; with the interface of threading.Barrier.
+
+        number = store.barrier("loaded", 3).wait()
+
+    A barrier is reusable. If a caller gives up or dies while others wait, the barrier is broken: all callers get
+    BrokenBarrierError until `reset` is called.
+
+    action: called by one of the callers once all have arrived, before any of them continues. Give it in all processes
+    or in none. If it raises, or its process dies, the barrier is broken.
+    """
+
+    kind = "barrier"
+    retakes_lost_place = False
+    thread_bound = True
+
+    def __init__(
+        self,
+        store: ClaimCommands,
+        name: str,
+        parties: int,
+        action: Callable[[], object] | None = None,
+        timeout: float | None = None,
+        *,
+        lease_seconds: float = LEASE_SECONDS,
+    ) -> None:
+        if parties < 1:
+            raise ValueError("parties must be >= 1")
+        super().__init__(store, name, lease_seconds=lease_seconds)
+        self.limit = self.parties = parties
+        self.action = action
+        self.timeout = timeout
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Block until all parties have arrived. Returns a number from 0 to parties - 1, different for each caller.
+
+        timeout: in seconds, by default that of the barrier. When it passes, the barrier is broken. Raises
+        threading.BrokenBarrierError.
+        """
+        deadline = deadline_after(self.timeout if timeout is None else timeout)
+        try:
+            if not self._take(deadline, None if self.action is None else HAS_ACTION):
+                raise BrokenBarrierError
+            lease = self._lease()
+            number = self._number_of(lease)
+            if self.action is not None and not number:
+                self.action()
+                self.release()
+            else:
+                self._renewer.end(lease)
+        except BaseException:  # also one that a signal handler raises here, such as a time limit
+            own = self._own()
+            if own is not None:
+                if self.action is not None and not self._number_of(own):
+                    self.abort()
+                self._renewer.end(own)
+            raise
+        if self.action is not None and number:
+            assert lease.token is not None
+            self._wait_for_action(lease.token.number - number, deadline)
+        return number
+
+    def _number_of(self, lease: Lease) -> int:
+        """Return a number from 0 to parties - 1: callers that are released together have consecutive tokens."""
+        assert lease.token is not None
+        return lease.token.number % self.parties
+
+    def _wait_for_action(self, actor: int, deadline: float | None) -> None:
+        """Block until the caller with this token number has released its claim, which it holds while it runs the
+        action.
+        """
+
+        def look() -> bool | None:
+            holders = call_store(self.store.claim_holders, self.kind, self.name)
+            return None if any(number == actor for _, _, number, _ in holders) else True
+
+        if not wait_for(look, (self.kind, self.name), deadline, self.store):
+            self.abort()
+        if self.broken:
+            raise BrokenBarrierError
+
+    def abort(self) -> None:
+        """Break the barrier: waiting and later callers get BrokenBarrierError."""
+        call_store(self.store.barrier_break, self.name, self.parties)
+
+    def reset(self) -> None:
+        """Make the barrier usable again. Callers that are waiting get BrokenBarrierError."""
+        call_store(self.store.barrier_reset, self.name)
+
+    @property
+    def n_waiting(self) -> int:
+        """The number of callers that are waiting."""
+        return len(call_store(self.store.claim_waiting, self.kind, self.name))
+
+    @property
+    def broken(self) -> bool:
+        return call_store(self.store.barrier_broken, self.name)
+
+
+class DoubleBarrier(ClaimHandle):
+    """Lets callers begin a block together, and leave it together.
+
+        with store.double_barrier("step 1", 3):
+            ...
+
+    The block begins when `parties` callers have arrived, and ends when all of them have finished or died.
+    """
+
+    kind = "double barrier"
+    exclusive = False
+
+    def __init__(self, store: ClaimCommands, name: str, parties: int, *, lease_seconds: float = LEASE_SECONDS) -> None:
+        if parties < 1:
+            raise ValueError("parties must be >= 1")
+        super().__init__(store, name, lease_seconds=lease_seconds)
+        self.limit = parties
+
+    def acquire(self, timeout_seconds: float | None = None) -> bool:
+        """Block until all have arrived; return whether they did in time. If not, this caller is withdrawn as well."""
+        return self._take(deadline_after(timeout_seconds))
+
+    def release(self, timeout_seconds: float | None = None) -> None:
+        """Finish, and block until all others have finished, for at most timeout_seconds.
+
+        Raises LeaseLost if the lease of this process had ended before.
+        """
+        super().release()
+        deadline = deadline_after(timeout_seconds)
+
+        def look() -> bool | None:
+            return None if call_store(self.store.claim_holders, self.kind, self.name) else True
+
+        wait_for(look, (self.kind, self.name), deadline, self.store)
+
+    enter = acquire
+    leave = release

@@ -1,0 +1,247 @@
+"""The state of locks, semaphores, elections, parties and barriers: claims that are held, or wait in FIFO order."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Hashable
+from typing import Any
+
+from geraft.errors import Refused, WrongKind
+from geraft.objects.methods import command, query
+from geraft.structures.base.state import StructureState, check_seconds, describe_argument, register_structure
+from geraft.structures.coordination.lease_state import (
+    BROKEN,
+    GONE,
+    WAITING,
+    ClaimStatus,
+    LeaseCommands,
+    Leased,
+    check_claim,
+)
+from geraft.watches.notifications import notify
+
+HAS_ACTION = "acts"
+"""The `about` value of a barrier claim whose caller has an action. One of these callers runs it; the others wait for
+it.
+"""
+
+ClaimHolder = tuple[Any, int, int, float]
+"""The caller's description of itself, generation and number of its token, and the Unix time at which it got the
+claim."""
+
+
+def claim_topic(name: str, claim: bytes) -> Hashable:
+    """Return the topic that is notified when the claim stops waiting. (kind, name) is notified when a holder leaves."""
+    return "claim", name, claim
+
+
+class ClaimState(Leased):
+    """Claims of one name: one exclusive claim is held alone, shared ones together, up to `limit` (0: no limit)."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.limit = 0
+        self.held: dict[bytes, list[Any]] = {}
+        """[generation, number, whether it is exclusive, about, since] by claim."""
+        self.waiting: OrderedDict[bytes, list[Any]] = OrderedDict()
+        """[whether it is exclusive, about] by claim, in FIFO order."""
+
+    def is_empty(self) -> bool:
+        return not self.held and not self.waiting
+
+    def standing(self, claim: bytes) -> ClaimStatus:
+        if claim in self.held:
+            return self.held[claim][:2]
+        return WAITING if claim in self.waiting else GONE
+
+    def add(self, state: StructureState, claim: bytes, exclusive: bool, about: Any) -> None:
+        """Add a claim: it is held at once, or waits."""
+        self.waiting[claim] = [exclusive, about]
+        self.admit(state)
+
+    def remove(self, state: StructureState, name: str, claim: bytes) -> None:
+        """Remove a claim, held or waiting; claims behind it may then be held."""
+        self.deadlines.pop(claim, None)
+        if self.held.pop(claim, None) is not None:
+            notify((self.kind, name))
+        if self.waiting.pop(claim, None) is not None:
+            notify(claim_topic(name, claim))
+        self.admit(state)
+
+    def admit(self, state: StructureState) -> None:
+        """Let waiting claims be held, as far as possible. None overtakes an earlier one, so none starves."""
+        while self.waiting and self.fits(next(iter(self.waiting.values()))[0]):
+            self.hold_next(state)
+
+    def fits(self, exclusive: bool) -> bool:
+        """Return whether one more claim can be held now."""
+        if not self.held:
+            return True
+        first_is_exclusive = next(iter(self.held.values()))[2]
+        return not exclusive and not first_is_exclusive and (not self.limit or len(self.held) < self.limit)
+
+    def hold_next(self, state: StructureState) -> None:
+        claim, (exclusive, about) = self.waiting.popitem(last=False)
+        context = state.context
+        self.held[claim] = [context.generation, state._next_number(), exclusive, about, context.time.wall_seconds]
+        notify(claim_topic(self._name, claim))
+
+
+@register_structure
+class LockState(ClaimState):
+    kind = "lock"
+
+
+@register_structure
+class RWLockState(ClaimState):
+    kind = "rwlock"
+
+
+@register_structure
+class SemaphoreState(ClaimState):
+    kind = "semaphore"
+
+
+@register_structure
+class ElectionState(ClaimState):
+    kind = "election"
+
+
+@register_structure
+class PartyState(ClaimState):
+    kind = "party"
+
+
+@register_structure
+class BarrierState(ClaimState):
+    """All callers wait until there are as many as the limit, and are released together."""
+
+    kind = "barrier"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.broken = False
+        """Set when a caller left while others waited. No caller is released until the barrier is reset."""
+
+    def is_empty(self) -> bool:
+        return super().is_empty() and not self.broken
+
+    def standing(self, claim: bytes) -> ClaimStatus:
+        return super().standing(claim) or (BROKEN if self.broken else GONE)
+
+    def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
+        """Break the barrier if the dead process was running the action, as its progress is unknown."""
+        _, number, _, about, _ = self.held.get(what, (0, 1, False, None, 0.0))
+        if about == HAS_ACTION and number % self.limit == 0:
+            self.mark_broken()
+        super().deadline_passed(state, name, what)
+
+    def remove(self, state: StructureState, name: str, claim: bytes) -> None:
+        if claim in self.waiting:
+            self.mark_broken()
+        super().remove(state, name, claim)
+
+    def mark_broken(self) -> None:
+        self.broken = True
+        for claim in self.waiting:
+            self.deadlines.pop(claim, None)
+            notify(claim_topic(self._name, claim))
+        self.waiting.clear()
+
+    def admit(self, state: StructureState) -> None:
+        if self.broken:
+            self.waiting.clear()
+        elif len(self.waiting) >= self.limit:
+            for _ in range(self.limit):
+                self.hold_next(state)
+
+
+@register_structure
+class DoubleBarrierState(ClaimState):
+    """Callers wait until there are as many as the limit; later ones are admitted at once while any of these are
+    present.
+    """
+
+    kind = "double barrier"
+
+    def admit(self, state: StructureState) -> None:
+        while self.waiting and (self.held or len(self.waiting) >= self.limit):
+            self.hold_next(state)
+
+
+_classes: dict[str, type[ClaimState]] = {
+    one.kind: one
+    for one in (LockState, RWLockState, SemaphoreState, ElectionState, PartyState, BarrierState, DoubleBarrierState)
+}
+
+
+class ClaimCommands(LeaseCommands):
+    """Commands and queries of claims, common to all kinds."""
+
+    @command
+    def claim(
+        self,
+        kind: str,
+        name: str,
+        claim: bytes,
+        seconds: float,
+        exclusive: bool = True,
+        limit: int = 0,
+        wait: bool = True,
+        about: Any = None,
+    ) -> ClaimStatus:
+        """Hold a claim, or with `wait` queue for it, under a lease of `seconds`. Renews an existing claim."""
+        if kind not in _classes:
+            raise WrongKind(f"wrong kind: {describe_argument(kind)} is nothing that can be claimed")
+        check_claim(claim)
+        check_seconds(seconds)
+        held = self._find_or_add(_classes[kind], name)
+        if held.is_empty():
+            held.limit = limit
+        elif held.limit != limit:
+            raise Refused(f"the {kind} {name!r} is for {held.limit} at a time as long as it is in use, not for {limit}")
+        if not held.standing(claim):
+            held.add(self, claim, exclusive, about)
+        standing = held.standing(claim)
+        if standing is WAITING and not wait:
+            del held.waiting[claim]
+            self._drop_if_empty(name)
+            return GONE
+        if standing is not BROKEN:
+            self._set_deadline(name, claim, seconds)
+        return standing
+
+    @command
+    def barrier_break(self, name: str, parties: int) -> None:
+        """Break the barrier: no caller is released until it is reset."""
+        held = self._find_or_add(BarrierState, name)
+        held.limit = held.limit or parties
+        held.mark_broken()
+
+    @command
+    def barrier_reset(self, name: str) -> None:
+        """Make the barrier usable again. Callers that are waiting learn that it was broken."""
+        held = self._find(BarrierState, name)
+        if held is not None:
+            held.mark_broken()
+            held.broken = False
+            self._drop_if_empty(name)
+
+    @query
+    def barrier_broken(self, name: str) -> bool:
+        held = self._find(BarrierState, name)
+        return held is not None and held.broken
+
+    @query
+    def claim_holders(self, kind: str, name: str) -> list[ClaimHolder]:
+        """Return the holders, the first one first."""
+        held = self._find(_classes[kind], name) if kind in _classes else None
+        if held is None:
+            return []
+        return [(about, generation, number, since) for generation, number, _, about, since in held.held.values()]
+
+    @query
+    def claim_waiting(self, kind: str, name: str) -> list[Any]:
+        """Return the `about` values of the waiting claims, the next one first."""
+        held = self._find(_classes[kind], name) if kind in _classes else None
+        return [] if held is None else [about for _, about in held.waiting.values()]

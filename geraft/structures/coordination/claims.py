@@ -1,0 +1,292 @@
+"""ClaimHandle: the common part of locks, semaphores, elections, parties and barriers: acquire, wait and release."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from types import TracebackType
+from typing import Any, ClassVar, Self, TypeVar
+
+import gevent
+
+from geraft.client.retry import retry_until
+from geraft.errors import LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown
+from geraft.pages.requests import ask_again
+from geraft.structures.base.handle import StructureHandle, call_store, checked_seconds
+from geraft.structures.base.state import StructureState
+from geraft.structures.coordination.block_exit import BlockExit, BlockExitCall, pending, pending_exit
+from geraft.structures.coordination.claim_state import ClaimCommands, claim_topic
+from geraft.structures.coordination.lease_renewer import Lease, LeaseRenewer, Token, renewer_of
+from geraft.structures.coordination.lease_state import WAITING, ClaimStatus
+from geraft.threads.native import monotonic
+from geraft.watches.notifications import wait_for
+
+R = TypeVar("R")
+Commands = TypeVar("Commands", bound=StructureState)
+
+LEASE_SECONDS = 15.0
+"""How long the claims of a process remain held after its death."""
+CALL_SECONDS = 5.0
+"""Default time limit of a call."""
+LOOK_SECONDS = 1.0
+"""Time limit of each query of a waiting caller, so that its own limit also holds without a leader."""
+RELEASE_SECONDS = 5.0
+"""How long release waits for the cluster; after that, a background thread continues."""
+
+
+class ClaimHandle(StructureHandle[ClaimCommands]):
+    """Something that a caller can hold, under a lease that a thread of this process renews.
+
+    All objects of one name in a process that came from the same store share their leases.
+    """
+
+    exclusive: ClassVar[bool] = True
+    """Whether only one holder is allowed at a time."""
+    thread_bound: ClassVar[bool] = False
+    """Whether only the thread that acquired it may release it."""
+    retakes_lost_place: ClassVar[bool] = True
+    """Whether a caller whose lease ended while it waited queues again."""
+    not_held: ClassVar[str] = ""
+    """The error message of release when nothing is held, where threading defines one."""
+    limit = 0
+    """The maximum number of holders, as sent to the nodes."""
+
+    def __init__(self, store: ClaimCommands, name: str, *, lease_seconds: float = LEASE_SECONDS) -> None:
+        super().__init__(store, name)
+        self.lease_seconds = checked_seconds(lease_seconds, "lease_seconds")
+
+    @property
+    def token(self) -> Token:
+        """The fencing token of the caller's lease. Raises LeaseLost if the lease may have ended, like check."""
+        lease = self._lease()
+        lease.check()
+        assert lease.token is not None
+        return lease.token
+
+    @property
+    def lost(self) -> bool:
+        """Whether the caller acquired it, has not released it, and can no longer rely on it."""
+        lease = self._own()
+        return lease is not None and not lease.holds
+
+    def check(self) -> None:
+        """Raises LeaseLost if the lease may have ended, and RuntimeError if the caller holds nothing. Does not block.
+
+        In work of many steps, call it before each step that must not run beside another holder.
+        """
+        self._lease().check()
+
+    def acquire(self) -> bool:
+        """Block until it is held."""
+        return self._take(None)
+
+    def release(self) -> None:
+        """Release what this thread acquired last.
+
+        If it acquired nothing, this releases what another thread of the process acquired, except for an RLock. Raises
+        RuntimeError if nothing is held, and LeaseLost if the lease had ended before. If a signal handler raises
+        meanwhile, such as a time limit, it is released nevertheless.
+        """
+        lease: Lease | None = None
+        depth: int | None = None
+        try:
+            lease = self._own()
+            if lease is not None:
+                depth = lease.depth - 1
+                lease.depth = depth
+                if not depth:
+                    self._give_back(lease)
+        except BaseException:
+            lease = lease or self._own()
+            if lease is not None:
+                lease.depth = lease.depth - 1 if depth is None else depth
+                if not lease.depth:
+                    self._renewer.end(lease)
+            raise
+        if lease is None:
+            raise RuntimeError(self.not_held or f"this process does not hold the {self.kind} {self.name!r}")
+
+    def __enter__(self) -> Self:
+        self.acquire()
+        pending.end = None
+        return self
+
+    __exit__ = BlockExit()
+
+    def _leave(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """Release. Raises LeaseLost if the lease had ended, unless the block itself raised."""
+        try:
+            self.release()
+        except RuntimeError:  # includes LeaseLost; in a forked child nothing is held
+            if error is None:
+                raise
+
+    # For subclasses
+
+    @property
+    def _renewer(self) -> LeaseRenewer:
+        return renewer_of(self.store)
+
+    def _leases(self) -> list[Lease]:
+        """Return the leases that this process holds of it, the latest first."""
+        return self._renewer.of(self.kind, self.name, self.exclusive)
+
+    def _releasable_leases(self) -> list[Lease]:
+        """Return the leases that this thread or greenlet may release: first its own, then those of others.
+
+        Both groups are ordered from the latest to the earliest.
+        """
+        leases = self._leases()
+        if len(leases) < 2 and not self.thread_bound:
+            return leases
+        caller = gevent.getcurrent()
+        own = [one for one in leases if one.owner is caller]
+        return own if self.thread_bound else own + [one for one in leases if one.owner is not caller]
+
+    def _own(self) -> Lease | None:
+        """Return the lease that release would end; None if there is none."""
+        return next(iter(self._releasable_leases()), None)
+
+    def _keep_past_blocks(self) -> None:
+        """Renew what this thread holds until release(), unless the caller enters a block.
+
+        The end of a block releases what was acquired last, so what the block acquired may remain.
+        """
+        if pending_exit(self) is None:
+            for lease in self._leases():
+                if lease.owner is gevent.getcurrent():
+                    lease.holder = None
+
+    def _lease(self) -> Lease:
+        lease = self._own()
+        if lease is None:
+            raise RuntimeError(f"this process does not hold the {self.kind} {self.name!r}")
+        return lease
+
+    def _take(self, deadline: float | None, about: Any = None) -> bool:
+        """Acquire it; return whether it is held before the deadline.
+
+        deadline: None for no limit; 0 to not wait for other holders.
+        """
+        ask_again()
+        block = pending_exit(self)
+        claim = b""
+        while True:
+            lease = Lease(self.kind, self.name, self.lease_seconds, self.exclusive, self)
+            lease.claim = claim or lease.claim  # a new claim would queue behind the existing one
+            try:  # includes the return, as a signal handler may raise anywhere, and the claim would stay held
+                found = self._claim(lease, deadline, about, block)
+                if found is not None:
+                    return found
+                if not self.retakes_lost_place:
+                    self._renewer.end(lease)
+                    return False
+                self._renewer.forget(lease)
+                claim = lease.claim
+            except BaseException as error:
+                self._renewer.end_failed([lease], error)
+                raise
+
+    def _claim(self, lease: Lease, deadline: float | None, about: Any, block: BlockExitCall | None) -> bool | None:
+        """Make one attempt. Returns None if the lease ended during the wait, and the claim has to be repeated."""
+        wait = deadline is None or deadline > monotonic()
+
+        def claim() -> None:
+            asked_at = monotonic()
+            parts = (self.kind, self.name, lease.claim, lease.seconds, self.exclusive, self.limit, wait, about)
+            lease.renewed(asked_at, call_store(self.store.claim, *parts))
+
+        retry_idempotent(claim, answer_deadline(self.store, deadline))
+        if lease.gone:
+            return False
+        self._renewer.add(lease, block)
+        if lease.token is not None:
+            return True if lease.holds else None  # the answer may have come after the lease had ended
+        # The leader wakes this caller, so it has to answer as well: the node in this directory may lag.
+        store = self.store
+        if self.retakes_lost_place:
+            store = store.with_options(consistency="lease", timeout_seconds=LOOK_SECONDS)
+
+        def look() -> bool | None:
+            if lease.token is None and not lease.gone:
+                standing = call_store(store.claim_standing, lease.name, lease.claim)
+                if len(standing) == 2:
+                    lease.token = Token(*standing)
+                elif standing != WAITING:
+                    lease.gone = True
+            return True if lease.token is not None or lease.gone else None
+
+        if not wait_for(look, claim_topic(lease.name, lease.claim), deadline, self.store):
+            try:
+                standing = call_store(self.store.claim_end, lease.name, lease.claim, True)
+            except (NothingHappened, OutcomeUnknown):
+                standing = []
+            if len(standing) < 2:
+                self._renewer.end(lease)
+                return False
+            lease.token = Token(*standing)  # it was granted at the last moment
+        return True if lease.holds else None
+
+    def _give_back(self, lease: Lease) -> None:
+        """Raises LeaseLost if the lease had ended before. After any exception the caller has to end the lease."""
+        self._renewer.forget(lease)
+        lease.check()
+        self._end_claim(lease)
+
+    def _end_claim(self, lease: Lease) -> None:
+        """End the claim, in the background if the cluster does not answer. Raises LeaseLost if it had ended before."""
+        attempts = 0
+
+        def end() -> ClaimStatus:
+            nonlocal attempts
+            attempts += 1
+            return call_store(self.store.claim_end, lease.name, lease.claim, False)
+
+        try:
+            standing = retry_idempotent(end, monotonic() + RELEASE_SECONDS)
+        except (NothingHappened, OutcomeUnknown):
+            self._renewer.end(lease)
+            return
+        if not standing and attempts == 1:  # a repeated attempt may find the claim ended by an earlier one
+            raise LeaseLost(
+                f"the {self.kind} {self.name!r} was lost before it was released: its lease ended, or it was deleted"
+            )
+
+
+def retry_idempotent(attempt: Callable[[], R], deadline: float) -> R:
+    """Call `attempt` until its outcome is known, or the deadline has passed. For commands that are safe to repeat."""
+
+    def may_retry(error: BaseException) -> bool:
+        return isinstance(error, NothingHappened | OutcomeUnknown) and not isinstance(error, NodeStopped)
+
+    return retry_until(deadline, attempt, may_retry)
+
+
+def answer_deadline(store: StructureState, deadline: float | None) -> float:
+    """Return the deadline for the cluster's answers to a caller that waits for other holders until `deadline`.
+
+    A caller that does not wait for a lock still waits for the cluster, as long as any call may take: a new leader
+    answers within a second or two.
+    """
+    return math.inf if deadline is None else max(deadline, monotonic() + call_seconds(store))
+
+
+def call_seconds(store: StructureState) -> float:
+    """Return the time limit of the store's calls."""
+    link = store._geraft_link_or_none()
+    return CALL_SECONDS if link is None else link.call_seconds
+
+
+def with_deadline(store: Commands, deadline: float | None) -> Commands:
+    """Return the store with a shorter time limit for its calls, if the deadline is near."""
+    left_seconds = CALL_SECONDS if not deadline else deadline - monotonic()
+    return store if left_seconds >= CALL_SECONDS else store.with_options(timeout_seconds=max(left_seconds, 0.01))
+
+
+def deadline_after(timeout_seconds: float | None) -> float | None:
+    """Return the deadline. None (no limit) stays None; 0 (do not wait for other holders) stays 0, as the cluster may
+    still take its time to answer.
+    """
+    return monotonic() + timeout_seconds if timeout_seconds else timeout_seconds

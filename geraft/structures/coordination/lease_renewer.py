@@ -1,0 +1,363 @@
+"""LeaseRenewer: a thread that renews the leases of this process in a cluster, and reports lost ones."""
+
+from __future__ import annotations
+
+import os
+from _queue import Empty, SimpleQueue
+from collections import Counter
+from collections.abc import Iterable
+from math import inf
+from typing import Any, NamedTuple
+from weakref import ref
+
+import gevent
+
+from geraft import signals
+from geraft.common.logs import Logger
+from geraft.errors import ConfigError, GeraftError, LeaseLost, NodeForked, NodeStopped, NothingHappened, OutcomeUnknown
+from geraft.structures.coordination.lease_state import BROKEN, GONE, WAITING, ClaimStatus, LeaseCommands
+from geraft.structures.queueing.queue_state import QueueState
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
+from geraft.threads.native import fork_generation, fork_lock, monotonic, native_lock, start_native_thread
+from geraft.threads.waiters import Waiter, finish
+
+log = Logger(__name__)
+
+CLOCK_DRIFT_MAX = 0.1
+"""Maximum relative difference in speed between the clocks of two machines, as in Config."""
+SAFE_FRACTION = (1 - CLOCK_DRIFT_MAX) / (1 + CLOCK_DRIFT_MAX)
+"""The part of a lease during which its holder can rely on it, if its clock is slow and the cluster's is fast."""
+RENEWALS_PER_LEASE = 3
+"""How often a lease is renewed within its duration."""
+CLAIM_BYTES = 12
+IDLE_SECONDS = 5.0
+"""How long the thread waits for another lease before it ends."""
+ATTEMPT_SECONDS = 2.0
+"""Time limit of one attempt to renew."""
+END_AGAIN_SECONDS = 0.5
+"""Pause after a failed attempt to end leases of messages."""
+INTERRUPTED_WAIT_SECONDS = 1.0
+"""How long an exception of a signal handler is delayed until the cluster has ended what the interrupted call may have
+taken.
+"""
+
+
+class Token(NamedTuple):
+    """A fencing token: each later holder of the same thing has a higher one.
+
+    A storage system that refuses tokens lower than the highest it has seen is safe from a holder that does not know yet
+    that its lease has ended.
+    """
+
+    generation: int
+    number: int
+
+
+class Lease:
+    """A claim in a cluster, and the time for which its holder can rely on it.
+
+    asked_at: the start of the request that the cluster acknowledged. Time is counted from there, on a clock that
+    continues while the machine sleeps.
+    """
+
+    def __init__(
+        self, kind: str, name: str, seconds: float, exclusive: bool, sender: object, claim: bytes = b""
+    ) -> None:
+        self.kind = kind
+        self.exclusive = exclusive
+        self.name = name
+        self.seconds = seconds
+        self.claim = claim or os.urandom(CLAIM_BYTES)
+        self.owner = gevent.getcurrent()
+        """The thread or greenlet that acquired it."""
+        self.depth = 1
+        """How often its owner has acquired it, if it is reentrant."""
+        self.sender = sender
+        self.holder: ref[Any] | None = None
+        """A reference to an object that exists while the lease is wanted; None if there is no such object."""
+        self.token: Token | None = None
+        self.gone = False
+        self.outlasts_outages = False
+        """Whether it is renewed after its time has run out here, until the cluster answers that it has ended.
+
+        Log time stands still without a leader, so the cluster may still have it. Only for a holder that is sure to end
+        the lease: others may rely on its expiry after they got LeaseLost.
+        """
+        self.is_reported = False
+        """Whether the signal lease_lost was sent since it last held."""
+        self.ending: tuple[Any, ...] = ("claim_end",)
+        """The command that ends it in the background, and its arguments after name and claim."""
+        self.renew_at = 0.0
+        self._safe_until = 0.0
+        self._forks = fork_generation()
+
+    def renewed(self, asked_at: float, standing: ClaimStatus, seconds: float = 0.0) -> None:
+        """Record the cluster's answer to a request that began at asked_at. seconds: of this lease, if it is shorter."""
+        if standing in (GONE, BROKEN):
+            self.gone = True
+            return
+        seconds = seconds or self.seconds
+        self.renew_at = asked_at + seconds / RENEWALS_PER_LEASE
+        self._safe_until = asked_at + seconds * SAFE_FRACTION
+        if len(standing) == 2:
+            self.token = Token(*standing)
+
+    def granted(self, standing: ClaimStatus, seconds: float) -> None:
+        """Record that the claim, which waited, is held. seconds: the duration of its lease from the next renewal on."""
+        self.token, self.seconds = Token(*standing), seconds
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether its holder no longer exists: an exception prevented the release."""
+        return self.holder is not None and self.holder() is None
+
+    @property
+    def holds(self) -> bool:
+        """Whether no other process can hold it now. False in a forked child: the lease belongs to the parent."""
+        return not self.gone and monotonic() < self._safe_until and self._forks == fork_generation()
+
+    @property
+    def seconds_left(self) -> float:
+        return self._safe_until - monotonic()
+
+    def check(self) -> None:
+        """Raises LeaseLost unless the lease holds."""
+        if not self.holds:
+            raise LeaseLost(f"the {self.kind} {self.name!r} may be held by another process: its lease has ended")
+
+
+class LeasedItem:
+    """Something that a caller holds while this process renews its lease."""
+
+    def __init__(self, lease: Lease) -> None:
+        self._lease = lease
+
+    @property
+    def token(self) -> Token:
+        """The fencing token: each later holder of the same thing has a higher one."""
+        assert self._lease.token is not None
+        return self._lease.token
+
+    def check(self) -> None:
+        """Raises LeaseLost if another process may hold it now. Does not block."""
+        self._lease.check()
+
+
+class LeaseRenewer:
+    """Renews all leases of this process in one cluster. Safe in any thread.
+
+    One command renews all leases that are due. The thread ends some seconds after the last lease. A signal handler may
+    raise in any method that callers use; the other leases are renewed nevertheless.
+    """
+
+    def __init__(self, store: LeaseCommands) -> None:
+        self._store = store
+        self._lock = native_lock()
+        self._leases: dict[bytes, Lease] = {}
+        self._news: SimpleQueue[Any] = SimpleQueue()
+        """Leases to end, and waiters to finish after that. Any other item lets the thread check all leases again."""
+        self._ending: list[Lease] = []
+        """Leases that the thread has yet to end."""
+        self._wakes_at = inf
+        self._runs = False
+        self.forks = fork_generation()
+        self._threads: ThreadBackend = NATIVE_THREADS
+
+    def add(self, lease: Lease, holder: object = None) -> None:
+        """Renew the lease from now on. holder: end the lease when this object no longer exists."""
+        if holder is not None:
+            self.hold(lease, holder)
+        self._leases[lease.claim] = lease
+        if lease.renew_at < self._wakes_at:
+            self._news.put(None)
+        self._run_thread()
+
+    def hold(self, lease: Lease, holder: object) -> None:
+        """Renew the lease while this object exists, in place of an earlier holder."""
+        # Python would discard an exception of a signal handler in a Python callback. This one is C code.
+        lease.holder = ref(holder, self._news.put)
+
+    def forget(self, lease: Lease) -> None:
+        """Stop renewing the lease."""
+        self._leases.pop(lease.claim, None)
+        lease.holder = None
+
+    def end(self, lease: Lease) -> None:
+        """End the lease in the background."""
+        self.forget(lease)
+        self._news.put(lease)
+        self._run_thread()
+
+    def end_failed(self, leases: Iterable[Lease], error: BaseException) -> None:
+        """End the leases that a failed call may have acquired.
+
+        If the error did not come from the cluster, a signal handler interrupted the caller, whose command may still be
+        applied. Then this blocks until the leases have been ended after it, so that others can acquire them.
+        """
+        ended = None if isinstance(error, GeraftError) else Waiter()
+        for lease in leases:
+            self.forget(lease)
+            self._news.put(lease)
+        self._news.put(ended)
+        self._run_thread()
+        if ended is not None:
+            ended.wait(INTERRUPTED_WAIT_SECONDS)
+
+    def of(self, kind: str, name: str, exclusive: bool) -> list[Lease]:
+        """Return the leases that this process holds under the name, the latest first."""
+        place = kind, name, exclusive
+        leases = [one for one in [*self._leases.values()] if one.token is not None]
+        return [one for one in reversed(leases) if (one.kind, one.name, one.exclusive) == place]
+
+    def _run_thread(self) -> None:
+        """Start the thread if it is not running."""
+        try:
+            self._threads = user_code_backend()
+        except ConfigError:
+            pass  # the backend of an earlier caller reports lost leases
+        begins = False
+        try:
+            with self._lock:
+                begins, self._runs = not self._runs, True
+            if begins:
+                start_native_thread(self._run, name="geraft leases")
+        except BaseException:
+            if begins:
+                self._runs = False  # the next caller starts it; a second thread is harmless
+            raise
+
+    def _run(self) -> None:
+        idle_since = monotonic()
+        while True:
+            news = self._wait_for_news()
+            try:
+                self._ending += [one for one in news if isinstance(one, Lease)]
+                for lease in [one for one in [*self._leases.values()] if one.is_abandoned]:
+                    self.forget(lease)
+                    self._ending.append(lease)
+                self._end_pending()
+                for waiter in [one for one in news if isinstance(one, Waiter)]:
+                    finish([waiter], [None])
+                self._renew(self._due())
+            except Exception:
+                log.exception("leases can't be renewed")
+                Waiter().wait(1.0)
+            if self._ending or any(not one.gone for one in [*self._leases.values()]):
+                idle_since = monotonic()
+            elif monotonic() - idle_since >= IDLE_SECONDS:
+                with self._lock:
+                    if self._news.empty():
+                        self._runs = False
+                        return
+
+    def _wait_for_news(self) -> list[Any]:
+        """Return all items of _news; waits for the first one until the thread has other work."""
+        news = []
+        try:
+            news.append(self._news.get(timeout=self._pause_seconds()))
+            while True:
+                news.append(self._news.get_nowait())
+        except Empty:
+            return news
+
+    def _due(self) -> list[Lease]:
+        """Return the leases to renew: once one is due, all that are due within half of their interval.
+
+        So leases that were acquired at different times soon share one command.
+        """
+        now = monotonic()
+        renewable = [one for one in [*self._leases.values()] if not one.gone]
+        if not any(one.renew_at <= now for one in renewable):
+            return []
+        return [one for one in renewable if one.renew_at - now <= one.seconds / RENEWALS_PER_LEASE / 2]
+
+    def _pause_seconds(self) -> float:
+        """Return how long the thread may sleep. Adding a lease that is due earlier wakes it."""
+        self._wakes_at = inf  # a lease that is added during the calculation wakes the thread in any case
+        now = monotonic()
+        due = [one.renew_at for one in [*self._leases.values()] if not one.gone]
+        self._wakes_at = min([*due, now + (END_AGAIN_SECONDS if self._ending else IDLE_SECONDS)])
+        return max(self._wakes_at - now, 0.0)
+
+    def _end_pending(self) -> None:
+        """End the leases in _ending. Those of messages stay there until the cluster has answered."""
+        ending, self._ending = self._ending, []
+        for command in dict.fromkeys(one.ending[0] for one in ending):
+            leases = [one for one in ending if one.ending[0] == command]
+            try:
+                end = getattr(self._quickly(ATTEMPT_SECONDS), command)
+                end.many([(one.name, one.claim, *one.ending[1:]) for one in leases])
+            except GeraftError as error:
+                self._ending += [one for one in leases if one.kind == QueueState.kind and is_outage(error)]
+                log.info("%d leases could not be ended, the first of %r: %s", len(leases), leases[0].name, error)
+
+    def _renew(self, due: list[Lease]) -> None:
+        if not due:
+            return
+        asked_at = monotonic()
+        # The attempt ends with the first lease whose loss has to be reported on time.
+        punctual = [one for one in due if not one.outlasts_outages or (one.token and not one.is_reported)]
+        left_seconds = min((one.seconds_left for one in punctual), default=ATTEMPT_SECONDS)
+        claims, tokens = [(one.name, one.claim, one.seconds) for one in due], [one.token for one in due]
+        standings: Iterable[ClaimStatus | None]
+        may_recover = True
+        lost: Counter[tuple[str, str, bool]] = Counter()
+        try:
+            standings = self._quickly(min(max(left_seconds, 0.1), ATTEMPT_SECONDS)).claims_renew(claims)
+        except GeraftError as error:
+            log.info("%d leases could not be renewed, trying again: %s", len(due), error)
+            standings, may_recover = [None] * len(due), is_outage(error)
+        for lease, (_, _, seconds), token, standing in zip(due, claims, tokens, standings, strict=True):
+            # After the end of the lease, a delayed take may have used its claim for another message.
+            held = token if standing == WAITING else lease.token
+            if standing is None:
+                lease.renew_at = monotonic() + min(lease.seconds / 20, 1.0)
+            elif lease.kind == QueueState.kind and held is not None and standing != list(held):
+                lease.gone = True
+            else:
+                lease.renewed(asked_at, standing, seconds)
+            if lease.holds:
+                lease.is_reported = False
+            elif self._leases.get(lease.claim) is lease:
+                # It stays in _leases until its holder releases it, and gets LeaseLost.
+                lease.gone = lease.gone or not (lease.outlasts_outages and may_recover)
+                if lease.token is not None and not lease.is_reported:
+                    lost[lease.kind, lease.name, lease.gone] += 1
+                    self._tell(lease)
+        for (kind, name, is_gone), count in lost.items():
+            if not is_gone:
+                log.warning("%d messages of the queue %r wait for the renewal of their leases", count, name)
+            elif count > 1:
+                log.warning("%d leases of the %s %r are lost: they have ended", count, kind, name)
+            else:
+                log.warning("the %s %r is lost: its lease has ended", kind, name)
+
+    def _quickly(self, timeout_seconds: float) -> LeaseCommands:
+        return self._store.with_options(timeout_seconds=timeout_seconds)
+
+    def _tell(self, lease: Lease) -> None:
+        lease.is_reported = True
+        if signals.lease_lost.receivers:
+            told: dict[str, Any] = {"kind": lease.kind, "name": lease.name, "token": lease.token}
+
+            def send() -> None:
+                signals.lease_lost.send(lease.sender, **told)
+
+            self._threads.start(send, name="geraft lease lost")
+
+
+def is_outage(error: BaseException) -> bool:
+    """Return whether the error of a call means that the cluster does not answer now, but may do so later."""
+    return isinstance(error, NothingHappened | OutcomeUnknown) and not isinstance(error, NodeStopped | NodeForked)
+
+
+def renewer_of(store: LeaseCommands) -> LeaseRenewer:
+    """Return the LeaseRenewer shared by all objects that reach the cluster through the same node or client."""
+    kept = store._geraft_kept()
+    keeper: LeaseRenewer | None = kept.get("keeper")
+    if keeper is None or keeper.forks != fork_generation():  # leases and thread belong to the parent process
+        with fork_lock():
+            keeper = kept.get("keeper")
+            if keeper is None or keeper.forks != fork_generation():
+                keeper = kept["keeper"] = LeaseRenewer(store)
+    return keeper

@@ -1,0 +1,82 @@
+"""Leases on the nodes: claims that end after a time unless their callers renew them.
+
+A claim is a random id that its caller draws, so the call can be repeated. A claim that is not renewed is removed,
+whether it is held or waits. So dead callers leave nothing behind.
+"""
+
+from __future__ import annotations
+
+from geraft.errors import Refused
+from geraft.objects.methods import command, query
+from geraft.structures.base.state import Structure, StructureState, check_seconds
+
+ClaimStatus = list[int]
+"""The status of a claim: [generation, number], the fencing token of one that is held; or one of the constants below."""
+WAITING: ClaimStatus = [0]
+GONE: ClaimStatus = []
+BROKEN: ClaimStatus = [-1]
+"""The claim will never be held."""
+EXTENDING_LEVEL = 3
+"""From this feature level on, a renewal never shortens a lease. A late renewal of a claim that waited for a message may
+follow the write that has granted the longer lease of the message.
+"""
+
+
+class Leased(Structure):
+    """A structure that callers hold claims of. The key of a claim's deadline is the claim itself."""
+
+    def standing(self, claim: bytes) -> ClaimStatus:
+        raise NotImplementedError
+
+    def remove(self, state: StructureState, name: str, claim: bytes) -> None:
+        """End a claim, because its caller released it or did not renew it."""
+        raise NotImplementedError
+
+    def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
+        self.remove(state, name, what)
+
+
+class LeaseCommands(StructureState):
+    """Commands and queries of leases, common to all kinds of claims."""
+
+    def _leased(self, name: str) -> Leased | None:
+        found = self._held.get(name)
+        self._touch(name)
+        return found if isinstance(found, Leased) else None
+
+    @command
+    def claims_renew(self, claims: list[tuple[str, bytes, float]]) -> list[ClaimStatus]:
+        """Renew claims, each given as its name, its id and the duration of its lease from now on."""
+        for _, _, seconds in claims:
+            check_seconds(seconds)
+        standings = []
+        for name, claim, seconds in claims:
+            held = self._leased(name)
+            standing = GONE if held is None else held.standing(claim)
+            if held is not None and standing is not GONE and standing is not BROKEN:
+                is_shorter = self.context.elapsed_seconds + seconds < held.deadlines.get(claim, 0.0)
+                if not is_shorter or self.context.feature_level < EXTENDING_LEVEL:
+                    self._set_deadline(name, claim, seconds)
+            standings.append(standing)
+        return standings
+
+    @command
+    def claim_end(self, name: str, claim: bytes, if_waiting: bool = False) -> ClaimStatus:
+        """End a claim; with if_waiting, only if it is not held yet. Returns its previous status."""
+        held = self._leased(name)
+        standing = GONE if held is None else held.standing(claim)
+        if held is not None and standing is not GONE and (standing is WAITING or not if_waiting):
+            held.remove(self, name, claim)
+            self._drop_if_empty(name)
+        return standing
+
+    @query
+    def claim_standing(self, name: str, claim: bytes) -> ClaimStatus:
+        held = self._leased(name)
+        return GONE if held is None else held.standing(claim)
+
+
+def check_claim(claim: bytes) -> None:
+    """Raises Refused unless the claim is bytes."""
+    if type(claim) is not bytes:
+        raise Refused("a claim must be bytes")

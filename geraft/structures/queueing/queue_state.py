@@ -1,0 +1,371 @@
+"""The state of queues: messages that are ready, delayed, taken under a lease, or dead."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from heapq import heapify, heappop, heappush
+from operator import itemgetter
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from geraft.common.logs import Logger
+from geraft.errors import Refused
+from geraft.objects.methods import command, query
+from geraft.structures.base.pages import StructurePage, make_page
+from geraft.structures.base.state import StructureState, check_seconds, describe_argument, register_structure
+from geraft.structures.coordination.lease_state import GONE, WAITING, ClaimStatus, LeaseCommands, Leased, check_claim
+from geraft.watches.notifications import notify
+
+log = Logger(__name__)
+
+READY, DELAYED, TAKEN = range(3)
+PRIORITY, VALUE, ATTEMPTS, STATE = range(4)
+"""The fields of a message."""
+RECEIVED_DEADLINE = b"got"
+"""The key of the deadline for messages received with `get`, until task_done is called."""
+WORK_SECONDS = 3600.0
+"""How long after the last `get` task_done can still be called."""
+ASSIGNED_SECONDS = 10.0
+"""The longest first lease of a message that was assigned to a waiting claim, whose caller may have died."""
+FAIR_LEVEL = 3
+"""From this feature level on, the claim that has waited longest gets the next message, and a claim that its caller ends
+counts as no attempt.
+"""
+
+
+class Sizes(NamedTuple):
+    """The numbers of messages that are ready, delayed, taken and dead."""
+
+    ready: int
+    delayed: int
+    taken: int
+    dead: int
+
+
+@register_structure
+class QueueState(Leased):
+    """Messages are ordered by priority, the lowest first, then by the order of `put`, even if they were given back."""
+
+    kind = "queue"
+    items_attribute = "messages"
+    hashed_part = itemgetter(slice(VALUE + 1))  # attempts and state follow from the claims, which are hashed
+    waiting: Mapping[bytes, list[Any]] = MappingProxyType({})
+    """[duration of the lease, attempts allowed] by claim that waits for a message, the latest one last. An attribute of
+    the object only after the first one, so that members of feature level 1 have the same hash."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.last_number = 0
+        self.messages: dict[int, list[Any]] = {}
+        """[priority, value, how often it was taken, state] by number."""
+        self.taken: dict[bytes, list[int]] = {}
+        """[generation, number of the token, number of the message, attempts allowed] by claim."""
+        self.dead: dict[int, list[Any]] = {}
+        """[value, attempts, why, priority] by number: the dead letters."""
+        self.removed = 0
+        """The number of dead letters ever removed, for reading page by page."""
+        self.got = 0
+        """The number of messages that were received with `get` and not yet reported by task_done."""
+        self._ready: list[tuple[float, int]] = []
+
+    def restored(self) -> None:
+        self._ready = [(one[PRIORITY], number) for number, one in self.messages.items() if one[STATE] == READY]
+        heapify(self._ready)
+
+    def is_empty(self) -> bool:
+        return not self.messages and not self.dead and not self.got and not self.waiting
+
+    def standing(self, claim: bytes) -> ClaimStatus:
+        if claim in self.taken:
+            return self.taken[claim][:2]
+        return WAITING if claim in self.waiting else GONE
+
+    def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
+        if what == RECEIVED_DEADLINE:
+            self.got = 0
+            self.notify_if_done(name)
+        elif what in self.taken:
+            self.give_back(state, name, what, 0, "its lease ended")
+        elif what in self.waiting:
+            self.stop_waiting(what)
+        else:
+            self.make_ready(state, name, int.from_bytes(what, "big"))
+
+    def remove(self, state: StructureState, name: str, claim: bytes) -> None:
+        if claim in self.waiting:
+            self.stop_waiting(claim)
+        else:
+            self.give_back(state, name, claim, 0, "", counts=state.context.feature_level < FAIR_LEVEL)
+
+    def make_ready(self, state: StructureState, name: str, number: int) -> None:
+        """Make the message available, or assign it to the claim that has waited longest; below FAIR_LEVEL, the latest.
+
+        A message that was taken before is assigned to none, as it may have been assigned to a dead caller. All claims
+        stop waiting instead, and living callers ask again.
+        """
+        priority, value, attempts, _ = self.messages[number]
+        self.messages[number] = [priority, value, attempts, READY]
+        heappush(self._ready, (priority, number))
+        if attempts:
+            for claim in self.waiting:
+                self.deadlines.pop(claim, None)
+            if self.waiting:
+                self.waiting = {}
+        elif self.waiting:
+            line = list(self.waiting)
+            claim = line[0 if state.context.feature_level >= FAIR_LEVEL else -1]
+            seconds, attempts_max = self.waiting[claim]
+            self.stop_waiting(claim)
+            self.take(state, claim, attempts_max)
+            state._set_deadline(name, claim, min(seconds, ASSIGNED_SECONDS))
+            notify(("room", name))
+            notify(("assigned", name, claim))
+        if self._ready:
+            notify(("queue", name))
+
+    def wait(self, claim: bytes, seconds: float, attempts_max: int) -> None:
+        """Let the claim wait for the next message, again if it does. seconds: the duration of its lease then."""
+        self.stop_waiting(claim)
+        self.waiting = {**self.waiting, claim: [seconds, attempts_max]}
+
+    def stop_waiting(self, claim: bytes) -> None:
+        self.deadlines.pop(claim, None)
+        self.waiting = {one: wanted for one, wanted in self.waiting.items() if one != claim}
+
+    def add(self, state: StructureState, name: str, priority: float, value: Any, delay_seconds: float) -> None:
+        self.last_number += 1
+        self.item_changes(self.last_number)
+        self.messages[self.last_number] = [priority, value, 0, DELAYED]
+        self.delay(state, name, self.last_number, delay_seconds)
+
+    def delay(self, state: StructureState, name: str, number: int, seconds: float) -> None:
+        if seconds:
+            self.messages[number] = [*self.messages[number][:STATE], DELAYED]
+            state._set_deadline(name, number.to_bytes(8, "big"), seconds)
+        else:
+            self.make_ready(state, name, number)
+
+    def take(self, state: StructureState, claim: bytes, attempts_max: int) -> None:
+        _, number = heappop(self._ready)
+        priority, value, attempts, _ = self.messages[number]
+        self.messages[number] = [priority, value, attempts + 1, TAKEN]
+        self.taken[claim] = [state.context.generation, state._next_number(), number, attempts_max]
+
+    def message_of(self, claim: bytes) -> list[Any]:
+        """[token, value, how often it was taken] of the message that the claim holds."""
+        _, value, attempts, _ = self.messages[self.taken[claim][2]]
+        return [self.standing(claim), value, attempts]
+
+    def finish(self, claim: bytes) -> None:
+        """Delete the message of a claim."""
+        self.deadlines.pop(claim, None)
+        number = self.taken.pop(claim)[2]
+        self.item_changes(number)
+        del self.messages[number]
+
+    def notify_if_done(self, name: str) -> None:
+        if not self.messages and not self.got:
+            notify(("queue done", name))
+
+    def give_back(
+        self, state: StructureState, name: str, claim: bytes, delay_seconds: float, why: str, counts: bool = True
+    ) -> None:
+        """Make the message available again. counts: as an attempt; after attempts_max it becomes a dead letter."""
+        self.deadlines.pop(claim, None)
+        *_, number, attempts_max = self.taken.pop(claim)
+        priority, value, attempts, _ = self.messages[number]
+        if not counts:
+            self.messages[number] = [priority, value, attempts - 1, TAKEN]
+        if counts and attempts_max and attempts >= attempts_max:
+            self.item_changes(number)
+            del self.messages[number]
+            self.dead[number] = [value, attempts, why, priority]
+            log.warning(
+                "message %d of the queue %r is a dead letter after %d attempts: %s", number, name, attempts, why
+            )
+            self.notify_if_done(name)
+        else:
+            self.delay(state, name, number, delay_seconds)
+
+
+class QueueCommands(LeaseCommands):
+    """Commands and queries of queues."""
+
+    @command
+    def queue_put(
+        self, name: str, values: list[Any], priority: float = 0, delay_seconds: float = 0, size_max: int = 0
+    ) -> bool:
+        """Add all values; return False, and add none, if there would be more than size_max messages. 0: no limit."""
+        check_seconds(delay_seconds)
+        check_priority(priority)
+        held = self._find(QueueState, name)
+        size = 0 if held is None else len(held.messages) - len(held.taken)
+        if 0 < size_max < size + len(values):
+            return False
+        if values:
+            held = self._find_or_add(QueueState, name)
+            for value in values:
+                held.add(self, name, priority, value, delay_seconds)
+        return True
+
+    @command
+    def queue_take(
+        self, name: str, claim: bytes, seconds: float, attempts_max: int = 0, wait_seconds: float = 0
+    ) -> list[Any]:
+        """Take the next message: [token, value, how often it was taken], or []. Idempotent for the same claim.
+
+        attempts_max: after this many attempts it becomes a dead letter when it is given back, or its lease ends; 0:
+        never. wait_seconds: if there is no message, return WAITING; the next one within this time is assigned to the
+        claim, which queue_assigned reports. Ignored before feature level 2.
+        """
+        check_claim(claim)
+        check_seconds(seconds)
+        check_seconds(wait_seconds)
+        # The only attempt must not be lost by an assignment to a dead caller.
+        waits = wait_seconds > 0 and attempts_max != 1 and self.context.feature_level > 1
+        held = self._find_or_add(QueueState, name) if waits else self._find(QueueState, name)
+        if held is None:
+            return []
+        if claim not in held.taken:
+            if not held._ready:
+                if not waits:
+                    return []
+                held.wait(claim, seconds, attempts_max)
+                self._set_deadline(name, claim, wait_seconds)
+                return WAITING
+            held.take(self, claim, attempts_max)
+            notify(("room", name))
+        self._set_deadline(name, claim, seconds)
+        return held.message_of(claim)
+
+    @command
+    def queue_acknowledge(self, name: str, claim: bytes, got: bool = False) -> bool:
+        """Delete the message of a claim; return whether the claim still held it. got: task_done will report it as
+        processed.
+        """
+        held = self._find(QueueState, name)
+        if held is None or claim not in held.taken:
+            return False
+        held.finish(claim)
+        if got:
+            held.got += 1
+            self._set_deadline(name, RECEIVED_DEADLINE, WORK_SECONDS)
+        held.notify_if_done(name)
+        self._drop_if_empty(name)
+        return True
+
+    @command
+    def queue_task_done(self, name: str) -> bool:
+        """Count a received message as processed; return whether there was one."""
+        held = self._find(QueueState, name)
+        if held is None or not held.got:
+            return False
+        held.got -= 1
+        if not held.got:
+            held.deadlines.pop(RECEIVED_DEADLINE, None)
+        held.notify_if_done(name)
+        self._drop_if_empty(name)
+        return True
+
+    @command
+    def queue_give_back(
+        self, name: str, claim: bytes, delay_seconds: float = 0, why: str = "", counts: bool = True
+    ) -> bool:
+        """Make the message available again after a delay; return whether the claim still held it.
+
+        counts: whether this delivery was an attempt.
+        """
+        check_seconds(delay_seconds)
+        held = self._find(QueueState, name)
+        if held is None or claim not in held.taken:
+            return False
+        held.give_back(self, name, claim, delay_seconds, why, counts)
+        return True
+
+    @command
+    def queue_clear(self, name: str) -> int:
+        """Delete all messages that are not taken; return how many."""
+        held = self._find(QueueState, name)
+        if held is None:
+            return 0
+        self.context.work += len(held.messages)
+        waiting = [number for number, one in held.messages.items() if one[STATE] != TAKEN]
+        for number in waiting:
+            held.item_changes(number)
+            del held.messages[number]
+            held.deadlines.pop(number.to_bytes(8, "big"), None)
+        held._ready.clear()
+        notify(("room", name))
+        held.notify_if_done(name)
+        self._drop_if_empty(name)
+        return len(waiting)
+
+    @command
+    def queue_revive(self, name: str, numbers: list[int] | None = None) -> int:
+        """Return dead letters to the queue, all or those of these numbers; return how many."""
+        held = self._find(QueueState, name)
+        self.context.work += 0 if held is None or numbers else len(held.dead)
+        found = [] if held is None else [one for one in numbers or list(held.dead) if one in held.dead]
+        for number in dict.fromkeys(found):
+            assert held is not None
+            value, _, _, priority = held.dead.pop(number)
+            held.removed += 1
+            held.item_changes(number)
+            held.messages[number] = [priority, value, 0, READY]
+            held.make_ready(self, name, number)
+        return len(found)
+
+    @command
+    def queue_bury(self, name: str, numbers: list[int] | None = None) -> int:
+        """Delete dead letters, all or those of these numbers; return how many."""
+        held = self._find(QueueState, name)
+        if held is None:
+            return 0
+        found = [one for one in dict.fromkeys(numbers or list(held.dead)) if one in held.dead]
+        for number in found:
+            del held.dead[number]
+            held.removed += 1
+        self._drop_if_empty(name)
+        return len(found)
+
+    @query
+    def queue_assigned(self, name: str, claim: bytes) -> list[Any]:
+        """Return what queue_take would for a claim that waited: [token, value, how often it was taken], or WAITING. []
+        if it neither waits nor holds a message.
+        """
+        held = self._find(QueueState, name)
+        if held is None:
+            return []
+        return held.message_of(claim) if claim in held.taken else held.standing(claim)
+
+    @query
+    def queue_sizes(self, name: str) -> tuple[int, int, int, int]:
+        held = self._find(QueueState, name)
+        if held is None:
+            return 0, 0, 0, 0
+        ready, taken = len(held._ready), len(held.taken)
+        return ready, len(held.messages) - ready - taken, taken, len(held.dead)
+
+    @query
+    def queue_unfinished(self, name: str) -> int:
+        """Return the number of messages that are waiting, taken, or received and not yet processed."""
+        held = self._find(QueueState, name)
+        return 0 if held is None else len(held.messages) + held.got
+
+    @query
+    def queue_dead(self, name: str, position: int = 0, removed_before: int = 0) -> StructurePage:
+        """Return [number, value, attempts, why] of each dead letter."""
+        held = self._find(QueueState, name)
+        if held is None:
+            return 0, 0, []
+        dead, windows = held.dead, self._windows_of(held)
+        return make_page(held, windows, dead, lambda number: [number, *dead[number][:3]], position, removed_before)
+
+    queue_dead.of_node = True
+
+
+def check_priority(priority: float) -> None:
+    """Raises Refused unless the priority has an order. Call it before any change."""
+    if type(priority) not in (int, float) or math.isnan(priority):
+        raise Refused(f"a priority must be a number, not {describe_argument(priority)}")

@@ -1,0 +1,393 @@
+"""Queue: queue.Queue for all processes that use a cluster, with at-least-once delivery of messages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from operator import index
+from queue import Empty, Full
+from types import TracebackType
+from typing import Any, Generic, NamedTuple, Self, TypeVar
+
+from geraft.errors import LeaseLost, NothingHappened, OutcomeUnknown
+from geraft.structures.base.handle import StructureHandle, call_store, checked_seconds
+from geraft.structures.base.pages import read_pages
+from geraft.structures.base.state import check_seconds
+from geraft.structures.collections.transactions import TRANSACTION_SECONDS, Transaction, transact
+from geraft.structures.coordination.block_exit import BlockExit, pending_exit
+from geraft.structures.coordination.claims import answer_deadline, deadline_after, retry_idempotent
+from geraft.structures.coordination.lease_renewer import Lease, LeasedItem, renewer_of
+from geraft.structures.queueing.queue_exchange import Claim, ExchangeCommands
+from geraft.structures.queueing.queue_state import Sizes
+from geraft.structures.queueing.settling import Carrier, acknowledge_all, release_all, return_all, through_outage
+from geraft.structures.queueing.takes import Take
+from geraft.threads.native import monotonic
+from geraft.watches.notifications import wait_for
+
+T = TypeVar("T")
+
+NO_WAIT = 0.0
+"""The deadline of a call that does not block."""
+LEASE_SECONDS = 30.0
+"""How long after the death of a worker its message is delivered to another one."""
+
+
+class DeadLetter(NamedTuple, Generic[T]):
+    """A message that was taken too often. number: its id for retry_dead and bury_dead. why: the last worker's error."""
+
+    number: int
+    value: T
+    attempts: int
+    why: str
+
+
+class Message(LeasedItem, Generic[T]):
+    """A message that this caller has taken. Its lease is renewed while this process lives.
+
+    As a context manager, it is acknowledged at the end of the block, and given back if the block raises. If this object
+    is deleted before its value was read, as by an exception of a signal handler, the message is released.
+    """
+
+    def __init__(self, queue: Queue[T], lease: Lease, value: T, attempt: int) -> None:
+        super().__init__(lease)
+        self._value = value
+        self._carrier: Carrier | None = None
+        self.attempt = attempt
+        """The number of this delivery, from 1 on; without deliveries that were released."""
+        self.queue = queue
+        self._ends_with_object = False
+        self.is_settled = False
+        """Whether the message was acknowledged, given back or released."""
+
+    def __repr__(self) -> str:
+        return f"<message of {self.queue!r}, attempt {self.attempt}: {self._value!r}>"
+
+    @property
+    def value(self) -> T:
+        """The item that was put into the queue."""
+        holder = self._lease.holder
+        if holder is not None and holder() is self and not self.ends_with_object:
+            self._lease.holder = None  # the caller may keep the value alone
+        return self._value
+
+    @value.setter
+    def value(self, value: T) -> None:
+        self._value = value
+
+    @property
+    def ends_with_object(self) -> bool:
+        """Whether the message is released when this object is deleted, also after its value was read.
+
+        Such a message, like one in a `with` block, stays with this process through an outage of any length.
+        """
+        return self._ends_with_object
+
+    @ends_with_object.setter
+    def ends_with_object(self, ends: bool) -> None:
+        self._ends_with_object = self._lease.outlasts_outages = ends
+
+    def acknowledge(self, change: Callable[[Transaction], object] | None = None) -> None:
+        """Mark the message as processed, and delete it. Raises LeaseLost if the lease had ended before.
+
+        change: a function as for store.transact. Its changes are applied in the same log entry, and only if this caller
+        still holds the message. If the function raises, or its changes are rejected, the message is still held. In a
+        Worker that entry also takes the next message, so make this call last.
+
+        If the cluster does not answer for as long as a lease lasts, this raises OutcomeUnknown. When the cluster is
+        back, this process acknowledges the message; with `change` it gives the message back. A Worker waits instead.
+        If an answer is lost and the lease ends before the next attempt, this returns, and the message comes again.
+        """
+        take = self._carrier.next_take() if self._carrier is not None and change is not None else None
+        self._acknowledge(change, take)
+
+    def _acknowledge(self, change: Callable[[Transaction], object] | None, take: Take | None) -> None:
+        late: list[Message[T]] = []
+
+        def commit(transaction: Transaction | None) -> bool:
+            found = acknowledge_all([self], take, transaction)
+            late.extend(found or ())
+            return found is not None
+
+        if change is None:
+            commit(None)
+        else:
+            through_outage(  # the reads of the function may fail too
+                lambda: transact(self.queue.store, change, TRANSACTION_SECONDS, commit),
+                lambda: not self.is_settled and self._carrier is not None and self._carrier.waits_for_cluster(),
+            )
+        if late:
+            raise self._lost()
+
+    def _receive(self) -> None:
+        """Delete the message for Queue.get; task_done will report it as processed. Raises LeaseLost."""
+        attempts = 0
+
+        def end() -> bool:
+            nonlocal attempts
+            attempts += 1
+            return call_store(self.queue.store.queue_acknowledge, *self._claim, True) or attempts > 1
+
+        try:
+            done = retry_idempotent(end, monotonic() + self._lease.seconds)
+            renewer_of(self.queue.store).forget(self._lease)
+        except BaseException:
+            renewer_of(self.queue.store).end(self._lease)  # so that others get it if it was not deleted
+            raise
+        if not done:
+            raise self._lost()
+
+    def _lost(self) -> LeaseLost:
+        return LeaseLost(f"the message is not acknowledged: its lease had ended, and others may take it ({self!r})")
+
+    @property
+    def _claim(self) -> Claim:
+        return self.queue.name, self._lease.claim
+
+    def give_back(self, *, delay_seconds: float = 0, why: str = "") -> None:
+        """Return the message after a failed attempt, for delivery after delay_seconds. why: for its dead letter."""
+        check_seconds(delay_seconds)
+        self._lease.ending = "queue_give_back", delay_seconds, why if type(why) is str else ""
+        return_all([self], lambda store: call_store(store.queue_give_back, *self._claim, delay_seconds, why))
+
+    def release(self, *, delay_seconds: float = 0) -> None:
+        """Return the message unprocessed, for delivery after delay_seconds. This delivery counts as no attempt.
+
+        If the cluster can't be reached, this raises, and this process releases the message when the cluster is back.
+        """
+        release_all([self], delay_seconds)
+
+    def __enter__(self) -> Self:
+        self._lease.outlasts_outages = True
+        block = pending_exit(self)
+        if block is not None:  # a variable may refer to the message after the block has ended
+            renewer_of(self.queue.store).hold(self._lease, block)
+        return self
+
+    __exit__ = BlockExit()
+
+    def _leave(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if self.is_settled:
+            return
+        if error is None:
+            self.acknowledge()
+            return
+        try:
+            self.give_back(why=describe_error(error))
+        except (NothingHappened, OutcomeUnknown):
+            pass  # it is given back when the cluster is back
+
+
+class Queue(StructureHandle[ExchangeCommands], Generic[T]):
+    """A replicated queue with the interface of queue.Queue; `take` adds messages that survive the death of a worker.
+
+        jobs = store.queue("jobs")
+        jobs.put({"order": 5})
+
+        with jobs.take() as job:  # blocks until there is a message
+            carry_out(job.value)
+
+    Delivery is at least once: if a worker dies, or its block raises, the message is delivered again. So make the work
+    idempotent, or store the fencing token of the message with its results.
+
+    maxsize: as in queue.Queue. attempts_max: a message that was taken this often without being acknowledged becomes a
+    dead letter; 0: it is delivered again without limit. Each call applies the limits of its own Queue object, so give
+    the same ones everywhere.
+    """
+
+    kind = "queue"
+
+    def __init__(
+        self,
+        store: ExchangeCommands,
+        name: str,
+        maxsize: int = 0,
+        *,
+        attempts_max: int = 0,
+        lease_seconds: float = LEASE_SECONDS,
+    ) -> None:
+        super().__init__(store, name)
+        self.maxsize = maxsize
+        self.attempts_max = attempts_max
+        self.lease_seconds = checked_seconds(lease_seconds, "lease_seconds")
+
+    # The interface of queue.Queue
+
+    def put(
+        self,
+        item: T,
+        block: bool = True,
+        timeout: float | None = None,
+        *,
+        priority: float = 0,
+        delay_seconds: float = 0,
+    ) -> None:
+        """Add a message; if the queue is full, wait for at most `timeout` seconds. Raises queue.Full.
+
+        priority: the lowest is delivered first. delay_seconds: not delivered before. After OutcomeUnknown, the message
+        may or may not have been added; queues of store.with_options(exactly_once=True) repeat the call safely.
+        """
+        self.put_many([item], block, timeout, priority=priority, delay_seconds=delay_seconds)
+
+    def put_many(
+        self,
+        items: Iterable[T],
+        block: bool = True,
+        timeout: float | None = None,
+        *,
+        priority: float = 0,
+        delay_seconds: float = 0,
+    ) -> None:
+        """Add all messages or none, in one log entry."""
+        deadline = _deadline(block, timeout)
+        values = list(items)
+        if 0 < self.maxsize < len(values):
+            raise ValueError(f"{len(values)} messages at once never fit into a queue of {self.maxsize}")
+
+        def put() -> bool | None:
+            return call_store(self.store.queue_put, self.name, values, priority, delay_seconds, self.maxsize) or None
+
+        def look() -> bool | None:
+            return put() if self.qsize() + len(values) <= self.maxsize else None
+
+        if not put() and (not block or not wait_for(look, ("room", self.name), deadline, self.store)):
+            raise Full
+
+    def get(self, block: bool = True, timeout: float | None = None) -> T:
+        """Remove and return the next message; wait for one for at most `timeout` seconds. Raises queue.Empty.
+
+        The message is lost if this process dies before it has processed it. Use `take` where that must not happen.
+        """
+        deadline = _deadline(block, timeout)
+        while True:
+            (message,) = self._take(deadline)
+            try:
+                message._receive()
+            except LeaseLost:
+                continue
+            return message.value
+
+    def put_nowait(self, item: T) -> None:
+        self.put(item, block=False)
+
+    def get_nowait(self) -> T:
+        return self.get(block=False)
+
+    def qsize(self) -> int:
+        """Return the number of messages that are ready or delayed."""
+        ready, delayed, _, _ = call_store(self.store.queue_sizes, self.name)
+        return ready + delayed
+
+    def empty(self) -> bool:
+        return not self.qsize()
+
+    def full(self) -> bool:
+        return 0 < self.maxsize <= self.qsize()
+
+    def task_done(self) -> None:
+        """Report a message received with `get` as processed, for `join`. Raises ValueError if there is none.
+
+        If a worker dies before this call, `join` blocks until an hour after the last `get`. `take` has no such gap.
+        """
+        if not call_store(self.store.queue_task_done, self.name):
+            raise ValueError("task_done() called too many times")
+
+    def join(self) -> None:
+        """Block until all messages are processed: acknowledged, or received with `get` and reported by task_done."""
+        wait_for(
+            lambda: not call_store(self.store.queue_unfinished, self.name) or None,
+            ("queue done", self.name),
+            None,
+            self.store,
+        )
+
+    # Delivery at least once
+
+    def take(self, block: bool = True, timeout: float | None = None) -> Message[T]:
+        """Take the next message under a lease, which a thread of this process renews until the message is processed.
+
+        Waits for at most `timeout` seconds. Raises queue.Empty.
+        """
+        return self._take(_deadline(block, timeout))[0]
+
+    def take_many(self, count: int, block: bool = True, timeout: float | None = None) -> list[Message[T]]:
+        """Take up to `count` messages in one log entry, each under its own lease.
+
+        Returns fewer if their values exceed 4 MiB. Waits for the first one for at most `timeout` seconds. Raises
+        queue.Empty.
+        """
+        return self._take(_deadline(block, timeout), count)
+
+    def acknowledge_many(self, messages: Iterable[Message[T]]) -> list[Message[T]]:
+        """Acknowledge messages of this queue in one log entry. Returns those whose leases had ended before.
+
+        If the cluster does not answer for as long as a lease lasts, this raises OutcomeUnknown, and this process
+        acknowledges the messages when the cluster is back.
+        """
+        given = list(messages)
+        return (acknowledge_all(given) or []) if given else []
+
+    def release_many(self, messages: Iterable[Message[T]], *, delay_seconds: float = 0) -> None:
+        """Return unprocessed messages of this queue in one log entry, like Message.release."""
+        if given := list(messages):
+            release_all(given, delay_seconds)
+
+    def clear(self) -> int:
+        """Remove all messages that are ready or delayed; return their number."""
+        return call_store(self.store.queue_clear, self.name)
+
+    def _take(self, deadline: float | None, count: int = 1) -> list[Message[T]]:
+        take = Take([self], count)
+        try:
+            retry_idempotent(take.write, answer_deadline(self.store, deadline))
+            if not take.found and deadline != NO_WAIT:
+                wait_for(take.look, ("queue", self.name), deadline, self.store)
+            if take.found:
+                return messages_of(take)
+            take.end()
+        except BaseException as error:
+            take.fail(error)
+            raise
+        raise Empty
+
+    def sizes(self) -> Sizes:
+        """Return the numbers of ready, delayed, taken and dead messages."""
+        return Sizes(*call_store(self.store.queue_sizes, self.name))
+
+    def dead_letters(self) -> Iterator[DeadLetter[T]]:
+        """Iterate over the messages that were taken too often."""
+        read = read_pages(lambda *place: call_store(self.store.queue_dead, self.name, *place), lambda one: one[0])
+        return (DeadLetter(*one) for one in read)
+
+    def retry_dead(self, *numbers: int) -> int:
+        """Return dead letters to the queue, the given ones or all; return how many."""
+        return call_store(self.store.queue_revive, self.name, [*map(index, numbers)] or None)
+
+    def bury_dead(self, *numbers: int) -> int:
+        """Delete dead letters, the given ones or all; return how many."""
+        return call_store(self.store.queue_bury, self.name, [*map(index, numbers)] or None)
+
+
+def messages_of(take: Take) -> list[Message[Any]]:
+    """Return the messages that the take has found. Each is released if its object is deleted unread."""
+    messages = [Message(*one) for one in take.found]
+    for message in messages:
+        message._lease.outlasts_outages = False
+        renewer_of(message.queue.store).hold(message._lease, message)
+    return messages
+
+
+def describe_error(error: BaseException) -> str:
+    """Return the repr of an error, at most 1,000 characters; only its type if its repr raises."""
+    try:
+        return repr(error)[:1000].encode(errors="backslashreplace").decode()
+    except BaseException:  # from the user's __repr__; the original error matters more
+        return f"<{type(error).__name__}, which can't be shown>"
+
+
+def _deadline(block: bool, timeout: float | None) -> float | None:
+    if not block:
+        return NO_WAIT
+    if timeout is not None and timeout < 0:
+        raise ValueError("'timeout' must be a non-negative number")
+    return deadline_after(timeout)

@@ -1,0 +1,149 @@
+"""The writes that end the leases of taken messages, and what becomes of the messages if the cluster does not answer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Protocol, TypeVar
+
+from geraft.common.logs import Logger
+from geraft.errors import AnswerLost, FeatureLevelTooLow, NothingHappened, OutcomeUnknown, Rejected
+from geraft.structures.base.handle import call_store
+from geraft.structures.base.state import check_seconds
+from geraft.structures.collections.transactions import Transaction
+from geraft.structures.coordination.claims import retry_idempotent
+from geraft.structures.coordination.lease_renewer import Lease, is_outage, renewer_of
+from geraft.structures.queueing.queue_exchange import Claim, ExchangeCommands
+from geraft.structures.queueing.takes import Source, Take, release_claims
+from geraft.threads.native import monotonic
+from geraft.threads.waiters import Waiter
+
+log = Logger(__name__)
+
+R = TypeVar("R")
+
+UNSTORED = "the changes of its acknowledgement could not be stored"
+OUTAGE_PAUSE_SECONDS = 0.1
+"""Pause between two calls during an outage."""
+
+
+class Carrier(Protocol):
+    """The worker that processes a message."""
+
+    def next_take(self) -> Take | None:
+        """Return the take that shares the entry of the acknowledgement; None if no further message is wanted."""
+
+    def waits_for_cluster(self) -> bool:
+        """Return whether an acknowledgement is repeated although the cluster does not answer."""
+
+
+class Held(Protocol):
+    """A Message, as far as its settling needs it."""
+
+    is_settled: bool
+    _lease: Lease
+    _carrier: Carrier | None
+
+    @property
+    def queue(self) -> Source: ...
+
+    @property
+    def _claim(self) -> Claim: ...
+
+
+M = TypeVar("M", bound=Held)
+
+
+def through_outage(call: Callable[[], R], waits: Callable[[], bool]) -> R:
+    """Repeat an idempotent call until the cluster answers. Raises the call's last error once waits() is false."""
+    is_logged = False
+    while True:
+        try:
+            return call()
+        except (NothingHappened, OutcomeUnknown) as error:
+            if not is_outage(error) or not waits():
+                raise
+            if not is_logged:
+                log.warning("the worker waits for the cluster: %s", error)
+                is_logged = True
+        Waiter().wait(OUTAGE_PAUSE_SECONDS)
+
+
+def acknowledge_all(
+    messages: Sequence[M], take: Take | None = None, transaction: Transaction | None = None
+) -> list[M] | None:
+    """Acknowledge messages of one cluster in one log entry, together with the take and the transaction.
+
+    Returns the messages whose leases had ended before; None if the transaction has a conflict, and nothing has changed.
+    """
+    store, carrier = messages[0].queue.store, messages[0]._carrier
+    renewer, claims = renewer_of(store), [message._claim for message in messages]
+    may_be_applied = False
+
+    def attempt() -> list[bool] | None:
+        nonlocal may_be_applied
+        try:
+            is_held = _send_acknowledgements(store, claims, take, transaction)
+        except OutcomeUnknown:
+            may_be_applied = True
+            raise
+        except AnswerLost:  # this process can't decode the next message; the take raises that when it is repeated
+            return [True] * len(claims)
+        return [True] * len(claims) if may_be_applied and is_held is not None else is_held
+
+    def attempt_for_a_lease() -> list[bool] | None:
+        return retry_idempotent(attempt, monotonic() + min(message._lease.seconds for message in messages))
+
+    try:
+        is_held = through_outage(attempt_for_a_lease, lambda: carrier is not None and carrier.waits_for_cluster())
+        for message in messages if is_held is not None else ():
+            message.is_settled = True
+            renewer.forget(message._lease)
+    except BaseException as error:
+        if transaction is not None and isinstance(error, Rejected):
+            raise
+        for message in messages:
+            message.is_settled = True
+            message._lease.ending = ("queue_acknowledge",) if transaction is None else ("queue_give_back", 0, UNSTORED)
+            renewer.end(message._lease)
+        if transaction is None and is_outage(error) and isinstance(error, NothingHappened):
+            raise OutcomeUnknown(f"the acknowledgement is sent when the cluster is back: {error}") from error
+        raise
+    return None if is_held is None else [one for one, held in zip(messages, is_held, strict=True) if not held]
+
+
+def _send_acknowledgements(
+    store: ExchangeCommands, claims: list[Claim], take: Take | None, transaction: Transaction | None
+) -> list[bool] | None:
+    """Return whether each message was still held; None if the transaction has a conflict."""
+    try:
+        if take is not None and take.reaches(store):
+            return take.exchange(claims, transaction)
+        if transaction is not None:
+            return call_store(store.queues_exchange, claims, *transaction.parts(), [], 0)[0]
+    except FeatureLevelTooLow:
+        standing = store.with_options(consistency="linearizable").claim_standing
+        if transaction is not None and all(standing(*claim) for claim in claims) and not transaction.commit_in_steps():
+            return None
+    if len(claims) == 1:
+        return [call_store(store.queue_acknowledge, *claims[0])]
+    return call_store(store.queue_acknowledge.many, claims)
+
+
+def release_all(messages: Sequence[Held], delay_seconds: float) -> None:
+    """Return unprocessed messages of one cluster in one log entry."""
+    check_seconds(delay_seconds)
+    return_all(messages, lambda store: release_claims(store, [message._claim for message in messages], delay_seconds))
+
+
+def return_all(messages: Sequence[Held], write: Callable[[ExchangeCommands], object]) -> None:
+    """Stop renewing the leases, and write. If that fails, the leases are ended in the background."""
+    store = messages[0].queue.store
+    try:
+        for message in messages:
+            message.is_settled = True
+            renewer_of(store).forget(message._lease)
+        write(store)
+    except BaseException:
+        for message in messages:
+            renewer_of(store).end(message._lease)
+        raise

@@ -1,0 +1,71 @@
+"""What the workers of geraft-jobs and geraft-django share: unknown tasks, dead letters, and stored tracebacks."""
+
+from __future__ import annotations
+
+from traceback import format_exception
+from typing import Any
+
+from geraft.common.logs import Logger
+from geraft.errors import NothingHappened, OutcomeUnknown
+from geraft.structures.coordination.locks import Lock
+from geraft.structures.queueing.postponing import Postponer
+from geraft.structures.queueing.queues import Message
+from geraft.structures.store import Structures
+
+log = Logger(__name__)
+
+TRACEBACK_CHARACTERS = 50_000
+"""The longest traceback that is stored; a longer one loses its beginning."""
+UNKNOWN_SECONDS = 5.0
+"""The shortest delay before an unknown task is delivered again."""
+SPARE_ATTEMPTS = 7
+"""Further deliveries in which workers try to store that a task has failed. Then its message is a dead letter."""
+NO_TASK = "the message is no task"
+"""Stored as the `why` of a dead letter. `geraft tasks` recognizes by it that the queue is one of tasks."""
+
+
+class UnknownTasks:
+    """Leaves the tasks that a worker can't run to other workers, as during a deployment. For any thread."""
+
+    def __init__(self) -> None:
+        self._postponer = Postponer()
+
+    def release(self, message: Message[Any], name: str, priority: float, why: str) -> None:
+        """Return the message to its queue with a delay, without counting an attempt."""
+        if self._postponer.is_log_due(name):
+            log.warning("task %s waits for another worker: %s", name, why)
+        with self._postponer.delay(UNKNOWN_SECONDS) as seconds:
+            if message.attempt == 1:
+                release(message, seconds)
+            else:  # below feature level 3 a release counts as an attempt, and only a new message begins at the first
+                queue, value = message.queue.name, message.value
+                message.acknowledge(lambda new: new.put(queue, value, priority=priority, delay_seconds=seconds))
+
+
+def refuse(message: Message[Any]) -> None:
+    """Use up an attempt of a message that is no task, so that it soon is a dead letter."""
+    if message.attempt == 1:
+        log.error("a message of %r is no task, and becomes a dead letter", message.queue)
+    message.give_back(why=NO_TASK)
+
+
+def release(message: Message[Any], delay_seconds: float = 0) -> None:
+    """Release the message, also if the cluster can't be reached."""
+    try:
+        message.release(delay_seconds=delay_seconds)
+    except (NothingHappened, OutcomeUnknown):
+        pass  # the process completes the release in the background
+
+
+def result_lock(store: Structures, results: str, id: str) -> Lock:
+    """Return the lock under which a failed task of django.tasks is requeued or forgotten. results: its cache."""
+    return store.lock(f"{results} {id}")
+
+
+def traceback_of(error: BaseException) -> str:
+    """Return the end of the traceback, as text that can be stored."""
+    try:
+        text = "".join(format_exception(error))
+    except BaseException:  # the user's code may raise anything while its error is described
+        text = f"{type(error).__name__}, which can't be shown\n"
+    return text[-TRACEBACK_CHARACTERS:].encode(errors="backslashreplace").decode()

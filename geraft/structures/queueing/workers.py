@@ -1,0 +1,237 @@
+"""Worker: processes the messages of queues."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from math import inf
+from queue import Empty
+from typing import Any, Generic, TypeVar
+
+from gevent import GreenletExit
+
+from geraft.common.logs import Logger
+from geraft.errors import AnswerLost, LeaseLost, NothingHappened, OutcomeUnknown
+from geraft.structures.queueing.postponing import Postponer
+from geraft.structures.queueing.queue_groups import QueueGroup
+from geraft.structures.queueing.queues import Message, Queue, describe_error
+from geraft.structures.queueing.takes import Take
+from geraft.threads.native import monotonic
+from geraft.threads.signal_handlers import passed_signal_handler
+
+__all__ = ["QueueGroup", "Worker", "ends_process", "retry_delay_seconds"]
+
+log = Logger(__name__)
+
+T = TypeVar("T")
+
+RETRY_SECONDS_MAX = 3600.0
+"""The longest delay before a failed message is delivered again."""
+FAREWELL_SECONDS = 300.0
+"""How long a worker that was stopped waits for the cluster, to acknowledge the messages that it has processed."""
+
+
+class Worker(Generic[T]):
+    """Processes the messages of some queues until it is stopped.
+
+        worker = Worker([store.queue("mails", attempts_max=3)], lambda message: send(message.value))
+        worker.run()  # returns after SIGTERM or SIGINT, once the current message is processed
+
+    carry_out: called with each message. When it returns, the message is acknowledged, unless it is settled; the same
+    log entry takes the next message. When it raises anything, SystemExit included, the error is logged, and the worker
+    continues; the message is delivered again after one second, then after two, four and so on, up to an hour.
+
+    queues: earlier ones take precedence, unless they take_turns. threads: how many messages are processed at a time;
+    with one, run() uses the calling thread.
+
+    While the cluster can't be reached, the worker keeps its messages and waits, after stop() for about five minutes.
+    """
+
+    def __init__(
+        self,
+        queues: Iterable[Queue[T]],
+        carry_out: Callable[[Message[T]], object],
+        *,
+        threads: int = 1,
+        take_turns: bool = False,
+    ) -> None:
+        self._group = QueueGroup(queues, take_turns=take_turns)
+        if type(threads) is not int or threads < 1:
+            raise ValueError(f"threads must be a whole number from 1 on, not {threads!r}")
+        self._carry_out = carry_out
+        self._threads = threads
+        self._insisted = False
+        self._gives_up_at = inf
+        self._postponer = Postponer()
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether stop() was called, or a signal has arrived."""
+        return self._group.is_stopped
+
+    def waits_for_cluster(self) -> bool:
+        """Return whether the outcome of a processed message is still worth another attempt to write it."""
+        return monotonic() < self._gives_up_at
+
+    def run(self, *, until_empty: bool = False) -> None:
+        """Process messages until stop() is called or SIGTERM or SIGINT arrives; with until_empty, until none is ready.
+
+        Signals are handled only in the main thread. The second signal ends the process at once; other workers then
+        process the current messages again. An error that ends one thread stops the others, and is raised.
+        """
+        with self._hearing_signals():
+            if self._threads == 1:
+                self._run(until_empty)
+                return
+            errors: list[BaseException] = []
+
+            def run() -> None:
+                try:
+                    self._run(until_empty)
+                except BaseException as error:
+                    errors.append(error)
+                    self.stop()
+
+            threads = [
+                threading.Thread(target=run, name=f"geraft worker {number}", daemon=True)
+                for number in range(self._threads)
+            ]
+            for one in threads:
+                one.start()
+            for one in threads:
+                one.join()
+            if errors:
+                raise errors[0]
+
+    def stop(self) -> None:
+        """Take no more messages: run() returns when the current ones are processed. Safe in any thread and in signal
+        handlers.
+        """
+        self._gives_up_at = min(self._gives_up_at, monotonic() + FAREWELL_SECONDS)
+        self._group.stop()
+
+    def run_next(self, timeout: float | None = None) -> Message[T] | None:
+        """Process the next message, and return it; None if there is none within `timeout` seconds, or after stop()."""
+        try:
+            (message,) = self._group.take_many(1, timeout=timeout)
+        except Empty:
+            return None
+        self._deal_with(message, _Carrier(self, None))
+        return message
+
+    @staticmethod
+    def is_ended_by(error: BaseException) -> bool:
+        """Return whether an exception from carry_out is meant to end the process, and is not an error of the called
+        code.
+
+        That holds for exceptions of signal handlers, for Ctrl-C and for the end of a greenlet. It never holds for what
+        the code raises itself, SystemExit and KeyboardInterrupt included.
+        """
+        return ends_process(error)
+
+    def _run(self, until_empty: bool) -> None:
+        deadline = 0 if until_empty else None
+        if type(self).run_next is not Worker.run_next:  # the code of a subclass must not delay a message that is taken
+            while not self.is_stopped and (self.run_next(deadline) is not None or not until_empty):
+                pass
+            return
+        take = self._new_take(deadline)
+        try:
+            while True:
+                try:
+                    messages = self._group._complete(take, deadline)
+                except AnswerLost as error:
+                    if self._postponer.is_log_due(str(error)):
+                        log.error("a message waits for a worker that can decode it: %s", error)
+                    messages = []
+                take = self._new_take(deadline)
+                if messages:
+                    self._deal_with(messages.pop(), _Carrier(self, take))
+        except Empty:
+            return
+        except BaseException as error:
+            take.fail(error)
+            raise
+
+    def _new_take(self, deadline: float | None) -> Take:
+        take = self._group._new_take(1, deadline)
+        take.postponer = self._postponer
+        return take
+
+    def _deal_with(self, message: Message[T], carrier: _Carrier) -> None:
+        message.ends_with_object, message._carrier = True, carrier
+        try:
+            self._carry_out(message)
+        except BaseException as error:
+            is_the_end = self._insisted or self.is_ended_by(error)
+            if not is_the_end:
+                log.exception("a message of %r was not carried out, attempt %d", message.queue, message.attempt)
+            try:
+                if not message.is_settled:
+                    delay_seconds = 0 if is_the_end else retry_delay_seconds(message.attempt)
+                    message.give_back(delay_seconds=delay_seconds, why=describe_error(error))
+            except (NothingHappened, OutcomeUnknown):
+                pass  # it is given back when the cluster is back
+            if is_the_end:
+                raise
+            return
+        try:
+            if not message.is_settled:
+                message._acknowledge(None, carrier.next_take())
+        except (LeaseLost, NothingHappened, OutcomeUnknown) as error:
+            log.warning("a message was carried out, and may be carried out again: %s", error)
+
+    @contextmanager
+    def _hearing_signals(self) -> Iterator[None]:
+        """Stop the worker on SIGTERM and SIGINT inside this context, if this is the main thread."""
+
+        def end(*_: Any) -> None:
+            if self._group.is_stopped:
+                self._insisted = True
+                raise SystemExit
+            self.stop()
+
+        ours = (signal.SIGTERM, signal.SIGINT) if threading.current_thread() is threading.main_thread() else ()
+        before = {number: signal.signal(number, end) for number in ours}
+        try:
+            yield
+        finally:
+            for number, handler in before.items():
+                signal.signal(number, handler)
+
+
+class _Carrier:
+    """What a message needs of its worker. take: for the message that follows; None if there is only this one."""
+
+    def __init__(self, worker: Worker[Any], take: Take | None) -> None:
+        self._worker = worker
+        self._take = take
+
+    def next_take(self) -> Take | None:
+        return None if self._worker.is_stopped else self._take
+
+    def waits_for_cluster(self) -> bool:
+        return self._worker.waits_for_cluster()
+
+
+def retry_delay_seconds(attempt: int) -> float:
+    """Return the delay before the next delivery of a message that failed at this attempt, from 1 on."""
+    return float(min(2 ** min(attempt - 1, 20), RETRY_SECONDS_MAX))
+
+
+def ends_process(error: BaseException) -> bool:
+    """Return whether an exception from a user's function is meant to end the process, and is not an error of that
+    function.
+
+    That holds for exceptions of signal handlers, for Ctrl-C and for the end of a greenlet. It never holds for what the
+    function raises itself, SystemExit and KeyboardInterrupt included.
+    """
+    if isinstance(error, Exception):
+        return False
+    if isinstance(error, GreenletExit):
+        return True
+    if isinstance(error, KeyboardInterrupt) and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        return threading.current_thread() is threading.main_thread()
+    return passed_signal_handler(error)

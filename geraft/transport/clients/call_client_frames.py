@@ -1,0 +1,437 @@
+"""Client side of calls in frames: a stream for writes and reads, and requests for the current leader. The server side
+is call_server_frames.py.
+
+The calling thread writes its request to the socket, together with queued requests of other threads. A greenlet of a hub
+reads the answers. So a single call wakes no thread to be sent, and one thread to be answered. Many threads that
+call again and again wait for each other (crowd.py).
+"""
+
+from __future__ import annotations
+
+import errno
+import ssl
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import gevent
+
+from geraft.calls.requests import Call
+from geraft.common.logs import Logger
+from geraft.config import ENVELOPE_BYTES
+from geraft.errors import AccessDenied, GeraftError, Rejected, Unreachable
+from geraft.pb import geraft_pb2 as pb
+from geraft.security.tls import tls_error_reason
+from geraft.threads.hub import HubThread
+from geraft.threads.native import existing_hub, monotonic, native_lock
+from geraft.transport.clients.call_client import ANSWER_SECONDS, CallStream, ReturnUnexecuted
+from geraft.transport.clients.crowd import Crowd
+from geraft.transport.members import liveness
+from geraft.transport.members.liveness import KeepaliveTimeout
+from geraft.transport.protocol import failures, wire
+from geraft.transport.protocol.dialer import Dialer
+from geraft.transport.protocol.frames import PIECE_BYTES_MAX, PREFACE, FrameConnection, FrameOutbox, Frames, frame
+from geraft.transport.protocol.tls_socket import frame_connection
+from geraft.transport.protocol.wire import BadMessage
+
+log = Logger(__name__)
+
+ANSWER_BYTES_MAX = 1024 * 1024
+"""Largest answer to a request for the leader: the names and addresses of all members."""
+
+OnClusterInfo = Callable[[pb.ClusterInfoRep | None, GeraftError | None], None]
+"""Gets the answer, or the reason why there is none. Called in any thread; must not block."""
+
+
+class FramesUnsupported(Unreachable):
+    """The server does not support frames: use gRPC.
+
+    sure: it answered in another protocol. Otherwise it only closed the connection, as a stopping node does.
+    """
+
+    def __init__(self, sentence: str, *, sure: bool) -> None:
+        super().__init__(sentence)
+        self.sure = sure
+
+
+def exchange_hello(connection: FrameConnection, peer: str, kind: int, hello: bytes) -> tuple[Frames, int, bytes]:
+    """Send the preface and a hello. Returns the frames that follow, and the kind and bytes of the answer.
+
+    Raises OSError, BadMessage, FramesUnsupported, and the error with which the server rejects the hello.
+    """
+    connection.send_now(PREFACE + frame(kind, hello))
+    try:
+        preface = connection.preface()
+    except TimeoutError:
+        raise
+    # In TLS 1.3 the client may send before the server has checked its certificate, so the rejection arrives here.
+    except ssl.SSLError as refused:
+        raise AccessDenied(
+            f"{peer} does not accept the certificate of this process ({tls_error_reason(refused)}): make one by"
+            " `geraft certs` with the authority that the nodes have in ca.crt or clients-ca.crt"
+        ) from None
+    except OSError:  # a server that does not know the preface may close the connection without an answer
+        preface = b""
+    if preface != PREFACE:
+        raise FramesUnsupported(f"{peer} does not support frames", sure=bool(preface))
+    frames = connection.frames()
+    kind, encoded = next(frames)
+    if kind == pb.ITEM_KIND_FAILURE:
+        error = failures.with_server_address(
+            peer, failures.error_from_failure(wire.parse(pb.Failure.FromString, encoded))
+        )
+        raise FramesUnsupported(str(error), sure=True) if type(error) is Rejected else error
+    return frames, kind, encoded
+
+
+def connection_error(peer: str, failed: Exception) -> GeraftError:
+    """The error for callers of a connection that ended with this exception."""
+    match failed:
+        case GeraftError():
+            return failed
+        case ssl.SSLError():
+            return Unreachable(f"{peer}: no TLS: {tls_error_reason(failed)}")
+        case OSError():
+            return Unreachable(f"{peer}: {failed.strerror or failed}")
+        case BadMessage():
+            return Unreachable(f"{peer}: {failed}")
+    log.error("the connection to %s failed", peer, exc_info=failed)
+    return Unreachable(f"{peer}: {failed}")
+
+
+def ask_who_leads(
+    hub: HubThread, dialer: Dialer, address: str, group: str, timeout_seconds: float, answered: OnClusterInfo
+) -> None:
+    """Ask the server at the address for the leader, over a new connection. answered: called once; with
+    FramesUnsupported if gRPC must be used. Any thread; never blocks. Raises as HubThread.post.
+
+    The TLS handshake does not count for timeout_seconds: the answer may come dialer.handshake_seconds later.
+    """
+    hub.spawn(_ask, hub, dialer, address, group, timeout_seconds, answered)
+
+
+def _ask(
+    hub: HubThread, dialer: Dialer, address: str, group: str, timeout_seconds: float, answered: OnClusterInfo
+) -> None:
+    try:
+        with dialer.turn(hub, address, "question"), _time_limit(timeout_seconds + dialer.handshake_seconds):
+            answer = _fetch_cluster_info(hub, dialer, address, group, timeout_seconds)
+    except Exception as failed:
+        answered(None, connection_error(address, failed))
+    else:
+        answered(answer, None)
+
+
+def _time_limit(seconds: float) -> gevent.Timeout:
+    return gevent.Timeout(seconds, TimeoutError(errno.ETIMEDOUT, "it takes connections, but does not respond"))
+
+
+def _fetch_cluster_info(
+    hub: HubThread, dialer: Dialer, address: str, group: str, timeout_seconds: float
+) -> pb.ClusterInfoRep:
+    connection = frame_connection(
+        hub, dialer.connect(hub, address, "", timeout_seconds), min(dialer.message_bytes_max, ANSWER_BYTES_MAX)
+    )
+    try:
+        hello = pb.CallerHelloReq(group=group, token=dialer.token).SerializeToString()
+        with _time_limit(timeout_seconds):
+            _, kind, encoded = exchange_hello(connection, address, pb.ITEM_KIND_CLUSTER_INFO_REQ, hello)
+        return _cluster_info_in(kind, encoded)
+    finally:
+        connection.release()
+
+
+def _cluster_info_in(kind: int, encoded: bytes) -> pb.ClusterInfoRep:
+    if kind != pb.ITEM_KIND_CLUSTER_INFO_REP:
+        raise BadMessage(f"a frame of kind {kind} is no answer to a request for the leader")
+    return wire.parse(pb.ClusterInfoRep.FromString, encoded)
+
+
+CONNECT_SECONDS = 2.0
+"""Limit for establishing a connection."""
+LOOK_SECONDS = 0.5
+"""Interval at which the hub checks for calls that no thread sends."""
+RECEIVING_SECONDS = 1.0
+"""For this long after its last bytes a large answer counts as being transferred."""
+
+
+class PendingCalls:
+    """Queue of calls; the next sending thread takes them all."""
+
+    def __init__(self) -> None:
+        self.calls: deque[Call] = deque()
+
+    @property
+    def waiting_count(self) -> int:
+        return len(self.calls)
+
+    def put(self, item: Call, size_bytes: int = 0) -> None:
+        self.calls.append(item)
+
+    def take_more(self) -> Call | None:
+        try:
+            return self.calls.popleft()
+        except IndexError:
+            return None
+
+    def close(self) -> None:
+        pass
+
+
+class FramedCallStream(CallStream):
+    """A CallStream over a connection of its own. Calls returned with FramesUnsupported were never sent.
+
+    A signal handler may raise in a sending thread at any point, more than once. The hub then completes or ends the
+    interrupted work, as no signal handler runs in the hub's thread.
+
+    gathers: the callers wait in hubs of their own; calls made in one turn of such a hub are sent together. id: of the
+    member that must answer; by default any member may. group: the server's group for calls that name none. header:
+    identifies this member, if the caller is one. store: rpcs.store_name of the node that must answer; by default any
+    node may. options: those of CallStream.
+    """
+
+    def __init__(
+        self,
+        hub: HubThread,
+        dialer: Dialer,
+        address: str,
+        peer: str,
+        *,
+        gathers: bool = False,
+        id: str = "",
+        group: str = "",
+        header: bytes = b"",
+        store: bytes = b"",
+        **options: Any,
+    ) -> None:
+        self._calls = PendingCalls()
+        super().__init__(peer, self._calls, **options)
+        self._gathers = gathers
+        self._hub = hub
+        self._dialer = dialer
+        self._address = address
+        self._id = id
+        self._hello = pb.CallerHelloReq(
+            group=group, message_bytes_max=dialer.message_bytes_max, token=dialer.token, takes_pieces=True, store=store
+        )
+        if header:
+            self._hello.header.ParseFromString(header)
+        self._frames = FrameOutbox(hub)
+        self._sending = native_lock()
+        """Held by the sending thread. Other threads leave their calls in the queue for it."""
+        self._is_unfinished = False
+        """True while a message is being sent. If the lock is free at the same time, the sending thread was interrupted
+        and the message may be lost."""
+        self._crowd = Crowd(hub, lambda: self._number + len(self._calls.calls), self._send)
+        self._has_thread_callers = False
+        """Whether the newest call came from a native thread that waits for this call alone."""
+        self._arrived_at = -RECEIVING_SECONDS
+        self._tells_cluster = False
+        self._questions: deque[list[OnClusterInfo]] = deque()  # an empty list was answered already
+        self._greenlet: Any = None
+        hub.post(self._begin)
+
+    # Sending, in the callers' threads
+
+    def submit(self, calls: list[Call], group: str = "", returned: ReturnUnexecuted | None = None) -> None:
+        try:
+            super().submit(calls, group, returned)
+            if not self._request_bytes_max:
+                return  # the stream is not up yet; _converse sends the queue then
+            hub: Any = existing_hub() if self._gathers else None
+            self._has_thread_callers = is_of_thread = self._gathers and hub is None and len(calls) == 1
+            if is_of_thread and self._crowd.holds(len(self._calls.calls)):
+                return
+            if hub is None or hub is gevent.getcurrent():
+                self._send()
+            else:  # one send for all calls of this turn of the hub: sending the first one alone would delay the others
+                hub.loop.run_callback(self._send)
+        except BaseException:
+            self._interrupted()
+            raise
+
+    def _send(self) -> None:
+        """Send all queued calls, unless another thread is sending: that thread sends them, too."""
+        waiting = self._calls
+        try:
+            while (waiting.calls or self._is_unfinished) and not self._sending.locked():
+                with self._sending:
+                    if self._error is not None:
+                        return
+                    if self._is_unfinished:
+                        self._interrupted()
+                        return
+                    self._is_unfinished = True
+                    for message in self._messages():
+                        self._frames.put((pb.ITEM_KIND_CALL_REQ, message))
+                    self._is_unfinished = False
+        except BaseException:
+            self._interrupted()
+            raise
+
+    def _send_low_priority(self, message: bytes) -> None:
+        self._frames.put_low_priority((pb.ITEM_KIND_CALL_REQ, message))
+
+    def _take_next(self) -> Call | None:
+        """Copy the call to _next before it leaves the queue, so that an interrupted thread loses none."""
+        calls = self._calls.calls
+        if not calls:
+            self._next = None
+            return None
+        self._next = call = calls[0]
+        calls.popleft()
+        return call
+
+    def _interrupted(self) -> None:
+        """Have the hub check for unfinished work at once."""
+        with suppress(GeraftError):  # otherwise the hub has ended, and the connection with it
+            self._hub.post(self._continue_interrupted)
+
+    def _continue_interrupted(self) -> None:
+        """Continue after an interrupted thread. Ends the connection if a message may be lost, as nothing tells how much
+        of it was sent; else sends the queue. On the hub."""
+        if not self._sending.acquire(False):
+            return  # another thread is sending
+        is_unfinished = self._is_unfinished
+        self._sending.release()
+        if is_unfinished and self._error is None:
+            self._break(Unreachable(f"the connection to {self._peer} was closed, as a caller was interrupted"))
+            self._frames.close()
+        elif self._request_bytes_max:
+            self._send()
+
+    def ask_who_leads(self, timeout_seconds: float, answered: OnClusterInfo) -> bool:
+        """Ask the server for the leader, over this connection. Returns False if the server does not support that; else
+        `answered` is called once. Any thread; never blocks."""
+        question = [answered]
+        late = Unreachable(f"{self._peer}: no answer in time")
+        with self._lock:
+            if self._error is not None or not self._tells_cluster:
+                return False
+            self._questions.append(question)
+        self._frames.put((pb.ITEM_KIND_CLUSTER_INFO_REQ, b""))
+        with suppress(GeraftError):  # otherwise the hub has ended, and the question with the connection
+            self._hub.post(gevent.spawn_later, timeout_seconds, _answer, question, None, late)
+        return True
+
+    def _break(self, error: GeraftError, taken: int | None = None) -> None:
+        super()._break(error, taken)
+        while self._questions:
+            with suppress(IndexError):  # another thread took it
+                _answer(self._questions.popleft(), None, error)
+
+    # Receiving, on the hub
+
+    def _begin(self) -> None:
+        self._greenlet = gevent.spawn(self._run)
+
+    def close(self) -> None:
+        try:
+            self._hub.post(self._close_on_hub)
+        except GeraftError:  # the hub has ended, and the connection with it
+            self._break(self._closed())
+
+    def _closed(self) -> Unreachable:
+        return Unreachable(f"the connection to {self._peer} was closed")
+
+    def _close_on_hub(self) -> None:
+        self._break(self._closed())
+        if self._greenlet is not None:
+            self._greenlet.kill(block=False)
+
+    def _run(self) -> None:
+        """Connect, and read answers until the connection ends."""
+        error: GeraftError = Unreachable(f"{self._peer} closed the connection")
+        taken: int | None = None
+        connection: FrameConnection | None = None
+        try:
+            with self._dialer.turn(self._hub, self._address, "calls"):
+                sock = self._dialer.connect(self._hub, self._address, self._id, CONNECT_SECONDS)
+            connection = frame_connection(self._hub, sock, self._dialer.message_bytes_max, self._frames)
+            error, taken = self._converse(connection)
+        except Exception as failed:
+            error = connection_error(self._peer, failed)
+        finally:
+            self._break(error, taken)
+            self._frames.close()
+            if connection is not None:
+                connection.release()
+
+    def _converse(self, connection: FrameConnection) -> tuple[GeraftError, int | None]:
+        """Exchange frames until the server ends the stream. Returns the reason, and how many calls the server received
+        if it reported that. Raises OSError, BadMessage and GeraftError."""
+        with gevent.Timeout(ANSWER_SECONDS, TimeoutError(errno.ETIMEDOUT, "no answer to the hello")):
+            hello = self._hello.SerializeToString()
+            frames, _, encoded = exchange_hello(connection, self._peer, pb.ITEM_KIND_CALLER_HELLO_REQ, hello)
+        up = wire.parse(pb.HelloRep.FromString, encoded)
+        connection.takes_pieces = True
+        connection.arriving = self._note_progress
+        connection.begin()
+        if self._check_server is not None and up.tells_cluster:
+            self._check_server(self._ask_first(frames))
+        bytes_max = min(up.message_bytes_max, self._dialer.message_bytes_max) - ENVELOPE_BYTES
+        self._packed_bytes_max = bytes_max
+        if up.takes_pieces:
+            connection.limit_send_buffer()
+            self._packed_bytes_max = min(bytes_max, PIECE_BYTES_MAX)
+        self._request_bytes_max = bytes_max  # from now on callers send by themselves
+        self._tells_cluster = up.tells_cluster
+        self._send()
+        watch = KeepaliveTimeout(self._hub, connection, self._end_unresponsive)
+        checks: Any = self._hub.hub.loop.timer(LOOK_SECONDS, LOOK_SECONDS)
+        checks.start(self._continue_interrupted)
+        try:
+            for kind, encoded in frames:
+                if kind == pb.ITEM_KIND_CALL_REP:
+                    self._take_answers(wire.parse(pb.CallRep.FromString, encoded))
+                    encoded = b""  # frees a large answer while the connection waits for the next one
+                elif kind == pb.ITEM_KIND_CLUSTER_INFO_REP:
+                    answer = wire.parse(pb.ClusterInfoRep.FromString, encoded)
+                    if self._questions:
+                        _answer(self._questions.popleft(), answer, None)
+                elif kind == pb.ITEM_KIND_FAILURE:
+                    return self._failure_in(encoded)
+                elif kind != pb.ITEM_KIND_KEEPALIVE_REP:
+                    raise BadMessage(f"a frame of kind {kind} is no answer")
+            raise AssertionError("frames() ends only with an exception")
+        finally:
+            self._crowd.end()
+            watch.end()
+            checks.stop()
+            checks.close()
+
+    def _take_answers(self, record: pb.CallRep) -> None:
+        if self._has_thread_callers:
+            self._crowd.expect(len(record.answers))
+        self._answered(record)
+
+    def _ask_first(self, frames: Frames) -> pb.ClusterInfoRep:
+        """Ask for the leader while no call is sent yet. Raises as _converse."""
+        self._frames.put((pb.ITEM_KIND_CLUSTER_INFO_REQ, b""))
+        with _time_limit(ANSWER_SECONDS):
+            kind, encoded = next(one for one in frames if one[0] != pb.ITEM_KIND_KEEPALIVE_REP)
+        if kind == pb.ITEM_KIND_FAILURE:
+            raise self._failure_in(encoded)[0]
+        return _cluster_info_in(kind, encoded)
+
+    def _note_progress(self, size_bytes: int) -> None:
+        self._arrived_at = monotonic()
+
+    @property
+    def is_narrow(self) -> bool:
+        return self._frames.waiting_bytes > 0 or monotonic() - self._arrived_at < RECEIVING_SECONDS
+
+    def _failure_in(self, encoded: bytes) -> tuple[GeraftError, int | None]:
+        failure = wire.parse(pb.Failure.FromString, encoded)
+        return failures.error_from_failure(failure), failure.taken if failure.HasField("taken") else None
+
+    def _end_unresponsive(self) -> None:
+        self._break(Unreachable(f"{self._peer}: {liveness.SENTENCE}"))
+        self._frames.close()
+
+
+def _answer(question: list[OnClusterInfo], answer: pb.ClusterInfoRep | None, error: GeraftError | None) -> None:
+    """Answer the question unless it was answered already."""
+    with suppress(IndexError):
+        question.pop()(answer, error)

@@ -1,0 +1,182 @@
+"""Feeds over the wire: the RPCs that serve consumers, and the encoding of questions and pages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from itertools import groupby, starmap
+from typing import Any
+
+from geraft.app import LogTime
+from geraft.calls.requests import timeout_in_ms
+from geraft.common.logs import audit
+from geraft.config import ENVELOPE_BYTES
+from geraft.core.entries import EntryTime
+from geraft.errors import ConfigError, GeraftError, ProposalDropped
+from geraft.feeds.items import AdminAct, Compacted, FeedItem, FeedPage, FeedRequest
+from geraft.names import check_id, printable
+from geraft.pb import geraft_pb2 as pb
+from geraft.replicated.applied_time import log_time_of
+from geraft.security.identity import SecurityRole
+from geraft.transport.protocol import failures, wire
+from geraft.transport.protocol.rpcs import Context, limited_by_deadline
+from geraft.transport.protocol.wire import BadMessage
+from geraft.transport.services import Services
+from geraft.transport.serving.authorization import Authorizer, client_for_key_rules
+from geraft.transport.serving.limits import BUDGET_EXHAUSTED, CALL_BYTES
+
+WAIT_SECONDS_MAX = 30.0
+"""Longest time that one request waits for new entries."""
+PAGE_BYTES_MAX = 1024 * 1024
+"""Limit for the part of the log that one answer reads, unless a single command is larger."""
+ITEM_BYTES = 20
+"""Upper bound for a command's size in an answer beside its own bytes and those of its reply."""
+FAILURE_BYTES = 8192
+"""Upper bound for an error that stands in place of a reply."""
+
+
+class FeedRpcs:
+    """Handlers of ReadFeed and ReadSignals. message_bytes_max: limit for an answer."""
+
+    def __init__(self, services: Services, message_bytes_max: int, authorizer: Authorizer) -> None:
+        self._authorizer = authorizer
+        self._services = services
+        self._bytes_max = message_bytes_max - ENVELOPE_BYTES
+
+    def read_feed(self, encoded: bytes, context: Context) -> bytes:
+        ask = decode_ask(wire.parse(pb.ReadFeedReq.FromString, encoded))
+        wait_seconds = limited_by_deadline(context, min(ask.wait_seconds, WAIT_SECONDS_MAX))
+        identity = self._authorizer.caller(context)
+        if ask.acts:
+            self._authorizer.check(SecurityRole.ADMIN, "read what admins did", identity)
+        client = client_for_key_rules(identity) or ask.client
+        rules = self._services.access_rules
+        if ask.mark is not None and client and rules is not None:
+            refusal = rules.refuses_feed(client, ask.mark.name)
+            if refusal is not None:
+                audit.warning("client %s was not allowed to read a feed, by the rules for keys", printable(client))
+                raise refusal
+        ask = ask._replace(wait_seconds=wait_seconds, client=client, bytes_max=min(ask.bytes_max, PAGE_BYTES_MAX))
+        encoded = encode_page(self._services.read_feed(ask), self._bytes_max)
+        if len(encoded) > CALL_BYTES and not self._authorizer.share_for(identity).reserve_until_end(
+            len(encoded), context
+        ):
+            raise ProposalDropped(BUDGET_EXHAUSTED)  # the consumer asks again
+        return encoded
+
+    def read_signals(self, encoded: bytes, context: Context) -> bytes:
+        record = wire.parse(pb.ReadSignalsReq.FromString, encoded)
+        wait_seconds = limited_by_deadline(context, min(record.timeout_ms / 1000, WAIT_SECONDS_MAX))
+        return self._services.read_signals(record.after, wait_seconds).SerializeToString()
+
+
+def checked_mark(record: pb.FeedMark) -> pb.FeedMark:
+    """Return the record if it may enter the log. Raises BadMessage."""
+    try:
+        check_id(record.name, "the name of a feed")
+        if record.store_id:
+            check_id(record.store_id, "the id of a store")
+    except ConfigError as error:
+        raise BadMessage(str(error)) from None
+    wire.checked_index(record.index)
+    return record
+
+
+def encode_ask(ask: FeedRequest) -> pb.ReadFeedReq:
+    return pb.ReadFeedReq(
+        mark=ask.mark,
+        of_node=ask.of_node,
+        after=ask.after,
+        bytes_max=ask.bytes_max,
+        timeout_ms=timeout_in_ms(ask.wait_seconds) if ask.wait_seconds else 0,
+        client=ask.client,
+        acts=ask.acts,
+    )
+
+
+def decode_ask(record: pb.ReadFeedReq) -> FeedRequest:
+    """Raises BadMessage."""
+    mark = checked_mark(record.mark) if record.HasField("mark") else None
+    after, wait_seconds = wire.checked_index(record.after), record.timeout_ms / 1000
+    return FeedRequest(mark, record.of_node, after, record.bytes_max, wait_seconds, record.client, record.acts)
+
+
+def encode_page(page: FeedPage, bytes_max: int) -> bytes:
+    """Encode as much of the page as fits. If only the first command fits without its reply, the reply is left out, as
+    one that is not known."""
+    items = page.items
+    count = _fitting(items, bytes_max)
+    record = pb.ReadFeedRep(mark=page.mark, upto=page.upto, generation=page.generation)
+    if count < len(items):
+        items = items[:count] or [items[0]._replace(result=None)]
+        record.upto = items[-1].index
+    if page.compacted is not None:
+        record.compacted_index = page.compacted.index
+    record.entries.extend(starmap(_encode_entries, groupby(items, _what_they_share)))
+    return record.SerializeToString()
+
+
+def _fitting(items: Sequence[FeedItem], bytes_max: int) -> int:
+    """Number of items that fit into a message of this size."""
+    left = bytes_max
+    for count, (_, _, _, command, result) in enumerate(items):
+        left -= len(command) + ITEM_BYTES
+        if result is not None:
+            left -= len(result) if isinstance(result, bytes) else FAILURE_BYTES
+        if left < 0:
+            return count
+    return len(items)
+
+
+def _what_they_share(item: FeedItem) -> tuple[int, LogTime, bool, bool]:
+    return item.term, item.time, item.result is not None, isinstance(item, AdminAct)
+
+
+def _encode_entries(shared: tuple[int, LogTime, bool, bool], items: Iterable[FeedItem]) -> pb.AppliedEntries:
+    term, time, is_known, are_acts = shared
+    indexes, _, _, commands, results = zip(*items, strict=True)
+    record = pb.AppliedEntries(
+        term=term,
+        elapsed_us=round(time.elapsed_seconds * 1_000_000),
+        wall_us=round(time.wall_seconds * 1_000_000),
+        generation=time.generation,
+        indexes=indexes,
+        commands=commands,
+        acts=are_acts,
+    )
+    if is_known:
+        try:
+            record.replies.extend(results)
+        except TypeError:  # some results are errors
+            del record.replies[:]
+            record.replies.extend([result if isinstance(result, bytes) else b"" for result in results])
+            for position, result in enumerate(results):
+                if isinstance(result, GeraftError):
+                    record.failed.append(position)
+                    record.failures.append(failures.failure_from_error(result))
+    return record
+
+
+def decode_page(record: pb.ReadFeedRep) -> FeedPage:
+    """Raises BadMessage."""
+    items: list[FeedItem] = []
+    for entries in record.entries:
+        indexes, commands = entries.indexes, entries.commands
+        results: list[Any] = list(entries.replies) or [None] * len(commands)
+        if not len(indexes) == len(commands) == len(results) or len(entries.failed) != len(entries.failures):
+            raise BadMessage(f"{len(commands)} commands with {len(indexes)} indexes and {len(results)} replies")
+        for position, failure in zip(entries.failed, entries.failures, strict=True):
+            if position >= len(results):
+                raise BadMessage(f"a failure of command {position} of {len(commands)}")
+            results[position] = failures.error_from_failure(failure)
+        term, time = entries.term, log_time_of(EntryTime(entries.elapsed_us, entries.wall_us), entries.generation)
+        wire.checked_index(max(indexes, default=0))
+        kind = AdminAct if entries.acts else FeedItem
+        items += [kind(index, term, time, *each) for index, *each in zip(indexes, commands, results, strict=True)]
+    compacted = Compacted(wire.checked_index(record.compacted_index)) if record.compacted_index else None
+    mark = record.mark if record.HasField("mark") else None
+    return FeedPage(items, wire.checked_index(record.upto), compacted, mark, record.generation)
+
+
+def ask_by(ask_node: Callable[[str, Any, Any], Any], ask: FeedRequest) -> FeedPage:
+    """Read a page from a remote node. ask_node(method, request, type of the answer) sends the request."""
+    return decode_page(ask_node("ReadFeed", encode_ask(ask), pb.ReadFeedRep))

@@ -1,0 +1,450 @@
+"""HTTP/1 on a node's port: health, readiness, and the pages of plugins.
+
+GET /health         200 while the node takes part in its cluster, else 503
+GET /ready          200 while it also knows a leader, in every group if there are several
+GET /ready/GROUP    the same for one group
+any other path      answered by the plugins' WSGI application, which runs in a thread of its own
+"""
+
+from __future__ import annotations
+
+import errno
+from _socket import socket
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import cache
+from io import BytesIO
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+import gevent.socket
+from gevent.lock import BoundedSemaphore
+
+from geraft.common.forks import unregister_private_descriptor
+from geraft.common.logs import Logger
+from geraft.errors import AccessDenied, NodeFull
+from geraft.threads.native import monotonic
+from geraft.threads.waiters import Waiter, finish
+from geraft.transport.clients.health import OVERALL, HealthService
+from geraft.transport.protocol.frames import shut
+from geraft.transport.serving.authorization import TLS_REQUIRED, Authorizer, client_for_key_rules, token_in
+from geraft.transport.serving.limits import BUDGET_EXHAUSTED, BudgetShare, ConcurrencyLimit, ConcurrencySlot
+
+if TYPE_CHECKING:
+    from geraft.security.identity import TlsIdentity
+    from geraft.transport.protocol.tls_socket import TlsSocket
+
+log = Logger(__name__)
+
+WsgiApplication = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
+CHUNK_SECONDS = 900.0
+"""Longest time that an application may take for one chunk of its response."""
+SMALL_BYTES = 16 * 1024
+"""A chunk up to this size needs no reservation in the memory budget."""
+SEND_BYTES = 256 * 1024
+"""Part of a chunk that is handed to the connection at a time."""
+ROOM_SECONDS = 30.0
+"""Longest time that a started response waits for memory for its next chunk."""
+LOOK_SECONDS = 0.05
+SENT_SECONDS = 900.0
+"""Longest time that an application waits for a chunk to be sent. The hub gives up long before that, and wakes the
+application."""
+
+
+class RunBlocking(Protocol):
+    """Runs a function soon where it may block, as Services.run_blocking."""
+
+    def __call__(self, run: Callable[[], None], *, name: str) -> None: ...
+
+
+class _Chunk(NamedTuple):
+    """A chunk of a response. taken: finished when the chunk was sent. data: None at the end."""
+
+    data: bytes | None
+    taken: Waiter
+    failed: bool = False
+
+
+class _Disconnected(Exception):
+    """The client has disconnected."""
+
+
+class _NoRoom(Exception):
+    """The memory budget has no room for the response."""
+
+
+class WsgiResponse:
+    """The response to one request, which the hub iterates over.
+
+    The application produces a chunk while the hub waits, and waits while the hub sends it. So at most one chunk of each
+    response is in memory. The server's memory budget limits all responses together: without room for the first chunk
+    the client gets status 503. The response ends when the client disconnects.
+    """
+
+    def __init__(
+        self,
+        application: WsgiApplication,
+        environ: dict[str, Any],
+        start_response: Callable[..., object],
+        run_blocking: RunBlocking,
+        slot: ConcurrencySlot,
+        share: BudgetShare,
+        request_bytes: int,
+        on_first_chunk: Callable[[], object],
+    ) -> None:
+        """Begin the response, in a greenlet of the hub. slot: counts as idle again when the response ends. share: the
+        response's part of the memory budget, in which the request takes request_bytes until the end. on_first_chunk:
+        called once, when the first chunk exists or the client has disconnected."""
+        self._application = application
+        self._environ = environ
+        self._start_response = start_response
+        self._slot = slot
+        self._share = share
+        self._request_bytes = request_bytes
+        self._on_first_chunk: Callable[[], object] | None = on_first_chunk
+        self._has_begun = False  # written by the application's thread
+        self._head: tuple[str, list[tuple[str, str]]] | None = None
+        self._wanted = Waiter()
+        self._gone = False
+        run_blocking(self._run, name="geraft page")
+
+    # On the hub
+
+    def __iter__(self) -> Iterator[bytes]:
+        begun = False
+        while True:
+            piece: _Chunk = self._wanted.result(CHUNK_SECONDS, _cut_off)
+            self._call_on_first_chunk()
+            if not begun:
+                begun = True
+                status, headers = self._head or ("500 Internal Server Error", [])
+                self._start_response(status, headers)
+            if piece.data is not None:
+                for start in range(0, len(piece.data), SEND_BYTES):
+                    yield piece.data[start : start + SEND_BYTES]
+            self._take(piece)
+            if piece.failed:
+                raise _cut_off()
+            if piece.data is None:
+                return
+
+    def close(self) -> None:
+        """End the response; the client receives no more of it. Idempotent."""
+        self._gone = True
+        self._call_on_first_chunk()
+        self._slot.idle_since = monotonic()
+        request_bytes, self._request_bytes = self._request_bytes, 0
+        self._share.release(request_bytes)
+        if self._wanted.value is not None:  # a chunk that was not sent yet
+            self._take(self._wanted.value)
+
+    def _call_on_first_chunk(self) -> None:
+        if self._on_first_chunk is not None:
+            self._on_first_chunk()
+            self._on_first_chunk = None
+
+    def _take(self, piece: _Chunk) -> None:
+        self._wanted = Waiter()  # before waking the application, which may produce the next chunk at once
+        finish([piece.taken], [None])
+
+    # In the application's thread
+
+    def _run(self) -> None:
+        answer: Any = ()
+        failed = has_no_room = False
+        try:
+            answer = self._application(self._environ, self._start)
+            for data in answer:
+                if data:
+                    self._send_chunk(data)
+        except _Disconnected:
+            pass
+        except _NoRoom:
+            has_no_room = True
+            log.warning("no response to %s: %s", self._environ["PATH_INFO"], BUDGET_EXHAUSTED)
+        except Exception:
+            log.exception("%s %s failed", self._environ["REQUEST_METHOD"], self._environ["PATH_INFO"])
+            failed = self._head is not None
+        try:
+            getattr(answer, "close", lambda: None)()
+        except Exception:
+            log.exception("the response to %s did not end cleanly", self._environ["PATH_INFO"])
+        with suppress(_Disconnected):
+            if has_no_room and self._has_begun:
+                failed = True
+            elif has_no_room:
+                answer = data = None  # frees the memory before the refusal is sent
+                self._refuse()
+            self._send_chunk(None, failed=failed)
+
+    def _refuse(self) -> None:
+        """Respond that there is no memory for the response. A request other than GET and HEAD may have changed
+        something, so it gets status 504."""
+        only_reads = self._environ["REQUEST_METHOD"] in ("GET", "HEAD")
+        status = "503 Service Unavailable" if only_reads else "504 Gateway Timeout"
+        sentence = f"{BUDGET_EXHAUSTED}\n".encode()
+        headers = [("Content-Type", "text/plain; charset=utf-8"), ("Content-Length", str(len(sentence)))]
+        self._head = status, [*headers, ("Retry-After", "1")] if only_reads else headers
+        self._send_chunk(sentence)
+
+    def _start(self, status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Callable[[bytes], None]:
+        self._head = status, headers
+        return self._send_chunk
+
+    def _send_chunk(self, data: bytes | None, *, failed: bool = False) -> None:
+        if self._gone:
+            raise _Disconnected
+        held_bytes = self._hold(len(data)) if data is not None and len(data) > SMALL_BYTES else 0
+        try:
+            self._has_begun = True
+            piece = _Chunk(data, Waiter(), failed)
+            finish([self._wanted], [piece])
+            if not self._gone:  # otherwise the hub may have missed the chunk
+                piece.taken.wait(SENT_SECONDS)
+        finally:
+            self._share.release(held_bytes)
+
+    def _hold(self, size_bytes: int) -> int:
+        """Reserve memory. A started response waits for it up to ROOM_SECONDS. Raises _NoRoom and _Disconnected."""
+        until = monotonic() + (ROOM_SECONDS if self._has_begun else 0.0)
+        while not self._share.reserve(size_bytes):
+            if monotonic() >= until:
+                raise _NoRoom
+            Waiter().wait(LOOK_SECONDS)
+            if self._gone:
+                raise _Disconnected
+        return size_bytes
+
+
+def _cut_off() -> ConnectionResetError:
+    """Closes the connection without the end of the response, so that the client does not take it for complete."""
+    return ConnectionResetError(errno.ECONNRESET, "the response is incomplete")
+
+
+READY = "/ready"
+REQUESTS_MAX = 16
+"""Requests that are being received at a time; each may have some megabytes of headers. A further one replaces the
+oldest."""
+PAGE_CONNECTIONS_MAX = 64
+"""Connections that request pages. A further one replaces an idle one."""
+PRODUCED_MAX = 6
+TURN_SECONDS = 10.0
+"""Responses that are being produced at a time, as each may be large, and the longest wait for one of these slots."""
+BODY_BYTES_MAX = 8 * 1024 * 1024
+BODY_SECONDS = 30.0
+"""Limits for the body of a request to a page: its size, and the time until it has arrived."""
+LATE = f"408 Request Timeout: a request must arrive within {BODY_SECONDS:g} s"
+PART_BYTES = 64 * 1024
+IDLE_SECONDS = 60.0
+"""A connection without any progress is closed after this long."""
+
+
+class HttpServer:
+    """Serves HTTP/1 on connections of a node's port. On the hub, so it must not block.
+
+    application: the WSGI application for pages, which may block; run_blocking: runs it. Without them there are no
+    pages. The application finds the caller in its environ: geraft.role (read, write, admin, or "" for an
+    unauthenticated caller), geraft.caller (a description), and geraft.client (the name for the access rules for keys;
+    "" if none can apply).
+    """
+
+    def __init__(
+        self,
+        health: HealthService,
+        authorizer: Authorizer | None = None,
+        application: WsgiApplication | None = None,
+        run_blocking: RunBlocking | None = None,
+    ) -> None:
+        self._health = health
+        self._authorizer = authorizer or Authorizer()
+        self._application = application
+        self._run_blocking = run_blocking
+        self._limit = ConcurrencyLimit("HTTP requests", REQUESTS_MAX)
+        self._page_connections = ConcurrencyLimit("connections to pages", PAGE_CONNECTIONS_MAX)
+        self._producing = BoundedSemaphore(PRODUCED_MAX)
+
+    def serve(self, sock: socket, identified: Callable[[], object], encrypted: TlsSocket | None = None) -> None:
+        """Serve one request within the time limit for unidentified connections, or any number of requests to pages."""
+        from gevent.pywsgi import WSGIServer
+
+        unregister_private_descriptor(sock.fileno())
+        connection = gevent.socket.socket(fileno=sock.detach())
+        connection.settimeout(IDLE_SECONDS)
+        asked = _HttpConnection(self, connection, identified, encrypted)
+        named = {"SERVER_NAME": "geraft", "SERVER_PORT": "0", "wsgi.url_scheme": "https" if encrypted else "http"}
+        server = WSGIServer(("127.0.0.1", 0), asked, log=None, error_log=None, environ=named)
+        try:
+            _handler()(connection, connection.getpeername(), server).handle()
+        finally:
+            asked.slot.release()
+
+    def health_of(self, path: str) -> bool | None:
+        """Result of a health or readiness check; None for any other path."""
+        if path == "/health":
+            return self._health.serves(OVERALL)
+        if path == READY:
+            return self._health.serves_all
+        if path.startswith(READY + "/"):
+            return self._health.serves(f"geraft.Raft{path.removeprefix(READY)}")
+        return None
+
+    def why_not(self, path: str) -> str:
+        """The body for a check that has failed: "no", and the reason if a node is not ready."""
+        service = f"geraft.Raft{path.removeprefix(READY)}"
+        reasons = [
+            why for name, why in list(self._health.reasons.items()) if why and (path == READY or name == service)
+        ]
+        return f"no: {reasons[0]}" if reasons else "no"
+
+
+class _HttpConnection:
+    """WSGI application for one connection."""
+
+    def __init__(
+        self, site: HttpServer, sock: Any, identified: Callable[[], object], encrypted: TlsSocket | None
+    ) -> None:
+        self._site = site
+        self._socket = sock
+        self._identified = identified
+        self._encrypted = encrypted
+        self._has_page_slot = False
+        self.slot: ConcurrencySlot = site._limit.acquire(lambda: shut(sock))
+
+    def __call__(self, environ: dict[str, Any], start_response: Callable[..., object]) -> Iterable[bytes]:
+        path = environ["PATH_INFO"].rstrip("/")
+        is_healthy = self._site.health_of(path)
+        if is_healthy is None:
+            if self._encrypted is None and not self._site._authorizer.accepts_plaintext:
+                return _text_response(start_response, "403 Forbidden", TLS_REQUIRED)
+            if self._site._application is not None and self._site._run_blocking is not None:
+                return self._respond_with_page(
+                    environ, start_response, self._site._application, self._site._run_blocking
+                )
+            return _text_response(
+                start_response, "404 Not Found", "there are /health and /ready; the package geraft-web adds a page"
+            )
+        if is_healthy:
+            return _text_response(start_response, "200 OK", "yes")
+        return _text_response(start_response, "503 Service Unavailable", self._site.why_not(path))
+
+    def _respond_with_page(
+        self,
+        environ: dict[str, Any],
+        start_response: Callable[..., object],
+        application: WsgiApplication,
+        run_blocking: RunBlocking,
+    ) -> Iterable[bytes]:
+        """Respond to a request for a page."""
+        if not self._has_page_slot:
+            try:
+                slot = self._site._page_connections.acquire(lambda: shut(self._socket))
+            except NodeFull as full:
+                return _text_response(start_response, "503 Service Unavailable", str(full))
+            self.slot.release()
+            self.slot, self._has_page_slot = slot, True
+            self._identified()
+        try:
+            identity, refusal = self._identity(environ.get("HTTP_AUTHORIZATION", "")), ""
+        except AccessDenied as error:  # reported after the body has arrived, as HTTP requires
+            identity, refusal = None, str(error)
+        share = self._site._authorizer.share_for(identity)
+        body = gevent.with_timeout(BODY_SECONDS, _receive_body, environ["wsgi.input"].read, share, timeout_value=LATE)
+        if isinstance(body, str):
+            status, _, sentence = body.partition(": ")
+            return _text_response(start_response, status, sentence)
+        if refusal:
+            share.release(len(body))
+            return _text_response(start_response, "401 Unauthorized", refusal, ("WWW-Authenticate", "Bearer"))
+        role, caller, client = self._describe_caller(identity)
+        told = {"wsgi.input": BytesIO(body), "CONTENT_LENGTH": str(len(body)), "wsgi.multithread": True}
+        told |= {"geraft.role": role, "geraft.caller": caller, "geraft.client": client}
+        self.slot.idle_since = None
+        making = self._site._producing
+        if not making.acquire(timeout=TURN_SECONDS):
+            share.release(len(body))
+            return _text_response(
+                start_response, "503 Service Unavailable", "too many pages are being produced: try again in a moment"
+            )
+        return WsgiResponse(
+            application, {**environ, **told}, start_response, run_blocking, self.slot, share, len(body), making.release
+        )
+
+    def _identity(self, authorization: str) -> TlsIdentity | None:
+        """Identity by certificate or token; None without either. Raises AccessDenied for an invalid token."""
+        token = token_in(authorization)
+        if self._encrypted is None or (self._encrypted.identity is None and not token):
+            return None
+        return self._site._authorizer.identity_of(self._encrypted, token)
+
+    def _describe_caller(self, identity: TlsIdentity | None) -> tuple[str, str, str]:
+        """Role, description and client name of the caller, as HttpServer documents them."""
+        if identity is not None:
+            return "admin" if identity.is_member else identity.role.word, str(identity), client_for_key_rules(identity)
+        if self._encrypted is not None:
+            return "", "an unauthenticated client", ""
+        # Without authentication, callers on other machines may read but change nothing.
+        here = self._socket.getsockname()[0]
+        if here == "::1" or here.startswith(("127.", "::ffff:127.")):
+            return "admin", "somebody on this machine", ""
+        return "read", "somebody without a certificate", ""
+
+
+@cache
+def _handler() -> Any:
+    """Class of the HTTP handler. Loaded at its first use, as most nodes never need it."""
+    from gevent.pywsgi import WSGIHandler
+
+    class Handler(WSGIHandler):
+        """Does not log clients that stop receiving a response."""
+
+        ignored_socket_errors: Any = (*WSGIHandler.ignored_socket_errors, "timed out")
+
+        def finalize_headers(self) -> None:
+            super().finalize_headers()
+            if self.command == "HEAD":
+                self.response_use_chunked = False  # otherwise an end marker would be sent for the missing body
+
+        def _write(self, data: bytes) -> None:
+            """Send part of the body, which a response to HEAD does not have."""
+            if self.command != "HEAD":
+                super()._write(data)  # type: ignore[misc]
+
+    return Handler
+
+
+def _receive_body(read: Callable[[int], bytes], share: BudgetShare) -> bytes | str:
+    """Receive the body of a request. Returns the body, for which the share then holds memory, or the status and text of
+    an error."""
+    parts: list[bytes] = []
+    size_bytes = 0
+    refusal = LATE
+    try:
+        while part := read(PART_BYTES):
+            if size_bytes + len(part) > BODY_BYTES_MAX:
+                refusal = f"413 Content Too Large: a request may have at most {BODY_BYTES_MAX} bytes"
+                return refusal
+            if not share.reserve(len(part)):
+                refusal = f"503 Service Unavailable: {BUDGET_EXHAUSTED}"
+                return refusal
+            size_bytes += len(part)
+            parts.append(part)
+        refusal = ""
+        return b"".join(parts)
+    finally:
+        if refusal:  # also after the timeout
+            share.release(size_bytes)
+
+
+def _text_response(
+    start_response: Callable[..., object], status: str, sentence: str, *headers: tuple[str, str]
+) -> Iterable[bytes]:
+    said = f"{sentence}\n".encode()
+    start_response(
+        status,
+        [
+            ("Content-Type", "text/plain; charset=utf-8"),
+            ("Content-Length", str(len(said))),
+            ("Connection", "close"),
+            *headers,
+        ],
+    )
+    return [said]

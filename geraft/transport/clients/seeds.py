@@ -1,0 +1,140 @@
+"""Requests to servers known only by address: seeds, before the node is a member, and other members afterwards."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import partial
+from typing import Any, TypeVar
+
+from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, timeout_in_ms
+from geraft.config import Config
+from geraft.errors import GeraftError, Unreachable
+from geraft.pb import geraft_pb2 as pb
+from geraft.security.tls import Tls
+from geraft.threads.hub import HubThread
+from geraft.threads.waiters import Waiter, fail, finish
+from geraft.transport.clients.admin_requests import encode_admin_request
+from geraft.transport.clients.call_client_frames import FramesUnsupported, ask_who_leads
+from geraft.transport.protocol import failures, wire
+from geraft.transport.protocol.dialer import Dialer
+from geraft.transport.protocol.groups import group_metadata
+from geraft.transport.protocol.grpc_mode import mode_for
+from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.wire import BadMessage
+
+A = TypeVar("A")
+
+PROBE_SECONDS = 2.0
+"""Time limit for the answer of a seed."""
+CONNECT_SECONDS_MAX = 10.0
+"""More than a connection with its handshake may take."""
+
+
+def _late(address: str) -> Unreachable:
+    return Unreachable(f"{address}: no answer in time")
+
+
+class SeedClient:
+    """Sends requests to servers over connections of its own. Blocks; for any thread and any greenlet. group: the
+    servers' group that is meant."""
+
+    def __init__(
+        self, hub: HubThread, config: Config, dial: Mapping[str, str], group: str = "", tls: Tls | None = None
+    ) -> None:
+        self._hub, self._group = hub, group
+        self._metadata = group_metadata(group)
+        self._mode = mode_for(hub)
+        self._dialer = Dialer.of(config, dial, tls)
+
+    def cluster_infos(
+        self, addresses: Iterable[str], timeout_seconds: float = PROBE_SECONDS
+    ) -> tuple[list[pb.ClusterInfoRep], list[GeraftError]]:
+        """Cluster information from the servers that answer, and the errors of the others."""
+        asked = [
+            (address, self._begin(address, "RequestClusterInfo", pb.ClusterInfoReq(), timeout_seconds))
+            for address in addresses
+        ]
+        answers: list[pb.ClusterInfoRep] = []
+        reasons: list[GeraftError] = []
+        for address, waiter in asked:
+            try:
+                answers.append(self._end(address, waiter, pb.ClusterInfoRep, timeout_seconds))
+            except GeraftError as error:
+                reasons.append(error)
+        return answers, reasons
+
+    def ask(
+        self, addresses: Iterable[str], timeout_seconds: float = PROBE_SECONDS, *, use_dial: bool = True
+    ) -> dict[str, pb.ClusterInfoRep | GeraftError]:
+        """The cluster information or the error of each server. Tries frames first, as gRPC takes long to load.
+
+        use_dial: False connects to the addresses themselves, as other servers do.
+        """
+        waiters = {address: Waiter() for address in addresses}
+        for address, waiter in waiters.items():
+
+            def answered(answer: pb.ClusterInfoRep | None, error: GeraftError | None, waiter: Waiter = waiter) -> None:
+                finish([waiter], [error if answer is None else answer])
+
+            reached_at = self._dialer.reached_at(address) if use_dial else address
+            ask_who_leads(self._hub, self._dialer, reached_at, self._group, timeout_seconds, answered)
+        found: dict[str, pb.ClusterInfoRep | GeraftError] = {}
+        for address, waiter in waiters.items():
+            try:
+                found[address] = waiter.result(timeout_seconds + CONNECT_SECONDS_MAX, partial(_late, address))
+            except GeraftError as error:
+                found[address] = error
+            if isinstance(found[address], FramesUnsupported):
+                answers, errors = self.cluster_infos([address], timeout_seconds)
+                found[address] = answers[0] if answers else errors[0]
+        return found
+
+    def fulfil(self, address: str, admin_request: AdminRequest, cluster_id: str, timeout_seconds: float) -> None:
+        """Send an admin request to the server, which forwards it to the leader. Raises the server's error, or
+        Unreachable."""
+        method, record = encode_admin_request(admin_request, forwarded=False, cluster_id=cluster_id)
+        record.timeout_ms = timeout_in_ms(timeout_seconds)
+        self._end(address, self._begin(address, method, record, timeout_seconds), pb.MembershipRep, timeout_seconds)
+
+    def _begin(self, address: str, method: str, record: Any, timeout_seconds: float) -> Waiter:
+        waiter = Waiter()
+        self._mode.enter(self._ask, waiter, address, method, record, timeout_seconds, name="geraft seed")
+        return waiter
+
+    def _end(self, address: str, waiter: Waiter, kind: type[A], timeout_seconds: float) -> A:
+        seconds = timeout_seconds + self._dialer.handshake_seconds + 3 * ANSWER_GRACE_SECONDS
+        encoded = waiter.result(seconds, partial(_late, address))
+        try:
+            answer: A = wire.parse_answer(kind.FromString, encoded)  # type: ignore[attr-defined]
+        except BadMessage:
+            raise Unreachable(f"{address}: the answer is not from a geraft node") from None
+        return answer
+
+    def _ask(self, waiter: Waiter, address: str, method: str, record: Any, timeout_seconds: float) -> None:
+        """Send the request. Call this only where gRPC may be used."""
+        channel = self._dialer.channel(address)
+
+        def done(future: Any) -> None:
+            try:
+                finish([waiter], [future.result()])
+            except grpc.RpcError as error:
+                fail([waiter], failures.error_from_rpc(error, address, has_secret=self._dialer.has_secret))
+            except grpc.FutureCancelledError:
+                fail([waiter], Unreachable(f"{address}: the connection was closed"))
+            finally:
+                self._mode.spawn(channel.close, name="geraft seed close")
+
+        rpc: Any = channel.get().unary_unary(f"/geraft.Raft/{method}")
+        seconds = timeout_seconds + self._dialer.handshake_seconds + 2 * ANSWER_GRACE_SECONDS
+        future = rpc.future(record.SerializeToString(), timeout=seconds, metadata=self._metadata)
+        future.add_done_callback(done)
+
+
+def shows_leader(answer: pb.ClusterInfoRep) -> bool:
+    """Return whether the answer shows that its cluster has a leader.
+
+    A voter drops a silent leader when it campaigns, but a learner names its last one for ever. Releases before 0.3.0
+    do not name the answering node, so any leader in their answers counts.
+    """
+    voter_ids = [voter.id for voter in answer.configuration.voters]
+    return bool(answer.leader_id) and answer.node_id in ("", answer.leader_id, *voter_ids)

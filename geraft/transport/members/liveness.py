@@ -1,0 +1,104 @@
+"""Detection of peers that stopped responding, and of peers whose process has ended.
+
+KeepaliveTimeout closes connections without signs of life. A stopped process still accepts data, so writing to it shows
+nothing.
+
+PeerExitDetector finds out quickly that a process has ended, which allows an election at once. A process that ended has
+no open connections, and the system refuses new ones to its port. A stopped process, a machine without power and a
+broken network do neither.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import gevent
+
+from geraft.pb import geraft_pb2 as pb
+from geraft.threads.hub import HubThread
+from geraft.threads.native import monotonic
+from geraft.transport.protocol.dialer import is_refused
+from geraft.transport.protocol.frames import FrameConnection
+
+LISTEN_SECONDS = 0.5
+"""Interval of the checks. If nothing arrived since the last one, the other end is asked for a sign of life."""
+SILENCES_MAX = 3
+"""Checks in a row without received data until the connection is given up."""
+LATE_SECONDS = 0.1
+"""A check that runs this much too late is ignored: this hub was blocked, and has not read what arrived."""
+SENTENCE = f"it gave no sign of life for {SILENCES_MAX * LISTEN_SECONDS} s"
+
+
+class KeepaliveTimeout:
+    """Watches one connection, on the hub. gone: called when nothing arrives any more."""
+
+    def __init__(self, hub: HubThread, connection: FrameConnection, gone: Callable[[], object]) -> None:
+        self._connection = connection
+        self._gone = gone
+        self._silences = 0
+        self._timer: Any = hub.hub.loop.timer(LISTEN_SECONDS, LISTEN_SECONDS)
+        self._looked_at = monotonic()
+        self._timer.start(self._look)
+
+    def _look(self) -> None:
+        now = monotonic()
+        late_seconds, self._looked_at = now - self._looked_at - LISTEN_SECONDS, now
+        self._timer.again(self._look)  # otherwise the missed checks would all follow at once
+        if self._connection.has_received:
+            self._connection.has_received, self._silences = False, 0
+            return
+        if late_seconds >= LATE_SECONDS:
+            return
+        self._silences += 1
+        if self._silences >= SILENCES_MAX:
+            self._gone()
+        elif self._silences == 1:
+            self._connection.outbox.put((pb.ITEM_KIND_KEEPALIVE_REQ, b""))
+
+    def end(self) -> None:
+        self._timer.stop()
+        self._timer.close()
+
+
+LOOKS_SECONDS = (0.0, 0.01, 0.02, 0.04, 0.08, 0.15)
+"""Pauses between the checks of a member: a process that ends closes its sockets one after the other."""
+DIAL_SECONDS = 0.5
+
+
+class PeerExitDetector:
+    """Reports members whose process has ended. On the hub.
+
+    is_connected: whether any connection with the member is open. address_of: address to reach the member; "" if it has
+    left. gone: called with each member whose process has ended. For processes with many groups, `member` is the
+    process's address.
+    """
+
+    def __init__(
+        self, is_connected: Callable[[str], bool], address_of: Callable[[str], str], gone: Callable[[str], object]
+    ) -> None:
+        self._is_connected = is_connected
+        self._address_of = address_of
+        self._gone = gone
+        self._looked_at: set[str] = set()
+
+    def connection_ended(self, member: str) -> None:
+        """Check whether the member's process has ended. Never blocks."""
+        if member not in self._looked_at:
+            self._looked_at.add(member)
+            gevent.spawn(self._look, member)
+
+    def _look(self, member: str) -> None:
+        try:
+            for pause in LOOKS_SECONDS:
+                gevent.sleep(pause)
+                address = self._address_of(member)
+                if not address:
+                    return
+                if self._is_connected(member) or not is_refused(address, DIAL_SECONDS):
+                    continue
+                if not self._is_connected(member):  # it did not connect while the port was checked
+                    self._gone(member)
+                    return
+        finally:
+            self._looked_at.discard(member)

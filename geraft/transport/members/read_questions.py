@@ -1,0 +1,69 @@
+"""A follower's questions for the read index, over its connection to the leader that carries no appends.
+
+Such a question bypasses the node loops and the streams of calls: the asking thread writes it, and the greenlets of the
+two connections handle it. The rule that makes the answer safe is in core/reads.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import count
+
+from geraft.core.messages import ReadIndexAnswer
+from geraft.pb import geraft_pb2 as pb
+from geraft.transport.protocol import wire
+from geraft.transport.protocol.frames import FrameOutbox
+from geraft.transport.services import Services
+
+OnReadIndex = Callable[[ReadIndexAnswer | None], None]
+"""Gets the answer, on the hub; or None, in any thread, if there is no valid answer. Must not block."""
+
+
+class ReadQuestions:
+    """The unanswered questions of one connection. Each gets exactly one result.
+
+    accepts: checks the sender of an answer.
+    """
+
+    def __init__(self, outbox: FrameOutbox, accepts: Callable[[pb.Header], bool]) -> None:
+        self._outbox = outbox
+        self._accepts = accepts
+        self._numbers = count(1)
+        self._open: dict[int, tuple[int, OnReadIndex]] = {}
+        self._has_ended = False
+
+    def ask(self, term: int, answered: OnReadIndex) -> None:
+        """Send a question in this term. Any thread; never blocks."""
+        number = next(self._numbers)
+        self._open[number] = term, answered
+        self._outbox.put((pb.ITEM_KIND_READ_INDEX_REQ, pb.ReadIndexReq(number=number, term=term).SerializeToString()))
+        if self._has_ended:
+            self.end()
+
+    def take_answer(self, encoded: bytes) -> None:
+        """Pass an answer to the function that waits for it. On the hub. Raises BadMessage."""
+        record = wire.parse(pb.ReadIndexRep.FromString, encoded)
+        is_accepted = self._accepts(record.header)
+        if (question := self._open.pop(record.number, None)) is not None:
+            term, answered = question
+            answered(ReadIndexAnswer(term, record.commit_index, record.read_index) if is_accepted else None)
+
+    def end(self) -> None:
+        """End all open and future questions without an answer. Any thread."""
+        self._has_ended = True
+        for number in list(self._open):
+            if (question := self._open.pop(number, None)) is not None:
+                question[1](None)
+
+
+def answer_question(services: Services, header: pb.Header, encoded: bytes) -> bytes:
+    """Return the encoded answer. header: that with which the connection was admitted. On the hub. Raises BadMessage."""
+    question = wire.parse(pb.ReadIndexReq.FromString, encoded)
+    _, commit_index, read_index = services.answer_read_question(header.sender, header.sender_store, question.term)
+    answer = pb.ReadIndexRep(
+        number=question.number,
+        commit_index=commit_index,
+        read_index=read_index,
+        header=wire.header_for(header.sender, services),
+    )
+    return answer.SerializeToString()

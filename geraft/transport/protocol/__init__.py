@@ -1,0 +1,13 @@
+"""Encodings, sockets and errors that both ends of a connection use.
+
+wire             the core's messages as protobuf, and their validation
+frames           messages in frames on a socket
+blocking_frames  frames for a thread that reads its socket itself
+tls_socket       a socket with TLS
+dialer           outgoing connections
+failures         errors over the wire
+groups           names of groups in RPCs
+rpcs             common parts of all RPCs
+grpc_mode        gRPC on native threads or on gevent
+lazy_grpc        loads gRPC at its first use
+"""

@@ -1,0 +1,387 @@
+"""Outgoing connections and gRPC channels, with or without TLS."""
+
+from __future__ import annotations
+
+import errno
+import socket
+import ssl
+from _socket import socket as native_socket
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent import futures
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, NoReturn
+from weakref import WeakSet, WeakValueDictionary
+
+import gevent.socket
+from gevent import monkey
+from gevent.lock import BoundedSemaphore
+
+from geraft.common.forks import keep_after_fork, prepare_grpc
+from geraft.config import Config
+from geraft.errors import AccessDenied, NodeStopped
+from geraft.names import split_address
+from geraft.security.tls import Tls, TlsCredentials
+from geraft.threads.hub import HubThread
+from geraft.threads.native import interpreter_is_ending, native_lock, start_native_thread
+from geraft.transport.protocol.failures import error_from_secret
+from geraft.transport.protocol.frames import shut
+from geraft.transport.protocol.grpc_mode import run_task
+from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.tls_socket import TlsSocket
+from geraft.transport.serving.unix_socket import connect_unix
+
+GREETING_SECONDS = 3.0
+"""Limit for a TLS handshake. Both ends compute for it, and may have to wait on a busy machine."""
+HANDSHAKES_MAX = 8
+"""Handshakes of one kind that the clients of a process have with one server at a time. Hundreds would share the
+processor until all of them time out."""
+TURN_SECONDS = 10.0
+"""Longest wait for one of these places."""
+
+_turns: WeakValueDictionary[tuple[HubThread, str, str], BoundedSemaphore] = WeakValueDictionary()
+
+
+def _dial(address: str, options: Sequence[tuple[str, Any]], credentials: TlsCredentials | None = None) -> grpc.Channel:
+    if credentials is None:
+        return grpc.insecure_channel(address, options=options)
+    if credentials.token:
+        shown = grpc.composite_channel_credentials(
+            grpc.ssl_channel_credentials(credentials.authorities), grpc.access_token_call_credentials(credentials.token)
+        )
+    else:
+        shown = grpc.ssl_channel_credentials(credentials.authorities, credentials.key, credentials.certificate)
+    return grpc.secure_channel(address, shown, options=options)
+
+
+def connect(address: str, timeout_seconds: float) -> native_socket:
+    """Open a TCP connection for frames. In a greenlet of a hub. Raises OSError."""
+    host, port = split_address(address)
+    try:
+        found: Any = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:  # a name, which needs a DNS query; only gevent's resolver leaves the hub running
+        found = gevent.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    failed = nowhere = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
+    for family, kind, protocol, _, where in found:
+        dialled = gevent.socket.socket(family, kind, protocol)
+        dialled.settimeout(timeout_seconds)
+        try:
+            dialled.connect(where)
+            return native_socket(fileno=dialled.detach())
+        except OSError as error:
+            if failed is nowhere or isinstance(failed, ConnectionRefusedError):
+                failed = error  # a refused connection says less than an unreachable address
+        finally:
+            dialled.close()
+    raise failed
+
+
+def is_refused(address: str, timeout_seconds: float) -> bool:
+    """Whether every address of the name refuses connections, so that nothing listens there. In a greenlet of a hub."""
+    try:
+        connect(address, timeout_seconds).close()
+    except ConnectionRefusedError:
+        return True
+    except OSError:
+        pass
+    return False
+
+
+IDLE_MS = 10_000
+"""gRPC closes a connection after this long without calls; the next call opens another one."""
+
+
+def channel_options(bytes_max: int, keepalive_ms: int = 500) -> list[tuple[str, int]]:
+    """Options of every channel.
+
+    A peer that stops responding is noticed within keepalive_ms + 1 s. gRPC sends no ping while bytes arrive. A
+    restarted peer is reconnected within about 0.25 s.
+    """
+    return [
+        ("grpc.max_send_message_length", bytes_max),
+        ("grpc.max_receive_message_length", bytes_max),
+        ("grpc.use_local_subchannel_pool", 1),  # without it a closed channel may leave its connection open
+        ("grpc.keepalive_time_ms", keepalive_ms),
+        ("grpc.keepalive_timeout_ms", 1000),
+        ("grpc.http2.ping_timeout_ms", 1000),  # the default of 60 s overrules keepalive_timeout_ms
+        ("grpc.keepalive_permit_without_calls", 1),
+        # A window of fixed size. gRPC would measure the bandwidth with pings, whose answers wait behind the data and
+        # time out on a slow link. It would also keep a grown window in memory on both sides.
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", 2 * 1024 * 1024),
+        ("grpc.http2.max_pings_without_data", 0),
+        ("grpc.initial_reconnect_backoff_ms", 50),
+        # Also the connect timeout: a stopped process accepts connections without responding.
+        ("grpc.min_reconnect_backoff_ms", 1000),
+        ("grpc.max_reconnect_backoff_ms", 200),
+        # By default a changed name is resolved again only after 30 s.
+        ("grpc.dns_min_time_between_resolutions_ms", 1000),
+        ("grpc.enable_http_proxy", 0),  # members connect directly, whatever the environment sets for the web
+        ("grpc.enable_retries", 0),
+        ("grpc.client_idle_timeout_ms", IDLE_MS),  # otherwise two processes would ping each other for ever
+    ]
+
+
+BULK_OPTIONS = [
+    ("grpc.keepalive_time_ms", 5000),
+    ("grpc.keepalive_timeout_ms", 3000),
+    ("grpc.http2.ping_timeout_ms", 3000),
+]
+"""Options of a channel for snapshots, beside channel_options. A long transfer must survive gaps between its bytes."""
+PATIENT_OPTIONS = [
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 30_000),
+    ("grpc.http2.ping_timeout_ms", 30_000),
+]
+"""Options of a channel for large messages, beside channel_options. On a slow link gRPC's pings wait behind the data."""
+
+
+class Dialer:
+    """Creates connections and channels to servers.
+
+    message_bytes_max: largest message in either direction. dial: addresses to connect to in place of the members' own.
+    tls: credentials of this process, and the authorities that it trusts.
+    """
+
+    def __init__(
+        self,
+        message_bytes_max: int,
+        *,
+        keepalive_ms: int = 500,
+        dial: Mapping[str, str] | None = None,
+        tls: Tls | None = None,
+    ) -> None:
+        self._dial = dict(dial or {})
+        self._tls = tls if tls is not None and tls.plain != "dial" else None
+        self._dialled: WeakSet[TlsSocket] = WeakSet()
+        self.message_bytes_max = int(message_bytes_max)
+        self.takes_turns = False
+        """Whether `turn` limits the handshakes. For clients, of which a process may have hundreds."""
+        self.beside: Callable[[str], str] | None = None
+        """Returns the path of the Unix socket by which processes of the same user reach the node at an address; ""
+        without one."""
+        self._options = channel_options(int(message_bytes_max), keepalive_ms)
+
+    @classmethod
+    def of(cls, config: Config, dial: Mapping[str, str] | None = None, tls: Tls | None = None) -> Dialer:
+        """Dialer of a node with this config, for members of its cluster."""
+        return cls(config.largest_message_bytes, dial=dial, tls=tls)
+
+    @property
+    def encrypts(self) -> bool:
+        """Whether all connections use TLS."""
+        return self._tls is not None
+
+    @property
+    def has_secret(self) -> bool:
+        """Whether all connections use TLS with credentials from a secret."""
+        return self._tls is not None and self._tls.is_from_secret
+
+    @property
+    def handshake_seconds(self) -> float:
+        """The time that a new connection may take for TLS, in addition to the limit of its first request."""
+        return GREETING_SECONDS if self.encrypts else 0.0
+
+    @property
+    def token(self) -> str:
+        """Token that is sent in place of a certificate; "" without one."""
+        return self._tls.credentials.token if self._tls is not None else ""
+
+    def reached_at(self, address: str) -> str:
+        """The address to connect to for a server known by this address."""
+        return self._dial.get(address, address)
+
+    def channel(self, address: str, id: str = "") -> LazyChannel:
+        """Channel for messages that must not wait behind others. id: the member to reach; with TLS no other server is
+        accepted."""
+        return self._made(address, id, self._options)
+
+    def bulk_channel(self, address: str, id: str = "") -> LazyChannel:
+        """Channel for snapshots, over a connection of its own: calls and votes do not queue behind the data."""
+        return self._made(address, id, list({**dict(self._options), **dict(BULK_OPTIONS)}.items()))
+
+    def patient_channel(self, address: str, id: str = "") -> LazyChannel:
+        """Channel for large messages, over a connection of its own. It does not notice that the server has stopped
+        responding; the user of the channel needs another one for that."""
+        return self._made(address, id, list({**dict(self._options), **dict(PATIENT_OPTIONS)}.items()))
+
+    def _made(self, address: str, id: str, options: Sequence[tuple[str, Any]]) -> LazyChannel:
+        if self._tls is None:
+            return LazyChannel(self.reached_at(address), options)
+        ours = {
+            **dict(options),
+            "grpc.ssl_target_name_override": self._tls.server_name(id),
+            # Also the connect timeout, as in channel_options.
+            "grpc.min_reconnect_backoff_ms": int(GREETING_SECONDS * 1000),
+        }
+        return SecureChannel(self.reached_at(address), list(ours.items()), self._tls)
+
+    @contextmanager
+    def turn(self, hub: HubThread, address: str, kind: str) -> Iterator[None]:
+        """Hold one of HANDSHAKES_MAX places while connecting, if this dialer takes turns and uses TLS. Start the time
+        limits within the block. In a greenlet of the hub. Raises TimeoutError."""
+        if not (self.takes_turns and self.encrypts):
+            yield
+            return
+        places = _turns.setdefault((hub, address, kind), BoundedSemaphore(HANDSHAKES_MAX))
+        if not places.acquire(timeout=TURN_SECONDS):
+            raise TimeoutError(errno.ETIMEDOUT, "too many clients of this process wait for a TLS handshake with it")
+        try:
+            yield
+        finally:
+            places.release()
+
+    def connect(self, hub: HubThread, address: str, id: str, timeout_seconds: float) -> native_socket:
+        """Connect to a member for frames; without an id any member will do. In a greenlet of the hub. Raises OSError,
+        of which ssl.SSLError is one, and AccessDenied if another server answers."""
+        path = self.beside(address) if self.beside is not None else ""
+        if path:
+            with suppress(OSError):  # the node has just ended, or has no such socket
+                return connect_unix(path)
+        sock = connect(address, timeout_seconds)
+        if self._tls is None:
+            return sock
+        encrypted = TlsSocket(sock, self._tls.credentials, dialled=True)
+        try:
+            with gevent.Timeout(GREETING_SECONDS, TimeoutError("the TLS handshake took too long")):
+                encrypted.shake_hands(hub)
+            encrypted.identify(of_our_cluster=bool(id))
+            if not encrypted.proven_member or encrypted.proven_member != (id or encrypted.proven_member):
+                wanted = f"member {id}" if id else "a member"
+                raise AccessDenied(f"{address} shows the certificate of {encrypted.identity}, not of {wanted}")
+        except BaseException as error:
+            encrypted.close()
+            if self.has_secret and isinstance(error, ssl.SSLError):
+                raise error_from_secret(str(error.reason), address) or error from None
+            raise
+        self._dialled.add(encrypted)
+        return encrypted
+
+    def close_expired(self) -> None:
+        """Close connections in frames whose server's certificate has expired, or was issued by an authority that is not
+        trusted any more. On the hub."""
+        if self._tls is not None:
+            for sock in [each for each in self._dialled if each.is_expired(self._tls.credentials)]:
+                self._dialled.discard(sock)
+                shut(sock)
+
+
+GRPC_BYTES_MAX = 4 * 1024 * 1024
+"""gRPC's default for the largest message."""
+
+
+class LazyChannel:
+    """A gRPC channel that is created at its first use, so that it can be held where gRPC may not be used."""
+
+    def __init__(self, address: str, options: Sequence[tuple[str, Any]]) -> None:
+        self.address = address
+        self._options = options
+        self._lock = native_lock()
+        self._channel: grpc.Channel | None = None
+        self._closed = False
+
+    @property
+    def message_bytes_max(self) -> int:
+        """Largest message that may arrive over the channel."""
+        return int(dict(self._options).get("grpc.max_receive_message_length", GRPC_BYTES_MAX))
+
+    def get(self) -> grpc.Channel:
+        """Return the channel. Call this only where gRPC may be used. Raises ValueError once the channel is closed, as
+        gRPC's own calls do. An interpreter that can start no more threads gets a channel for unary calls alone."""
+        channel = self._get()
+        return ShutdownChannel(channel) if interpreter_is_ending() else channel  # type: ignore[return-value]
+
+    def _get(self) -> grpc.Channel:
+        if self._channel is not None:
+            return self._channel
+        prepare_grpc()
+        # Outside the lock, as it may switch greenlets.
+        made = keep_after_fork(self._dialled())
+        with self._lock:
+            closed = self._closed
+            if self._channel is None and not closed:
+                self._channel = made
+            kept = self._channel
+        if kept is not made:
+            made.close()
+        if closed or kept is None:
+            raise ValueError("the channel was closed")
+        return kept
+
+    def _dialled(self) -> grpc.Channel:
+        return _dial(self.address, self._options)
+
+    def close(self) -> None:
+        """Close the channel. Idempotent. Call this only where gRPC may be used."""
+        with self._lock:
+            self._closed = True
+        # At the end of the process the connection closes anyway, and gRPC would wait for a thread that can't start any
+        # more.
+        if self._channel is not None and not interpreter_is_ending():
+            self._channel.close()
+
+
+class ShutdownChannel:
+    """Unary calls of a channel in an interpreter that can start no more threads: each blocks one of geraft's
+    threads."""
+
+    def __init__(self, channel: grpc.Channel) -> None:
+        self._channel = channel
+
+    def unary_unary(self, method: str) -> ShutdownCall:
+        return ShutdownCall(self._channel.unary_unary(method))
+
+    def unary_stream(self, method: str) -> NoReturn:
+        """Raise ValueError: gRPC would need a thread of its own."""
+        raise ValueError("the interpreter is shutting down, and can't start this any more: call it earlier")
+
+    stream_stream = unary_stream
+
+
+class ShutdownCall:
+    """Stands in for gRPC's UnaryUnaryMultiCallable."""
+
+    def __init__(self, call: Callable[..., Any]) -> None:
+        self._call = call
+
+    def future(self, request: Any, **options: Any) -> futures.Future[Any]:
+        """Raises ValueError if no thread can run the call."""
+        future: futures.Future[Any] = futures.Future()
+        run = partial(run_task, future, self._call, (request,), options)
+        if monkey.is_module_patched("threading"):
+            gevent.spawn(run)
+            return future
+        try:
+            start_native_thread(run, name="geraft last call")
+        except NodeStopped as error:
+            raise ValueError(str(error)) from None
+        return future
+
+
+class SecureChannel(LazyChannel):
+    """A channel with TLS. A gRPC channel keeps the credentials that it was created with, so new credentials get a new
+    channel. Calls in progress continue on the old one, which is closed when the credentials change once more."""
+
+    def __init__(self, address: str, options: Sequence[tuple[str, Any]], tls: Tls) -> None:
+        super().__init__(address, options)
+        self._tls = tls
+        self._credentials = tls.credentials
+        self._outdated: grpc.Channel | None = None
+
+    def _dialled(self) -> grpc.Channel:
+        return _dial(self.address, self._options, self._credentials)
+
+    def _get(self) -> grpc.Channel:
+        credentials = self._tls.credentials
+        if credentials is not self._credentials:
+            with self._lock:
+                self._credentials = credentials
+                outdated, self._outdated, self._channel = self._outdated, self._channel, None
+            if outdated is not None:
+                outdated.close()
+        return super()._get()
+
+    def close(self) -> None:
+        super().close()
+        if self._outdated is not None and not interpreter_is_ending():
+            self._outdated.close()

@@ -1,0 +1,215 @@
+"""geraft's errors over the wire: as pb.Failure, and as a gRPC status with the pb.Failure in its trailing metadata."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from google.protobuf.message import DecodeError
+
+from geraft import errors
+from geraft.errors import GeraftError, NotLeader, OutcomeUnknown, UnknownGroup, Unreachable
+from geraft.names import is_address, printable
+from geraft.pb import geraft_pb2 as pb
+from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.wire import BadMessage
+
+FAILURE_KEY = "geraft-failure-bin"
+"""Trailing metadata key of the pb.Failure of a failed RPC."""
+
+SENTENCE_CHARACTERS_MAX = 2000
+"""Limit for the text of a pb.Failure."""
+METADATA_BYTES_MAX = 3500
+"""Limit for the details of a gRPC status. The text travels twice, in the details and in the pb.Failure, and a client
+takes 8 KiB of metadata, including names and the other headers. It rejects slightly more at random."""
+
+TAKEN_KEY = "geraft-taken"
+"""Trailing metadata key of a Call stream that the server ends: how many of its calls the server received."""
+
+_TURNED_AWAY = re.compile(r"GOAWAY received; Error code: 12; Debug Text: (.*?)\)*$")
+"""gRPC's text for a connection that the port rejected (tls_terminator.rejection)."""
+
+_CLASSES: dict[str, type[GeraftError]] = {
+    name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, GeraftError)
+}
+
+
+def failure_from_error(error: BaseException) -> pb.Failure:
+    """Encode an error. One that is not geraft's becomes OutcomeUnknown, as its effects are unknown."""
+    sentence = str(error)[:SENTENCE_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
+    if not isinstance(error, GeraftError):
+        return pb.Failure(error=OutcomeUnknown.__name__, message=f"{type(error).__name__}: {sentence}")
+    kind: type = type(error)
+    # A subclass defined by the application travels as the geraft class that it extends.
+    while kind.__name__ not in _CLASSES:
+        kind = kind.__mro__[1]
+    failure = pb.Failure(error=kind.__name__, message=sentence)
+    if isinstance(error, NotLeader):
+        failure.leader_id = error.leader_id
+        failure.leader_address = error.leader_address
+    return failure
+
+
+def error_from_failure(failure: pb.Failure) -> GeraftError:
+    """Decode an error. A class that this release doesn't know becomes OutcomeUnknown, the careful choice."""
+    kind = _CLASSES.get(failure.error)
+    if kind is None:
+        return OutcomeUnknown(printable(f"{failure.error}: {failure.message}"))
+    sentence = printable(failure.message)
+    if issubclass(kind, NotLeader):
+        leader_address = failure.leader_address if is_address(failure.leader_address) else ""
+        return kind(sentence, leader_id=printable(failure.leader_id), leader_address=leader_address)
+    return kind(sentence)
+
+
+def status_from_error(error: BaseException) -> grpc.StatusCode:
+    """gRPC status of an error, so that a client without geraft can tell the kinds of errors apart."""
+    if isinstance(error, NotLeader | errors.SessionExpired):
+        return grpc.StatusCode.FAILED_PRECONDITION
+    if isinstance(error, UnknownGroup):
+        return grpc.StatusCode.NOT_FOUND
+    if isinstance(error, errors.ProposalDropped | errors.NodeFull):
+        return grpc.StatusCode.RESOURCE_EXHAUSTED
+    if isinstance(error, errors.ReadTimeout | OutcomeUnknown):
+        return grpc.StatusCode.DEADLINE_EXCEEDED
+    if isinstance(error, errors.NothingHappened):
+        return grpc.StatusCode.UNAVAILABLE
+    if isinstance(error, errors.AccessDenied):
+        return grpc.StatusCode.PERMISSION_DENIED
+    if isinstance(error, errors.Rejected):
+        return grpc.StatusCode.INVALID_ARGUMENT
+    return grpc.StatusCode.INTERNAL
+
+
+class RpcRefused(Exception):
+    """Ends an RPC with this status in place of the error's own."""
+
+    def __init__(self, status: grpc.StatusCode, error: GeraftError) -> None:
+        super().__init__(str(error))
+        self.status = status
+        self.error = error
+
+
+EXPECTED = GeraftError, BadMessage, RpcRefused
+"""Errors that a handler may raise. Any other exception is a bug, and is logged."""
+
+
+def status_and_failure(error: BaseException) -> tuple[grpc.StatusCode, pb.Failure]:
+    """Status and pb.Failure that a caller gets for an exception of a handler."""
+    if isinstance(error, RpcRefused):
+        status, error = error.status, error.error
+    elif isinstance(error, BadMessage):
+        status, error = grpc.StatusCode.INVALID_ARGUMENT, errors.Rejected(str(error))
+    elif isinstance(error, GeraftError):
+        status = status_from_error(error)
+    else:
+        status, error = grpc.StatusCode.INTERNAL, OutcomeUnknown(f"internal error: {error}")
+    return status, failure_from_error(error)
+
+
+def abort(context: grpc.ServicerContext, error: BaseException, taken: int | None = None) -> None:
+    """End the RPC with the error; raises. taken: number of calls of the stream that were submitted, if that is
+    certain."""
+    refuse(context, *status_and_failure(error), taken)
+
+
+def refuse(
+    context: grpc.ServicerContext, status: grpc.StatusCode, failure: pb.Failure, taken: int | None = None
+) -> None:
+    """End the RPC with this status and failure; raises."""
+    failure.message = _fitting(failure.message)
+    metadata: list[tuple[str, str | bytes]] = [(FAILURE_KEY, failure.SerializeToString())]
+    if taken is not None:
+        metadata.append((TAKEN_KEY, str(taken)))
+    context.set_trailing_metadata(tuple(metadata))
+    context.abort(status, failure.message)
+
+
+def _fitting(sentence: str) -> str:
+    """Cut the text to METADATA_BYTES_MAX. gRPC encodes each byte that is not printable ASCII as three."""
+    size = 0
+    for length, character in enumerate(sentence):
+        size += 1 if " " <= character <= "~" and character != "%" else 3 * len(character.encode())
+        if size > METADATA_BYTES_MAX:
+            return sentence[:length]
+    return sentence
+
+
+def error_from_rpc(error: Any, address: str, *, sent: bool = False, has_secret: bool = False) -> GeraftError:
+    """The error of a failed unary call: the server's pb.Failure, or else a connection that broke. sent: the request
+    would change something, and the server may have received it. has_secret: see Dialer."""
+    for key, value in error.trailing_metadata() or ():
+        if key == FAILURE_KEY:
+            try:
+                failure = error_from_failure(pb.Failure.FromString(value))
+            except DecodeError:
+                break
+            return with_server_address(address, failure)
+    if (turned_away := _TURNED_AWAY.search(str(error.details()))) is not None:
+        return errors.AccessDenied(printable(f"{address}: {turned_away[1]}"))
+    if has_secret and never_connected(error) and (denied := error_from_secret(str(error.details()), address)):
+        return denied
+    sentence = f"{address}: {reason_of(error)}"
+    return OutcomeUnknown(sentence) if sent else Unreachable(sentence)
+
+
+def error_from_secret(codes: str, address: str) -> GeraftError | None:
+    """The error of a process with a secret whose handshake failed because the server has another one, or none.
+
+    codes: text with the error code, which OpenSSL and gRPC's TLS name alike.
+    """
+    for code, has in (("CERTIFICATE_VERIFY_FAILED", "another one, or certificates"), ("WRONG_VERSION_NUMBER", "none")):
+        if code in codes:
+            return errors.AccessDenied(
+                f"the secrets differ: this process has a secret, and {address} has {has}. Set GERAFT_SECRET (secret=)"
+                " to the same value for both"
+            )
+    return None
+
+
+def with_server_address(address: str, failure: GeraftError) -> GeraftError:
+    """Name the server in an UnknownGroup error, as another server may have the group."""
+    if isinstance(failure, UnknownGroup) and address not in str(failure):
+        return UnknownGroup(f"{address}: {failure}")
+    return failure
+
+
+def taken_of(error: Any) -> int | None:
+    """Number of calls that the server received before it ended the stream; None if it did not report that."""
+    for key, value in error.trailing_metadata() or ():
+        if key == TAKEN_KEY and str(value).isdigit():
+            return int(value)
+    return None
+
+
+def never_connected(error: Any) -> bool:
+    """Whether the RPC failed before anything was sent."""
+    return str(error.details()).startswith("failed to connect to all addresses")
+
+
+def reason_of(error: Any) -> str:
+    """Short reason for a failed RPC, for people."""
+    return printable(_reason_of(error))
+
+
+def _reason_of(error: Any) -> str:
+    try:
+        details, code = error.details(), error.code()
+    except AttributeError:
+        return str(error) or type(error).__name__
+    if code is None:
+        return str(details)
+    if code is grpc.StatusCode.DEADLINE_EXCEEDED:
+        return "no answer in time"
+    if "TSI_DATA_CORRUPTED" in str(details):  # gRPC's text when the server rejects our certificate
+        return "it ended TLS: the certificate of this process has expired, or its authority is not known there"
+    if str(details).startswith("failed to connect to all addresses"):
+        if "SETTINGS frame" in str(details):
+            return "it takes connections, but does not respond"  # a stopped process does that
+        if "handshake failed" in str(details):
+            why = str(details).removesuffix(": OK").rpartition(": ")[2].rpartition(":")[2]
+            return f"no TLS with it ({why.lower().replace('_', ' ')}): both ends need certificates of one cluster"
+        return str(details).rpartition(": ")[2]  # the system's reason for the last address: "Connection refused"
+    if code is grpc.StatusCode.CANCELLED:
+        return "the connection was closed"
+    return f"{code.name}: {details}"

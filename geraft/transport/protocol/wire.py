@@ -1,0 +1,518 @@
+"""Conversion between the core's messages and protobuf. It lets only valid messages pass to the core."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any, Protocol, TypeVar
+
+from google.protobuf.message import DecodeError
+from google.protobuf.message import Message as Record
+
+from geraft.calls.requests import Call, CallKind
+from geraft.common.versions import FEATURE_LEVEL
+from geraft.core.entries import INDEX_MAX, STATE_HASHES_MAX, EntryId, Pieces, StateHash
+from geraft.core.messages import (
+    AcknowledgedState,
+    AppendEntries,
+    AppendEntriesReply,
+    Heartbeat,
+    HeartbeatReply,
+    OfferSnapshot,
+    PeerMessage,
+    RequestVote,
+    RequestVoteReply,
+    TimeoutNow,
+)
+from geraft.errors import ConfigError
+from geraft.names import check_id, printable
+from geraft.pb import geraft_pb2 as pb
+from geraft.replicated import encoding as records
+from geraft.transport.members.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
+
+R = TypeVar("R", bound=Record)
+
+
+class BadMessage(ValueError):
+    """An invalid message, which no member could have sent."""
+
+
+class MessageSender(Protocol):
+    """The identity of a node as message headers name it."""
+
+    @property
+    def cluster_id(self) -> str: ...
+
+    @property
+    def group(self) -> str: ...
+
+    @property
+    def node_id(self) -> str: ...
+
+    @property
+    def store_id(self) -> str: ...
+
+
+def header_for(receiver: str, speaker: MessageSender, term: int = 0) -> pb.Header:
+    """Header of a message to another member."""
+    return _header(speaker.cluster_id, speaker.group, speaker.node_id, speaker.store_id, receiver, term)
+
+
+def _header(
+    cluster_id: str,
+    group: str,
+    sender: str,
+    sender_store: str,
+    receiver: str,
+    term: int,
+    *,
+    forgot: bool = False,
+    level_allowed: int = 0,
+) -> pb.Header:
+    return pb.Header(
+        cluster_id=cluster_id,
+        sender=sender,
+        receiver=receiver,
+        sender_store=sender_store,
+        term=term,
+        group=group,
+        forgot=forgot,
+        feature_level=FEATURE_LEVEL,
+        feature_level_allowed=level_allowed,
+    )
+
+
+@lru_cache(maxsize=1024)
+def _encoded_header(
+    cluster_id: str, group: str, sender: str, sender_store: str, receiver: str, term: int, forgot: bool, allowed: int
+) -> bytes:
+    """The first field of every message of a member. Cached, as it changes only with the term."""
+    header = _header(cluster_id, group, sender, sender_store, receiver, term, forgot=forgot, level_allowed=allowed)
+    return pb.TimeoutNowReq(header=header).SerializeToString()  # a message with no other field
+
+
+def encode(message: PeerMessage, cluster_id: str, receiver: str, group: str = "", level_allowed: int = 0) -> bytes:
+    """Encode a message. level_allowed: the highest feature level that the sender allows its cluster; 0 to omit it."""
+    return bytes(encode_in_pieces(message, cluster_id, receiver, group, level_allowed))
+
+
+def encode_in_pieces(
+    message: PeerMessage, cluster_id: str, receiver: str, group: str = "", level_allowed: int = 0
+) -> bytes | Pieces:
+    """As `encode`. Batches were encoded only once, for the disk and all peers; large ones are not copied."""
+    header = _encoded_header(
+        cluster_id,
+        group,
+        message.sender,
+        message.sender_store,
+        receiver,
+        message.term,
+        message.lost_data,
+        level_allowed,
+    )
+    record: Any
+    match message:
+        case AppendEntries():
+            batches = [records.encode_in_pieces(batch) for batch in message.batches]
+            if sum(map(len, batches)) >= records.LARGE_BYTES:
+                before = header + pb.AppendEntryReq(prev=_entry_id(message.prev)).SerializeToString()
+                after = pb.AppendEntryReq(
+                    commit_index=message.commit_index, attempt=message.attempt, told=_told(message.acknowledged)
+                ).SerializeToString()
+                number = pb.AppendEntryReq.BATCHES_FIELD_NUMBER
+                return records.join_small([before, *records.encode_bytes_field(number, batches), after])
+            record = pb.AppendEntryReq(
+                prev=_entry_id(message.prev),
+                batches=map(bytes, batches),
+                commit_index=message.commit_index,
+                attempt=message.attempt,
+                told=_told(message.acknowledged),
+            )
+        case AppendEntriesReply():
+            record = pb.AppendEntryRep(match_index=message.match_index)
+            if message.rejected is not None:
+                record.rejected.CopyFrom(_entry_id(message.rejected))
+                record.hint.CopyFrom(_entry_id(message.hint))
+                record.attempt = message.attempt
+        case OfferSnapshot():
+            record = pb.AppendEntryReq(snapshot=_entry_id(message.last_entry), told=_told(message.acknowledged))
+        case Heartbeat():
+            record = pb.HeartbeatReq(
+                commit_index=message.commit_index,
+                round=message.round,
+                told=_told(message.acknowledged),
+                elapsed_us=message.elapsed_us,
+                promise_seconds=message.lease_seconds,
+            )
+        case HeartbeatReply():
+            record = pb.HeartbeatRep(
+                round=message.round,
+                last_applied=message.last_applied,
+                silent_seconds=message.silent_seconds,
+                priority=message.priority,
+                lacks=message.lacks_acknowledged,
+                elapsed_us=message.elapsed_us,
+                wall_us=message.wall_us,
+                starved=message.starved,
+                cannot_call=message.cannot_call,
+                state_hashes=map(records.encode_state_hash, message.state_hashes),
+                state_wanted_from=message.state_wanted_from,
+            )
+        case RequestVote():
+            record = pb.RequestVoteReq(
+                last_entry=_entry_id(message.last_entry),
+                pre_vote=message.pre_vote,
+                forced=message.forced,
+                campaign=message.campaign,
+            )
+        case RequestVoteReply():
+            record = pb.RequestVoteRep(
+                granted=message.granted,
+                pre_vote=message.pre_vote,
+                removed_at=message.removed_at,
+                wall_us=message.wall_us,
+                campaign=message.campaign,
+            )
+        case TimeoutNow():
+            record = pb.TimeoutNowReq()
+    encoded: bytes = header + record.SerializeToString()
+    return encoded
+
+
+def name_of_session(answer: bytes) -> int:
+    """Return the number of an opened session from an answer's value.
+
+    Only for callers of a release before 0.1.0, which read no other field of the answer.
+    """
+    return pb.OpenSessionRep.FromString(answer).session
+
+
+def empty_answer(call: Call, answer: pb.CallAnswer) -> bytes:
+    """Value of an answer without bytes. A release before 0.1.0 identifies an opened session only by its index."""
+    if call.kind is CallKind.OPEN_SESSION and answer.index:
+        return pb.OpenSessionRep(session=answer.index, index=answer.index).SerializeToString()
+    return b""
+
+
+def header_of(record: Any) -> pb.Header:
+    """Return the record's header, with all names present and a valid term. Raises BadMessage."""
+    if not record.HasField("header"):
+        raise BadMessage("the header is missing")
+    header: pb.Header = record.header
+    check_header(header)
+    return header
+
+
+def quiesce_offer(record: pb.QuiesceReq, keepalive: ProcessKeepalive) -> QuiesceOffer:
+    """Decode an offer. keepalive: signs of life of the process that sent it."""
+    header = header_of(record)
+    return QuiesceOffer(
+        sender=header.sender,
+        term=_campaign_term(header),
+        last_entry=checked_entry_id(record.last_entry),
+        number=checked_index(record.number),
+        keepalive=keepalive,
+    )
+
+
+def quiesce_answer(record: pb.QuiesceRep) -> QuiesceAnswer:
+    header = header_of(record)
+    return QuiesceAnswer(sender=header.sender, number=record.number, quiescent=record.quiescent)
+
+
+def check_header(header: pb.Header) -> None:
+    for name in (header.cluster_id, header.sender, header.receiver, header.sender_store):
+        checked_id(name, "each name in a header (cluster_id, sender, receiver, sender_store)")
+    if header.term > INDEX_MAX:
+        raise BadMessage(f"term {header.term} is out of bounds")
+
+
+@lru_cache(maxsize=1024)
+def checked_id(id: str, what: str = "a node id") -> str:
+    """Check an id from a message. Raises BadMessage. Cached, as each message has four ids that hardly ever change."""
+    try:
+        return check_id(id, what)
+    except ConfigError as error:
+        raise BadMessage(str(error)) from None
+
+
+def parse(parser: Callable[[bytes], R], encoded: bytes) -> R:
+    """Decode protobuf. Raises BadMessage."""
+    try:
+        return parser(encoded)
+    except DecodeError:
+        raise BadMessage("the bytes are not the message that this RPC takes") from None
+
+
+def parse_answer(parser: Callable[[bytes], R], encoded: bytes) -> R:
+    """As `parse`, for an answer that people read: makes all texts safe for a terminal."""
+    record = parse(parser, encoded)
+    _make_printable(record)
+    return record
+
+
+def _make_printable(record: Record) -> None:
+    for field, value in record.ListFields():
+        if isinstance(value, str):
+            setattr(record, field.name, printable(value))
+        elif isinstance(value, Record):
+            _make_printable(value)
+        elif field.message_type is not None and field.message_type.GetOptions().map_entry:
+            told = {printable(key): each for key, each in value.items()}  # a map of numbers by name
+            value.clear()
+            value.update(told)
+        elif field.message_type is not None:  # repeated fields of answers contain no text
+            for each in value:
+                _make_printable(each)
+
+
+class LargeAppendEntryReq:
+    """An AppendEntryReq whose batches are parts of the received message, not copies."""
+
+    def __init__(self, others: pb.AppendEntryReq, batches: list[memoryview]) -> None:
+        self._others = others
+        self.batches = batches
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._others, name)
+
+
+def parse_append_entries(encoded: bytes) -> Any:
+    """Return the AppendEntryReq. Raises DecodeError."""
+    split = records.split_bytes_field(pb.AppendEntryReq.BATCHES_FIELD_NUMBER, encoded)
+    if split is None:
+        return pb.AppendEntryReq.FromString(encoded)
+    before, batches, after = split
+    return LargeAppendEntryReq(pb.AppendEntryReq.FromString(before + after), batches)
+
+
+def append_entries(record: pb.AppendEntryReq) -> AppendEntries | OfferSnapshot:
+    """Decode appends or a snapshot offer. Raises BadMessage, also if a batch is damaged, indexes have a gap, or terms
+    decrease."""
+    header = header_of(record)
+    term = _campaign_term(header)
+    if record.HasField("snapshot"):
+        last_entry = checked_entry_id(record.snapshot)
+        if last_entry.index == 0 or last_entry.term > term or record.batches:
+            raise BadMessage(
+                f"a leader of term {term} can't offer a snapshot of {last_entry}, nor send entries with an offer"
+            )
+        return OfferSnapshot(
+            sender=header.sender,
+            sender_store=header.sender_store,
+            term=term,
+            last_entry=last_entry,
+            acknowledged=_checked_told(record),
+        )
+    prev = checked_entry_id(record.prev)
+    if prev.term > term:
+        raise BadMessage(f"prev is of term {prev.term}, later than the sender's term {term}")
+    last = prev
+    batches = []
+    for encoded in record.batches:
+        try:
+            batch = records.decode_batch(encoded)
+        except records.BadRecord as error:
+            raise BadMessage(f"a batch is damaged: {error}") from None
+        if batch.first_index != last.index + 1:
+            raise BadMessage(f"a batch starts at {batch.first_index}, directly after {last.index}")
+        if batch.first_index == 1 and batch.configuration is None:
+            raise BadMessage("the first entry of a log must be the cluster's configuration")
+        if not last.term <= batch.term <= term:
+            raise BadMessage(f"a batch of term {batch.term} after one of {last.term} from a leader of term {term}")
+        last = batch.last_entry
+        batches.append(batch)
+    return AppendEntries(
+        sender=header.sender,
+        sender_store=header.sender_store,
+        term=term,
+        prev=prev,
+        batches=tuple(batches),
+        commit_index=checked_index(record.commit_index),
+        attempt=checked_index(record.attempt),
+        acknowledged=_checked_told(record),
+    )
+
+
+def append_entries_reply(record: pb.AppendEntryRep) -> AppendEntriesReply:
+    header = header_of(record)
+    return AppendEntriesReply(
+        sender=header.sender,
+        sender_store=header.sender_store,
+        term=header.term,
+        match_index=checked_index(record.match_index),
+        rejected=checked_entry_id(record.rejected) if record.HasField("rejected") else None,
+        hint=checked_entry_id(record.hint),
+        attempt=checked_index(record.attempt),
+        lost_data=header.forgot,
+    )
+
+
+def heartbeat(record: pb.HeartbeatReq) -> Heartbeat:
+    header = header_of(record)
+    return Heartbeat(
+        sender=header.sender,
+        sender_store=header.sender_store,
+        term=_campaign_term(header),
+        commit_index=checked_index(record.commit_index),
+        round=checked_index(record.round),
+        acknowledged=_checked_told(record),
+        elapsed_us=_checked_time(record.elapsed_us),
+        lease_seconds=_checked_silence(record.promise_seconds) if record.HasField("promise_seconds") else None,
+    )
+
+
+def _told(told: AcknowledgedState | None) -> pb.Told | None:
+    if told is None:
+        return None
+    return pb.Told(store_id=told.store_id, term=told.entry.term, index=told.entry.index, counted=told.counted)
+
+
+def _checked_told(message: pb.HeartbeatReq | pb.AppendEntryReq) -> AcknowledgedState | None:
+    if not message.HasField("told"):
+        return None
+    record = message.told
+    return AcknowledgedState(
+        record.store_id, EntryId(checked_index(record.term), checked_index(record.index)), record.counted
+    )
+
+
+def heartbeat_reply(record: pb.HeartbeatRep) -> HeartbeatReply:
+    header = header_of(record)
+    return HeartbeatReply(
+        sender=header.sender,
+        sender_store=header.sender_store,
+        term=header.term,
+        round=checked_index(record.round),
+        last_applied=checked_index(record.last_applied),
+        silent_seconds=_checked_silence(record.silent_seconds),
+        priority=record.priority,
+        lacks_acknowledged=record.lacks,
+        elapsed_us=_checked_time(record.elapsed_us),
+        wall_us=_checked_time(record.wall_us),
+        starved=record.starved,
+        cannot_call=record.cannot_call,
+        state_hashes=_checked_hashes(record) if record.state_hashes else (),
+        state_wanted_from=checked_index(record.state_wanted_from),
+        lost_data=header.forgot,
+    )
+
+
+def _checked_hashes(record: pb.HeartbeatRep) -> tuple[StateHash, ...]:
+    if len(record.state_hashes) > STATE_HASHES_MAX:
+        raise BadMessage(f"{len(record.state_hashes)} state hashes in one message: the limit is {STATE_HASHES_MAX}")
+    try:
+        return tuple(map(records.decode_state_hash, record.state_hashes))
+    except records.BadRecord as error:
+        raise BadMessage(str(error)) from None
+
+
+def request_vote(record: pb.RequestVoteReq) -> RequestVote:
+    header = header_of(record)
+    last_entry = checked_entry_id(record.last_entry)
+    term = _campaign_term(header)
+    if last_entry.term > term:
+        raise BadMessage(f"a candidate of term {term} can't hold an entry of term {last_entry.term}")
+    return RequestVote(
+        sender=header.sender,
+        sender_store=header.sender_store,
+        term=term,
+        last_entry=last_entry,
+        pre_vote=record.pre_vote,
+        forced=record.forced,
+        campaign=checked_index(record.campaign),
+    )
+
+
+def request_vote_reply(record: pb.RequestVoteRep) -> RequestVoteReply:
+    header = header_of(record)
+    return RequestVoteReply(
+        sender=header.sender,
+        sender_store=header.sender_store,
+        term=header.term,
+        granted=record.granted,
+        pre_vote=record.pre_vote,
+        removed_at=checked_index(record.removed_at),
+        wall_us=_checked_time(record.wall_us),
+        campaign=checked_index(record.campaign),
+        lost_data=header.forgot,
+    )
+
+
+def timeout_now(record: pb.TimeoutNowReq) -> TimeoutNow:
+    header = header_of(record)
+    return TimeoutNow(sender=header.sender, sender_store=header.sender_store, term=_campaign_term(header))
+
+
+def _entry_id(entry: EntryId) -> pb.EntryId:
+    return pb.EntryId(term=entry.term, index=entry.index)
+
+
+def checked_entry_id(record: pb.EntryId) -> EntryId:
+    """Check term and index. Both are zero or neither, as the log starts at term 1, index 1."""
+    term, index = record.term, record.index
+    if term > INDEX_MAX or index > INDEX_MAX or (term == 0) != (index == 0):
+        raise BadMessage(f"no entry can have term {term} and index {index}")
+    return EntryId(term, index)
+
+
+def checked_index(index: int) -> int:
+    if index > INDEX_MAX:
+        raise BadMessage(f"index {index} is out of bounds")
+    return index
+
+
+def _checked_time(us: int) -> int:
+    if us > INDEX_MAX:
+        raise BadMessage(f"a time of {us} microseconds is out of bounds")
+    return us
+
+
+def _checked_silence(seconds: float) -> float:
+    if not 0 <= seconds < math.inf:
+        raise BadMessage(f"a silence of {seconds} s is impossible")
+    return seconds
+
+
+def _campaign_term(header: pb.Header) -> int:
+    """Term of a message that only candidates and leaders send."""
+    if header.term < 1:
+        raise BadMessage("a candidate or leader has term 0, but terms start at 1")
+    return header.term
+
+
+ITEM_KINDS: dict[type, int] = {
+    AppendEntries: pb.ITEM_KIND_APPEND_ENTRY_REQ,
+    OfferSnapshot: pb.ITEM_KIND_APPEND_ENTRY_REQ,
+    AppendEntriesReply: pb.ITEM_KIND_APPEND_ENTRY_REP,
+    Heartbeat: pb.ITEM_KIND_HEARTBEAT_REQ,
+    HeartbeatReply: pb.ITEM_KIND_HEARTBEAT_REP,
+    RequestVote: pb.ITEM_KIND_REQUEST_VOTE_REQ,
+    RequestVoteReply: pb.ITEM_KIND_REQUEST_VOTE_REP,
+    TimeoutNow: pb.ITEM_KIND_TIMEOUT_NOW_REQ,
+}
+"""pb.ItemKind of each message on a stream."""
+
+PARSERS: dict[int, tuple[Callable[[bytes], Any], Callable[[Any], Any]]] = {
+    pb.ITEM_KIND_APPEND_ENTRY_REQ: (parse_append_entries, append_entries),
+    pb.ITEM_KIND_APPEND_ENTRY_REP: (pb.AppendEntryRep.FromString, append_entries_reply),
+    pb.ITEM_KIND_HEARTBEAT_REQ: (pb.HeartbeatReq.FromString, heartbeat),
+    pb.ITEM_KIND_HEARTBEAT_REP: (pb.HeartbeatRep.FromString, heartbeat_reply),
+    pb.ITEM_KIND_REQUEST_VOTE_REQ: (pb.RequestVoteReq.FromString, request_vote),
+    pb.ITEM_KIND_REQUEST_VOTE_REP: (pb.RequestVoteRep.FromString, request_vote_reply),
+    pb.ITEM_KIND_QUIESCE_REP: (pb.QuiesceRep.FromString, quiesce_answer),
+    pb.ITEM_KIND_TIMEOUT_NOW_REQ: (pb.TimeoutNowReq.FromString, timeout_now),
+}
+"""Parser of each pb.ItemKind, and decoder of the parsed record. Quiesce offers are missing, as decoding one needs the
+stream."""
+
+REPLY_KINDS = frozenset(
+    {
+        pb.ITEM_KIND_APPEND_ENTRY_REP,
+        pb.ITEM_KIND_HEARTBEAT_REP,
+        pb.ITEM_KIND_REQUEST_VOTE_REP,
+        pb.ITEM_KIND_QUIESCE_REP,
+    }
+)
+REQUEST_KINDS = frozenset(PARSERS.keys() - REPLY_KINDS)

@@ -1,0 +1,219 @@
+"""The gRPC server of a node. Usually it stands behind the node's port (port.py), and starts with the first connection
+that needs gRPC."""
+
+from __future__ import annotations
+
+import os
+import resource
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from typing import Any
+
+from geraft.common.forks import (
+    keep_after_fork,
+    never_free,
+    prepare_grpc,
+    register_listener,
+)
+from geraft.common.platform import PrivateSocket, make_short_directory
+from geraft.config import Config
+from geraft.errors import AddressInUse, ConfigError, NodeStopped
+from geraft.names import join_address, split_address
+from geraft.threads.native import native_lock
+from geraft.threads.single_flight import SingleFlight
+from geraft.transport.protocol.frames import UNHEARD_SECONDS
+from geraft.transport.protocol.grpc_mode import GrpcMode, interpreter_is_ending
+from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.serving.listening_sockets import check_address_free
+
+
+def check_socket_directory() -> None:
+    """Raise ConfigError if there is no place for a PrivateSocket."""
+    os.rmdir(make_short_directory())
+
+
+CONNECTIONS_MAX = 10_000
+START_SECONDS = 30.0
+"""Limit for starting to listen."""
+PING_SECONDS = 90
+"""Limit for the answer to a ping, which waits behind a caller's whole window of 2.5 MiB: enough at 32 KiB a second."""
+UNREAD_BYTES_MAX = 256 * 1024
+"""Limit for received data of one RPC that waits in gRPC."""
+
+
+def _listen(server: grpc.Server, address: str) -> int:
+    """Listen with gRPC and return the port number. Raises RuntimeError."""
+    return server.add_insecure_port(address)
+
+
+def _connections_max() -> int:
+    """Half of the process's file descriptors; the others are for its stores and everything else."""
+    descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return CONNECTIONS_MAX if descriptors < 0 else max(min(descriptors // 2, CONNECTIONS_MAX), 16)
+
+
+def relayed_max() -> int:
+    """Limit for connections that the port relays to gRPC. Each takes three descriptors, so a quarter of all descriptors
+    remains for other uses."""
+    descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return CONNECTIONS_MAX if descriptors < 0 else max(min(descriptors // 4, CONNECTIONS_MAX), 16)
+
+
+def server_options(bytes_max: int) -> tuple[tuple[str, int], ...]:
+    """Options of every gRPC server that serves a node."""
+    return (
+        # gRPC buffers this much of a message before a handler reads it. By default the limit grows with the bandwidth,
+        # up to whole messages of each caller. A message that is being read arrives completely all the same.
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", UNREAD_BYTES_MAX),
+        # Idle and dead connections hold a descriptor each.
+        ("grpc.max_allowed_incoming_connections", _connections_max()),
+        ("grpc.server_handshake_timeout_ms", 5000),
+        ("grpc.max_connection_idle_ms", 60_000),
+        ("grpc.max_send_message_length", -1),  # the caller sets the limit
+        ("grpc.max_receive_message_length", bytes_max),
+        # Peers ping twice a second to notice a stopped process; gRPC must not treat that as abuse.
+        ("grpc.http2.min_ping_interval_without_data_ms", 100),
+        ("grpc.http2.min_recv_ping_interval_without_data_ms", 100),
+        ("grpc.http2.max_ping_strikes", 0),
+        ("grpc.keepalive_permit_without_calls", 1),
+        # Callers that disappeared without closing are noticed, too, and their streams ended.
+        ("grpc.keepalive_time_ms", 5000),
+        ("grpc.keepalive_timeout_ms", UNHEARD_SECONDS * 1000),  # the system's limit for unacknowledged data
+        ("grpc.http2.ping_timeout_ms", PING_SECONDS * 1000),
+    )
+
+
+def _grpc_server(
+    handlers: Sequence[grpc.GenericRpcHandler], executor: Any, config: Config, rpcs_max: int
+) -> grpc.Server:
+    prepare_grpc()
+    return grpc.server(
+        executor,
+        handlers=list(handlers),
+        # With it a second server could bind the same port.
+        options=[("grpc.so_reuseport", 0), *server_options(config.message_bytes_max)],
+        maximum_concurrent_rpcs=rpcs_max,
+    )
+
+
+def listen(
+    address: str,
+    handlers: Sequence[grpc.GenericRpcHandler],
+    executor: Any,
+    config: Config,
+    rpcs_max: int,
+) -> tuple[grpc.Server, str]:
+    """Bind a gRPC server to the address. Returns the server, to be started, and the address with its port. Port 0 picks
+    a free one. Call this only where gRPC may be used. Raises AddressInUse, or ConfigError if this machine does not have
+    the address."""
+    host, _ = split_address(address)
+    check_address_free(address)
+    server = _grpc_server(handlers, executor, config, rpcs_max)
+    try:
+        port = _listen(server, address)
+    except RuntimeError as error:
+        raise AddressInUse(f"{address} was taken just now, or gRPC can't listen there: {error}") from None
+    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    register_listener(server, (str(where[0]) for *_, where in found), port)
+    return keep_after_fork(server), join_address(host, port)
+
+
+def start_server(server: grpc.Server) -> None:
+    """Start a gRPC server that listens. Raises NodeStopped if the interpreter has begun to shut down."""
+    try:
+        server.start()
+    except RuntimeError as error:
+        never_free(server)  # that would wait for ever for the thread that Python did not start
+        raise NodeStopped(f"the interpreter is shutting down, and can't start gRPC: {error}") from None
+
+
+class LazyGrpcServer:
+    """A gRPC server behind the node's port. It starts with the first caller that needs it: a node whose peers and
+    clients all use frames has neither the server nor its threads. handlers: called at the start. Any thread."""
+
+    def __init__(
+        self, handlers: Callable[[], Sequence[grpc.GenericRpcHandler]], mode: GrpcMode, config: Config, rpcs_max: int
+    ) -> None:
+        """Raises ConfigError if there is no place for the server's socket."""
+        check_socket_directory()
+        self._handlers = handlers
+        self._mode = mode
+        self._config = config
+        self._rpcs_max = rpcs_max
+        self._starting = SingleFlight()
+        self._lock = native_lock()  # protects the fields below
+        self._server: grpc.Server | None = None
+        self._server_socket: PrivateSocket | None = None
+        self._ended = False
+
+    def server_socket(self) -> PrivateSocket:
+        """The socket of the server. Starts the server first if needed; blocks only the calling thread or greenlet.
+        Raises ConfigError and NodeStopped."""
+        while self._server_socket is None:
+            if self._ended:
+                raise NodeStopped("the node is stopping")
+            self._starting.run(lambda: self._mode.call(self._start, timeout_seconds=START_SECONDS))
+        return self._server_socket
+
+    def _start(self) -> None:
+        _check_descriptors()
+        if interpreter_is_ending():  # gRPC would create a server without its thread, which Python could never free
+            raise NodeStopped("the interpreter is shutting down, and can't start gRPC")
+        server = _grpc_server(self._handlers(), self._mode.executor(self._rpcs_max), self._config, self._rpcs_max)
+        try:
+            server_socket = PrivateSocket(lambda name: server.add_insecure_port(f"unix:{name}"))
+        except RuntimeError as error:
+            raise ConfigError(f"gRPC can't listen on a socket in a directory for temporary files: {error}") from None
+        register_listener(server, (server_socket.name,), 0)
+        try:
+            start_server(keep_after_fork(server))
+        except NodeStopped:
+            server_socket.close()
+            raise
+        with self._lock:
+            too_late = (
+                self._ended or self._server_socket is not None
+            )  # an earlier start exceeded its timeout and was repeated
+            if not too_late:
+                self._server, self._server_socket = server, server_socket
+        if too_late:
+            server.stop(None)
+            server_socket.close()
+
+    def stop(self, grace_seconds: float, timeout_seconds: float) -> None:
+        """Accept no more RPCs, and give those in progress grace_seconds to end. Idempotent."""
+        with self._lock:
+            self._ended = True
+            server, self._server = self._server, None
+        if server is not None:
+            stop_server(server, self._mode, grace_seconds, timeout_seconds)
+
+    def close(self) -> None:
+        """Release the server's socket."""
+        with self._lock:
+            server_socket, self._server_socket = self._server_socket, None
+        if server_socket is not None:
+            server_socket.close()
+
+
+DESCRIPTORS_LEAST = 32
+"""Free descriptors that gRPC needs to start; without them it aborts the whole process."""
+
+
+def _check_descriptors() -> None:
+    """Raise OSError if the process has too few free descriptors."""
+    with ExitStack() as opened:
+        for _ in range(DESCRIPTORS_LEAST):
+            opened.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+
+
+def stop_server(server: grpc.Server, mode: GrpcMode, grace_seconds: float, timeout_seconds: float) -> None:
+    """Stop the server, and after grace_seconds its RPCs. Blocks until it has stopped, at most for timeout_seconds."""
+
+    def stop() -> None:
+        # With a grace period gRPC starts a thread that waits for its end.
+        server.stop(None if interpreter_is_ending() else grace_seconds).wait(timeout_seconds)
+
+    mode.call(stop, timeout_seconds=timeout_seconds + 1.0)

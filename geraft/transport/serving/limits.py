@@ -1,0 +1,584 @@
+"""Protection of a server from overload, in three parts.
+
+ConcurrencyLimit bounds how many RPCs of one kind are open at a time. Each kind has its own limit, so clients can
+displace neither members nor health checks. An RPC whose caller keeps the server waiting, with the rest of its request
+or with receiving the answer, loses its slot to a new one, and is ended after a while.
+
+MemoryBudget bounds the bytes of unanswered calls and of answers that wait to be received. Each stream has a share,
+which may grow as long as at least as much remains for all others. So one greedy stream leaves half of the budget free,
+two leave a third, and a modest caller is served while greedy ones are refused. All streams of an authenticated client
+have one share.
+
+ClientUsage makes clients take turns. A client with many calls in progress is served for a while; then it waits for
+twice as long while others are served. So it takes less than half of their time, whatever its calls cost. A client alone
+may use the whole node.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any
+from weakref import WeakValueDictionary
+
+from geraft.config import Config
+from geraft.errors import NodeFull
+from geraft.security.identity import TlsIdentity
+from geraft.threads.native import monotonic, native_lock, start_native_thread
+from geraft.threads.waiters import Waiter, finish
+from geraft.transport.protocol import failures
+from geraft.transport.protocol.grpc_mode import sleep
+from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.rpcs import Context
+
+REQUEST_SECONDS = 15.0
+"""Limit for the arrival of a request."""
+SMALL_REQUEST_SECONDS = 5.0
+"""The same for requests that fit into one packet."""
+IDLE_SECONDS = 10.0
+"""A caller's stream without calls is ended after this long."""
+UNTAKEN_SECONDS = 30.0
+"""A caller that does not receive its answers is disconnected after this long."""
+SLOWEST_BYTES = 32 * 1024
+"""Bytes per second. A caller that transfers a large message in frames at this rate does not count as idle."""
+TURN_SECONDS = 0.5
+"""A request may arrive for this long undisturbed, however many others wait."""
+TURN_PAUSE_SECONDS = 0.01
+"""Base interval at which a waiting request checks for a free slot; grows with the number of waiting requests for each
+slot."""
+WATCH_SECONDS = 1.0
+"""Interval at which a server checks for idle RPCs."""
+
+UNARY_CALLS_MAX = 256
+LARGE_REQUESTS_MAX = 8
+"""Unary calls whose requests are arriving; that many incomplete messages may be in memory."""
+FAST_REQUESTS_MAX = 2
+"""Those of them that may have been arriving for less than TURN_SECONDS. gRPC assembles all messages in one thread, so
+other messages, also of members, wait there behind large ones."""
+QUESTIONS_MAX = 128
+ADMIN_REQUESTS_MAX = 32
+VOTES_MAX = 32
+NEWCOMERS_MAX = 32
+"""Streams of peers that are in no configuration or have not identified themselves yet."""
+FORWARDERS_MAX = 64
+PROCESSES_MAX = 256
+"""Streams of processes with many groups; each process has two."""
+SNAPSHOTS_MAX = 16
+BACKUPS_MAX = 4
+HEALTH_MAX = 32
+FEEDS_MAX = 64
+"""Consumers of feeds, which wait at the node for new entries."""
+SIGNALS_MAX = 64
+"""Processes attached to the node that receive its signals."""
+
+
+RESERVED = 8
+"""One slot in this many is reserved for owners of less than half of the slots."""
+
+
+class ConcurrencySlot:
+    """One RPC's slot within a ConcurrencyLimit.
+
+    end: ends the RPC; must not block. Returns False if the RPC is being served and must continue. idle_since: since
+    when the server has waited for the caller; None while the caller waits for the server.
+    """
+
+    __slots__ = ("_limit", "end", "owner", "idle_since")
+
+    def __init__(self, limit: ConcurrencyLimit, end: Callable[[], bool | None], owner: str = "") -> None:
+        self._limit = limit
+        self.owner = owner
+        self.end = end
+        self.idle_since: float | None = monotonic()
+
+    def release(self) -> None:
+        """Free the slot when the RPC has ended. Idempotent."""
+        self._limit.released(self)
+
+
+class ConcurrencyLimit:
+    """Limit for open RPCs of one kind.
+
+    holds: what they are, for the error message. patience_seconds: an RPC may be idle for this long; 0: without limit
+    while there are free slots. grace_seconds: the same while others wait for a slot. new_max: limit for slots taken
+    within the last grace_seconds; 0: none. turns: limit under which requests arrive.
+    """
+
+    def __init__(
+        self,
+        holds: str,
+        slots_max: int,
+        *,
+        patience_seconds: float = 0.0,
+        grace_seconds: float = 0.0,
+        new_max: int = 0,
+        turns: ConcurrencyLimit | None = None,
+    ) -> None:
+        self._holds = holds
+        self.slots_max = slots_max
+        self._patience_seconds = patience_seconds
+        self._grace_seconds = grace_seconds
+        self._new_max = new_max
+        self._turns = turns
+        self._lock = native_lock()
+        self._slots: set[ConcurrencySlot] = set()
+        self._waiting_for_turn: set[ConcurrencySlot] = set()  # waiting for a slot of `turns`
+        self._owned: Counter[str] = Counter()  # number of slots by owner
+
+    def __len__(self) -> int:
+        return len(self._slots)
+
+    def acquire(self, end: Callable[[], bool | None], owner: str = "") -> ConcurrencySlot:
+        """Take a slot, which counts as idle at first. Ends an idle RPC if there is no free slot. Raises NodeFull. Where
+        gRPC may be used. owner: the authenticated client; one that has half of the slots can't take the last ones."""
+        slot = ConcurrencySlot(self, end, owner)
+        served: set[ConcurrencySlot] = set()
+        while True:
+            with self._lock:
+                kept = self.slots_max // RESERVED if self._owned[owner] >= self.slots_max // 2 and owner else 0
+                is_full = len(self._slots) >= self.slots_max - kept
+                before = monotonic() - self._grace_seconds
+                idle: list[ConcurrencySlot] = []
+                if is_full or self._new_max:
+                    idle = [each for each in self._slots - served if (each.idle_since or before + 1.0) <= before]
+                admits_new = not self._new_max or len(self._slots) - len(idle) < self._new_max
+                if admits_new and not is_full:
+                    self._slots.add(slot)
+                    if owner:
+                        self._owned[owner] += 1
+                    return slot
+                if not admits_new or not idle:
+                    raise NodeFull(f"{self.slots_max} {self._holds} are open, which is the limit: ask another member")
+                longest = min(idle, key=lambda each: each.idle_since or 0.0)
+            if longest.end() is False:
+                served.add(longest)
+            else:
+                longest.release()
+
+    def released(self, slot: ConcurrencySlot) -> None:
+        with self._lock:
+            if slot not in self._slots:
+                return
+            self._slots.remove(slot)
+            if slot.owner:
+                self._owned[slot.owner] -= 1
+                if not self._owned[slot.owner]:
+                    del self._owned[slot.owner]
+
+    def end_idle(self) -> None:
+        """End RPCs that have been idle for too long. Call this only where gRPC may be used. Must not block."""
+        if self._turns is not None:
+            self._turns.end_idle()
+        if self._patience_seconds:
+            before = monotonic() - self._patience_seconds
+            with self._lock:
+                idle = [slot for slot in self._slots if (slot.idle_since or before + 1.0) <= before]
+            for slot in idle:
+                slot.end()
+
+    def unary(
+        self,
+        handler: Callable[[Any, grpc.ServicerContext], Any],
+        request_deserializer: Callable[[bytes], Any] | None = None,
+        response_serializer: Callable[[Any], bytes] | None = None,
+        take: Callable[[Any, grpc.ServicerContext], Any] | None = None,
+        owner_of: Callable[[grpc.ServicerContext], str] = lambda context: "",
+    ) -> grpc.RpcMethodHandler[Any, Any]:
+        """gRPC handler of a unary call, which runs in a slot of this limit once its request has arrived.
+
+        take: converts the request before the next one may arrive; the handler gets its result, and the request's memory
+        is freed. owner_of: returns the owner of the slot.
+
+        For gRPC it is the handler of a request stream: for a unary request gRPC itself would wait without a time limit.
+        """
+
+        def serve(requests: Iterator[Any], context: grpc.ServicerContext) -> Any:
+            slot = self.enter(context, owner=owner_of(context))
+            # The slot is free once the handler has returned and the caller has received the answer or disconnected.
+            holders = [1, 2]
+
+            def leave() -> None:
+                holders.pop()
+                if not holders:
+                    slot.release()
+
+            if not context.add_callback(leave):
+                leave()
+            try:
+                return handler(self.read(slot, requests, context, take), context)
+            finally:
+                slot.idle_since = monotonic()
+                leave()
+
+        return grpc.stream_unary_rpc_method_handler(serve, request_deserializer, response_serializer)
+
+    def enter(
+        self, context: grpc.ServicerContext, end: Callable[[], bool | None] | None = None, owner: str = ""
+    ) -> ConcurrencySlot:
+        """Take a slot for this RPC, or end the RPC with NodeFull. end: as in ConcurrencySlot; cancels the RPC by
+        default."""
+        try:
+            return self.acquire(end or context.cancel, owner)
+        except NodeFull as full:
+            failures.abort(context, full)
+            raise
+
+    def read(
+        self,
+        slot: ConcurrencySlot,
+        requests: Iterator[Any],
+        context: grpc.ServicerContext,
+        take: Callable[[Any, grpc.ServicerContext], Any] | None = None,
+    ) -> Any:
+        """Receive the single request of an RPC. Afterwards the slot does not count as idle. take: as in `unary`."""
+        turn = self._wait_for_turn(slot, context)
+        try:
+            request = next(requests, None)
+            slot.idle_since = None
+            if turn is not None:
+                turn.idle_since = None
+            if request is None:
+                context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the call has no request")
+            return take(request, context) if take is not None else request
+        finally:
+            if turn is not None:
+                turn.release()
+
+    def _wait_for_turn(self, slot: ConcurrencySlot, context: grpc.ServicerContext) -> ConcurrencySlot | None:
+        """Wait until the request may arrive."""
+        if self._turns is None:
+            return None
+        slot.idle_since = None
+        deadline = monotonic() + REQUEST_SECONDS
+        try:
+            while True:
+                try:
+                    turn = self._turns.acquire(context.cancel)
+                    slot.idle_since = monotonic()
+                    return turn
+                except NodeFull as full:
+                    if monotonic() > deadline or not context.is_active():
+                        failures.abort(context, full)
+                self._waiting_for_turn.add(slot)
+                sleep(TURN_PAUSE_SECONDS * max(len(self._waiting_for_turn) / self._turns.slots_max, 1))
+        finally:
+            self._waiting_for_turn.discard(slot)
+
+
+class ServerLimits:
+    """All concurrency limits of one server, and its memory budget."""
+
+    def __init__(self, config: Config) -> None:
+        self.budget = MemoryBudget(int(max(config.waiting_bytes_max, 2 * config.message_bytes_max)))
+        self.unary_share = self.budget.share()
+        large = ConcurrencyLimit(
+            "requests in transfer",
+            LARGE_REQUESTS_MAX,
+            patience_seconds=REQUEST_SECONDS,
+            grace_seconds=TURN_SECONDS,
+            new_max=FAST_REQUESTS_MAX,
+        )
+        clients_max = int(config.client_streams_max)
+        self.clients = ConcurrencyLimit(
+            "streams of busy clients (client_streams_max)", clients_max, patience_seconds=IDLE_SECONDS
+        )
+        self.forwarders = ConcurrencyLimit(
+            "streams of members that forward calls", FORWARDERS_MAX, patience_seconds=IDLE_SECONDS
+        )
+        self.calls = ConcurrencyLimit("unary calls", UNARY_CALLS_MAX, grace_seconds=TURN_SECONDS, turns=large)
+        self.questions = ConcurrencyLimit("questions", QUESTIONS_MAX, patience_seconds=SMALL_REQUEST_SECONDS)
+        self.admin_requests = ConcurrencyLimit(
+            "admin requests to the leader", ADMIN_REQUESTS_MAX, patience_seconds=SMALL_REQUEST_SECONDS
+        )
+        self.votes = ConcurrencyLimit("votes", VOTES_MAX, patience_seconds=SMALL_REQUEST_SECONDS)
+        self.newcomers = ConcurrencyLimit("streams of unknown peers", NEWCOMERS_MAX)
+        self.processes = ConcurrencyLimit("streams of other processes", PROCESSES_MAX)
+        self.snapshots = ConcurrencyLimit("snapshot streams", SNAPSHOTS_MAX, patience_seconds=UNTAKEN_SECONDS)
+        self.backups = ConcurrencyLimit("backups", BACKUPS_MAX, patience_seconds=UNTAKEN_SECONDS)
+        self.feeds = ConcurrencyLimit("feed consumers", FEEDS_MAX, patience_seconds=SMALL_REQUEST_SECONDS)
+        self.signals = ConcurrencyLimit("signal receivers", SIGNALS_MAX, patience_seconds=SMALL_REQUEST_SECONDS)
+        self.health = ConcurrencyLimit("health checks", HEALTH_MAX, patience_seconds=SMALL_REQUEST_SECONDS)
+        self._all = [limit for limit in vars(self).values() if isinstance(limit, ConcurrencyLimit)]
+
+    def share_for(self, identity: TlsIdentity | None) -> BudgetShare:
+        """Share of the memory budget for a stream of this identity."""
+        client = client_for_quotas(identity)
+        return self.budget.share(self.budget.account(client) if client else None)
+
+    @property
+    def slots_max(self) -> int:
+        """Total number of slots."""
+        return sum(limit.slots_max for limit in self._all)
+
+    def end_idle(self) -> None:
+        """End idle RPCs. Called every WATCH_SECONDS, where gRPC may be used; must not block."""
+        for limit in self._all:
+            limit.end_idle()
+        self.budget.trim()
+
+
+CALL_BYTES = 1024
+"""Approximate memory of a call with a small answer, beside its message. An answer up to this size needs no
+reservation."""
+BUDGET_EXHAUSTED = (
+    "the node's memory for waiting calls and answers is used up (waiting_bytes_max): try again in a moment"
+)
+TRIM_BYTES = 32 * 1024 * 1024
+"""The process returns free memory to the system after it has held this much and released most of it, or has refused
+this much."""
+LARGE_BYTES = 1024 * 1024
+"""Refusals from this size on count towards TRIM_BYTES, as the refused answer was already in memory."""
+
+
+class MemoryBudget:
+    """Memory for the calls and answers of all callers of one server. Any thread."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.bytes_max = bytes_max
+        self._lock = native_lock()
+        self._held_bytes = 0
+        self._most_bytes = 0
+        self._refused_bytes = 0
+        self._accounts: WeakValueDictionary[str, ClientUsage] = WeakValueDictionary()
+        self._forwarded_at = -math.inf
+
+    def trim(self) -> None:
+        """Return free memory to the system if much was released lately. Otherwise glibc keeps it in fragments, several
+        times as much as was held. Called periodically; never blocks."""
+        was_held = self._most_bytes > TRIM_BYTES and self._held_bytes < self._most_bytes // 4
+        if was_held or self._refused_bytes > TRIM_BYTES:
+            self._most_bytes, self._refused_bytes = self._held_bytes, 0
+            start_native_thread(_trim, name="geraft memory")
+
+    @property
+    def held_bytes(self) -> int:
+        """Total of all shares."""
+        return self._held_bytes
+
+    def note_forwarding(self) -> None:
+        """Note that calls are being forwarded to another server, where other clients may be active, too. Any thread."""
+        self._forwarded_at = monotonic()
+
+    def _others_there(self, account: ClientUsage, now: float) -> bool:
+        """Whether any other client has calls in progress."""
+        return self._held_bytes > account.held_bytes or now - self._forwarded_at < OTHERS_SECONDS
+
+    def share(self, account: ClientUsage | None = None) -> BudgetShare:
+        """A new, empty share. account: usage of the authenticated client."""
+        return BudgetShare(self, account)
+
+    def account(self, client: str) -> ClientUsage:
+        """Usage of a client; exists as long as it is referenced."""
+        with self._lock:
+            account = self._accounts.get(client)
+            if account is None:
+                account = self._accounts[client] = ClientUsage(self._others_there)
+            return account
+
+
+class BudgetShare:
+    """Memory that one stream has reserved. All of it must be released again. Any thread."""
+
+    __slots__ = ("_budget", "account", "held_bytes")
+
+    def __init__(self, budget: MemoryBudget, account: ClientUsage | None = None) -> None:
+        self._budget = budget
+        self.account = account
+        self.held_bytes = 0
+
+    def reserve(self, size_bytes: int) -> bool:
+        """Reserve this much. Returns False, without any change, if too little would remain for others."""
+        budget, account = self._budget, self.account
+        with budget._lock:
+            held_bytes = self.held_bytes if account is None else account.held_bytes
+            if held_bytes + size_bytes > budget.bytes_max - budget._held_bytes:
+                if size_bytes >= LARGE_BYTES:
+                    budget._refused_bytes += size_bytes
+                return False
+            self.held_bytes += size_bytes
+            if account is not None:
+                account.held_bytes += size_bytes
+            budget._held_bytes += size_bytes
+            if budget._held_bytes > budget._most_bytes:
+                budget._most_bytes = budget._held_bytes
+            return True
+
+    def reserve_until_end(self, size_bytes: int, context: Context) -> bool:
+        """Reserve this much until the RPC ends. Returns False if there is too little memory, or if the RPC has
+        ended."""
+        if not self.reserve(size_bytes):
+            return False
+        if context.add_callback(lambda: self.release(size_bytes)):
+            return True
+        self.release(size_bytes)
+        return False
+
+    def release(self, size_bytes: int) -> None:
+        """Release this much."""
+        budget, account = self._budget, self.account
+        with budget._lock:
+            self.held_bytes -= size_bytes
+            if account is not None:
+                account.held_bytes -= size_bytes
+            budget._held_bytes -= size_bytes
+        if account is not None and account.line:
+            account.go_on()
+
+
+def answer_bytes(answer: object) -> int:
+    """Memory of a call's answer beside what the call itself has reserved."""
+    return len(answer) if type(answer) is bytes and len(answer) > CALL_BYTES else 0
+
+
+def _trim() -> None:
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
+    if trim is not None:
+        trim(0)
+
+
+WINDOW_BYTES = 128 * 1024
+"""A client may have this much in progress before it takes turns with others: some hundred small calls with their
+answers."""
+ALONE_BYTES = 4 * 1024 * 1024
+"""The same while no other client is active. A limit is needed, as all these calls precede those of the next client."""
+READS_SECONDS = 0.005
+"""Estimated time in the app for the reads that a client may have in progress."""
+READS_MAX = 32
+"""Limit for the number of these reads, as later ones may take longer than the estimate."""
+CLIENT_TURN_SECONDS = 0.02
+"""Shortest turn of a client that exceeds its limit."""
+PAUSE_FACTOR = 2.0
+"""The pause after a turn is this many times as long as the turn."""
+READ_PAUSE_FACTOR = 8.0
+"""The same after a read that takes the app long, as its answer causes further work."""
+PAUSE_SECONDS_MAX = 0.5
+"""Limit for the pause, as another cause may have delayed the node."""
+OTHERS_SECONDS = 0.25
+"""For this long after its last call another client counts as active, as it is about to make the next one."""
+LONG_SECONDS = 0.001
+"""A read that takes the app this long is followed by a pause."""
+LOOK_SECONDS = 0.05
+IN_LINE_SECONDS = 0.4
+"""Intervals at which waiting connections check for their turn without being woken: the first one, and those behind
+it."""
+
+
+class ClientUsage:
+    """What one client has in progress over all its connections. held_bytes: total of its shares. others_there: returns
+    whether another client is active."""
+
+    __slots__ = (
+        "__weakref__",
+        "_full_at",
+        "_full_since",
+        "_is_alone",
+        "_lock",
+        "_others_at",
+        "_others_there",
+        "_read_seconds",
+        "_pauses_until",
+        "held_bytes",
+        "line",
+        "reads",
+    )
+
+    def __init__(self, others_there: Callable[[ClientUsage, float], bool]) -> None:
+        self._lock = native_lock()
+        self.held_bytes = 0
+        self.reads = 0
+        """Reads that were submitted and have no answer yet."""
+        self._read_seconds = READS_SECONDS  # moving average of the time that one read of this client takes
+        self._others_there = others_there
+        self._is_alone = False
+        self._others_at = 0.0  # when another client was last seen active
+        self._full_since = 0.0  # start of the current turn
+        self._full_at = 0.0
+        self._pauses_until = 0.0
+        self.line: deque[Waiter] = deque()
+        """Connections that wait for the client's turn."""
+
+    def is_others_turn(self) -> bool:
+        """Whether others have their turn now. Any thread."""
+        now = monotonic()
+        if self._others_there(self, now):
+            self._others_at = now
+        self._is_alone = now - self._others_at > OTHERS_SECONDS
+        if self._is_alone:
+            self._full_since = 0.0
+            return self._is_full
+        if now < self._pauses_until:
+            return True
+        if self._is_full:
+            self._full_since = self._full_since or now
+            self._full_at = now
+            return True
+        if not self._full_since:
+            return False
+        if now - self._full_at > CLIENT_TURN_SECONDS:
+            self._full_since = 0.0
+            return False
+        had_seconds = now - self._full_since
+        if had_seconds < CLIENT_TURN_SECONDS:
+            return False
+        self._full_since = 0.0
+        self._pauses_until = now + min(PAUSE_FACTOR * had_seconds, PAUSE_SECONDS_MAX)
+        return True
+
+    @property
+    def _is_full(self) -> bool:
+        return self.held_bytes >= (ALONE_BYTES if self._is_alone else WINDOW_BYTES)
+
+    def count_reads(self, more: int) -> None:
+        """Change the number of reads in progress."""
+        with self._lock:
+            self.reads += more
+
+    @property
+    def reads_slowly(self) -> bool:
+        """Whether each read must wait for a turn, because this client's reads take long or there are many."""
+        return self._read_seconds > LONG_SECONDS / 2 or self.reads >= READS_MAX
+
+    @property
+    def has_enough_reads(self) -> bool:
+        """Whether the next read must wait for earlier ones."""
+        return self.reads > 0 and (self.reads * self._read_seconds >= READS_SECONDS or self.reads >= READS_MAX)
+
+    def took(self, seconds: float) -> None:
+        """Note the time that the app took for a read, or the server for an answer. Any thread."""
+        self._read_seconds = max(seconds, 0.9 * self._read_seconds)  # a slow read is seldom the only one
+        if seconds > LONG_SECONDS:
+            now = monotonic()
+            rest_seconds = READ_PAUSE_FACTOR * seconds
+            self._pauses_until = min(max(self._pauses_until, now) + rest_seconds, now + PAUSE_SECONDS_MAX)
+
+    def wait_for_turn(self, is_waited_for: Callable[[], bool], *, to_read: bool = False) -> None:
+        """Block the calling thread or greenlet until the client has its turn.
+
+        is_waited_for: called at least twice a second; the wait ends if it returns False. to_read: the next call is a
+        read.
+        """
+        while (self.is_others_turn() or (to_read and self.has_enough_reads)) and is_waited_for():
+            waiter = Waiter()
+            is_first = not self.line
+            self.line.append(waiter)
+            waiter.wait(max(self._pauses_until - monotonic(), LOOK_SECONDS if is_first else IN_LINE_SECONDS))
+            with suppress(ValueError):
+                self.line.remove(waiter)
+        if self.line:
+            self.go_on()  # another one may fit as well
+
+    def go_on(self) -> None:
+        """Wake the next waiting connection, which checks for its turn. Called when calls were answered, on any
+        thread."""
+        if not self._is_full and not self.has_enough_reads:
+            with suppress(IndexError):  # another thread took it
+                finish([self.line.popleft()], [None])
+
+
+def client_for_quotas(identity: TlsIdentity | None) -> str:
+    """Name under which an identity's use of the server is counted; "" for members, as they forward calls of many
+    clients, and without authentication."""
+    return identity.name if identity is not None and not identity.is_member else ""

@@ -1,0 +1,246 @@
+"""TLS on a node's port: handshakes, authentication, and rejection of connections with the reason in their own
+protocol."""
+
+from __future__ import annotations
+
+import ssl
+from _socket import MSG_PEEK, SHUT_WR, socket
+
+import gevent
+from gevent.lock import BoundedSemaphore
+
+from geraft.common.logs import Logger
+from geraft.common.platform import MSG_NOSIGNAL
+from geraft.errors import AccessDenied
+from geraft.names import is_loopback
+from geraft.pb import geraft_pb2 as pb
+from geraft.security.tls import Tls
+from geraft.threads.hub import HubThread
+from geraft.threads.native import monotonic
+from geraft.transport.protocol import failures
+from geraft.transport.protocol.frames import PREFACE, READ, frame, shut
+from geraft.transport.protocol.tls_socket import TlsSocket
+from geraft.transport.serving.authorization import CERTIFICATE_REQUIRED, TLS_REQUIRED, TlsAuthorizer
+
+log = Logger(__name__)
+
+TLS_BYTE = b"\x16"
+"""First byte of every TLS connection."""
+UNKNOWN_AUTHORITY = "TLSV1_ALERT_UNKNOWN_CA"
+"""OpenSSL's code for the alert of a caller that does not know the authority of this node."""
+OUTDATED_SECONDS = 1.0
+"""Interval at which expired certificates are looked for."""
+HTTP = (b"G", b"H", b"D", b"O", b"PO", b"PU", b"PA")
+"""First bytes of GET, HEAD, DELETE, OPTIONS, POST, PUT and PATCH."""
+PROTOCOL_BYTES = 2
+"""Bytes needed to recognise a protocol: HTTP/2 begins with PRI, HTTP/1 may begin with P, too."""
+AMBIGUOUS = b"P"
+AMBIGUOUS_PAUSE_SECONDS = 0.05
+"""Interval at which a connection is checked for its second byte. With an unread byte a socket is always readable."""
+
+
+def wait_for_protocol(hub: HubThread, sock: socket) -> bytes:
+    """Wait for the bytes that identify the protocol, and leave them in the socket. The caller limits the time.
+
+    Returns the first byte, two where HTTP/1 and HTTP/2 begin alike, or b"" if the connection ends without any. Raises
+    OSError.
+    """
+    readable = hub.hub.loop.io(sock.fileno(), READ)
+    try:
+        while True:
+            try:
+                begun = sock.recv(PROTOCOL_BYTES, MSG_PEEK)
+            except (BlockingIOError, InterruptedError):
+                hub.hub.wait(readable)
+                continue
+            if begun != AMBIGUOUS:
+                return begun if begun in HTTP else begun[:1]
+            gevent.sleep(AMBIGUOUS_PAUSE_SECONDS)
+    finally:
+        readable.stop()
+        readable.close()
+
+
+INADEQUATE_SECURITY = 12
+"""HTTP/2's error code for it."""
+
+
+class TlsTerminator:
+    """Terminates the TLS connections of one port. authorizer: is told the identity behind each connection that is
+    relayed to gRPC."""
+
+    def __init__(self, hub: HubThread, tls: Tls, authorizer: TlsAuthorizer) -> None:
+        self._hub = hub
+        self._tls = tls
+        self.authorizer = authorizer
+        self._open: set[TlsSocket] = set()
+        self._handshake_limiter = HandshakeLimiter()
+
+    @property
+    def accepts_plaintext(self) -> bool:
+        """Whether connections without TLS are served."""
+        return self.authorizer.accepts_plaintext
+
+    def begins_tls(self, first: bytes) -> bool:
+        return first == TLS_BYTE
+
+    def encrypted(self, sock: socket) -> TlsSocket:
+        """Wrap a connection; the handshake is still to be done."""
+        return TlsSocket(sock, self._tls.credentials, dialled=False)
+
+    def accept_tls(self, sock: TlsSocket) -> bytes:
+        """Do the handshake and authenticate the other end. Returns the first bytes inside, which stay in the socket, or
+        b"" if the connection ended or was rejected. Raises OSError."""
+        sock.remote_host = sock.getpeername()[0]
+        self._handshake_limiter.wait_for_turn(sock.remote_host)
+        try:
+            sock.shake_hands(self._hub)
+        except ssl.SSLError as error:
+            if self._tls.is_from_secret and error.reason == UNKNOWN_AUTHORITY:
+                log.warning(
+                    "a caller at %s does not trust this node: the secrets differ, or it has none", sock.remote_host
+                )
+            self._wait_for_close(sock)  # the TLS alert had the reason
+            raise
+        self._handshake_limiter.took(sock.handshake_seconds)
+        first = wait_for_protocol(self._hub, sock)
+        try:
+            sock.identify()
+        except AccessDenied as error:
+            self._reject(sock, first, str(error))
+            return b""
+        tokens = self._tls.credentials.tokens
+        if sock.identity is None and not tokens and first not in (b"", PREFACE[:1], *HTTP):
+            self._reject(sock, first, CERTIFICATE_REQUIRED)
+            return b""
+        self._open.add(sock)
+        return first
+
+    def admit_plaintext(self, sock: socket, first: bytes) -> bool:
+        """Whether to serve a connection without TLS; otherwise it is rejected with the reason. Health and readiness are
+        always served on the same machine."""
+        if self.accepts_plaintext or (first in HTTP and is_neighbour(sock)):
+            return True
+        self._reject(sock, first, TLS_REQUIRED)
+        return False
+
+    def ended(self, sock: socket) -> None:
+        """Clean up after a connection. Idempotent."""
+        if isinstance(sock, TlsSocket):
+            self._open.discard(sock)
+            self.authorizer.ended(sock)
+            if sock.remote_host:
+                self._handshake_limiter.left(sock.remote_host, monotonic() - sock.began_at)
+                sock.remote_host = ""
+
+    def run(self) -> None:
+        """Close connections whose certificate or token has expired, or whose authority is not trusted any more."""
+        while True:
+            gevent.sleep(OUTDATED_SECONDS)
+            credentials = self._tls.credentials
+            for sock in [each for each in self._open if each.is_expired(credentials) or self.authorizer.is_late(each)]:
+                log.info(
+                    "closing the connection of %s: its credentials are not valid any more",
+                    sock.identity or "a client with a token",
+                )
+                self._open.discard(sock)
+                shut(sock)
+
+    def _reject(self, sock: socket, first: bytes, sentence: str) -> None:
+        """Send the reason in the connection's protocol, and wait until the other end has received it. Raises
+        OSError."""
+        sock.send(rejection(first, sentence), MSG_NOSIGNAL)
+        self._wait_for_close(sock)
+
+    def _wait_for_close(self, sock: socket) -> None:
+        """Close this direction and wait for the other end to close. Otherwise the system would discard the last
+        message. Raises OSError."""
+        shut(sock, SHUT_WR)
+        readable = self._hub.hub.loop.io(sock.fileno(), READ)
+        try:
+            while True:
+                try:
+                    if not socket.recv(sock, 64 * 1024):  # without TLS, as the handshake may have failed
+                        return
+                except (BlockingIOError, InterruptedError):
+                    self._hub.hub.wait(readable)
+        finally:
+            readable.stop()
+            readable.close()
+
+
+def is_neighbour(sock: socket) -> bool:
+    """Whether the other end is on the same machine."""
+    there, here = sock.getpeername()[0], sock.getsockname()[0]
+    return there == here or is_loopback(there.removeprefix("::ffff:"))
+
+
+def rejection(first: bytes, sentence: str) -> bytes:
+    """The reason in the protocol that these first bytes belong to, as a final message."""
+    told = sentence.encode()
+    if first == PREFACE[:1]:
+        failure = failures.failure_from_error(AccessDenied(sentence))
+        return PREFACE + frame(pb.ITEM_KIND_FAILURE, failure.SerializeToString())
+    if first in HTTP:
+        head = b"HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length: %d\r\n\r\n" % len(told)
+        return head if first == b"H" else head + told  # a response to HEAD has no body
+    # HTTP/2: an empty SETTINGS frame, which each end must send first, and a GOAWAY frame.
+    goodbye = bytes(4) + INADEQUATE_SECURITY.to_bytes(4, "big") + told
+    return b"\0\0\0\4\0\0\0\0\0" + len(goodbye).to_bytes(3, "big") + b"\7\0\0\0\0\0" + goodbye
+
+
+HANDSHAKE_PAUSE = 12.0
+"""Pause until the next connection from the same address, in multiples of the handshake's CPU time. A connection costs
+about three times its handshake in total, which leaves others three times as much."""
+LASTING_SECONDS = 1.0
+LINE_SECONDS = 1.0
+"""Longest wait of a connection for its handshake, as other clients may share the address."""
+BURST_SECONDS = 0.1
+"""Handshake time that an address may use at once after a pause."""
+ADDRESSES_MAX = 1000
+
+
+class HandshakeLimiter:
+    """Limits the handshakes of clients that connect and disconnect repeatedly, so that most of the time remains for
+    others. On the hub.
+
+    A handshake takes longer than hundreds of calls, and the client is not authenticated before it. So each short
+    connection delays the next one from the same address. Connections that last are free, as after a restart all clients
+    connect at once.
+    """
+
+    def __init__(self) -> None:
+        self._handshake_seconds = 0.0  # moving average
+        self._lines: dict[str, _HandshakeQueue] = {}
+
+    def wait_for_turn(self, address: str) -> None:
+        """Block the calling greenlet until the next handshake with this address may begin."""
+        line = self._lines.get(address)
+        if line is not None:
+            with line:
+                seconds = line.free_at - monotonic()
+                if seconds > 0:
+                    gevent.sleep(seconds)
+
+    def took(self, seconds: float) -> None:
+        """Note the CPU time of a handshake."""
+        self._handshake_seconds += (seconds - self._handshake_seconds) / 16
+
+    def left(self, address: str, after_seconds: float) -> None:
+        """Note that a connection from this address ended, and how long it lasted."""
+        if after_seconds > LASTING_SECONDS:
+            return
+        now = monotonic()
+        if len(self._lines) > ADDRESSES_MAX:
+            self._lines = {each: line for each, line in self._lines.items() if line.free_at > now or line.locked()}
+        line = self._lines.setdefault(address, _HandshakeQueue())
+        free_at = max(line.free_at, now - BURST_SECONDS) + HANDSHAKE_PAUSE * self._handshake_seconds
+        line.free_at = min(free_at, now + LINE_SECONDS)
+
+
+class _HandshakeQueue(BoundedSemaphore):
+    """Connections from one address, one after the other."""
+
+    def __init__(self) -> None:
+        super().__init__(1)
+        self.free_at = 0.0
