@@ -18,7 +18,7 @@ extensions = ["myst_parser", "sphinx.ext.autodoc"]
 
 # The tree itself is the source, so links between pages work here, in the site, and in whatever shows Markdown.
 root_doc = "docs/index"
-include_patterns = ["docs/**.md", "plugins/*/README.md", "*/README.md", "*.md"]
+include_patterns = ["docs/**.md", "plugins/*/README.md", "tests/*.md", "*/README.md", "*.md"]
 exclude_patterns = [
     ".*",
     "build",
@@ -26,7 +26,7 @@ exclude_patterns = [
     "geraft",
     "proto",
     "README.md",
-    "tests/[!R]*",
+    "tests/*/**",
     "plugins/*/[!R]*",
     "**.egg-info",
 ]

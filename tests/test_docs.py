@@ -30,7 +30,8 @@ PAGES = [
     *ROOT.glob("*.md"),
     *DOCS.rglob("*.md"),
     *ROOT.glob("plugins/*/README.md"),
-    *(ROOT / name / "README.md" for name in ("benchmarks", "tests")),
+    ROOT / "benchmarks" / "README.md",
+    *ROOT.glob("tests/*.md"),
 ]
 
 
@@ -133,7 +134,7 @@ def test_every_signal_is_documented() -> None:
 
 
 def test_every_test_that_the_table_of_the_original_names_exists() -> None:
-    named = re.findall(r"`(tests/[\w/]+\.py)(?:::(\w+))?`", (DOCS / "parity.md").read_text())
+    named = re.findall(r"`(tests/[\w/]+\.py)(?:::(\w+))?`", (ROOT / "tests" / "parity.md").read_text())
     assert len(named) > 30
     for path, name in named:
         assert (ROOT / path).is_file(), path

@@ -44,7 +44,7 @@ PAGES = {
         "plugins/*/README.md",
         "benchmarks/README.md",
         "examples/README.md",
-        "tests/README.md",
+        "tests/*.md",
     )
     for page in sorted(ROOT.glob(pattern))
 }

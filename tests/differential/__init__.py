@@ -1,6 +1,6 @@
 """Differential tests: one generated log goes to several replicas of a state machine, which must not differ.
 
-docs/proof.md describes the method, and `python tests/differential --help` the long runs.
+tests/proof.md describes the method, and `python tests/differential --help` the long runs.
 
 __main__            the command line
 comparison          applies one log to all replicas, one of them in another process

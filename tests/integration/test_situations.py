@@ -1,6 +1,6 @@
 """Scenarios from the integration tests of the original, as far as no other test here covers them.
 
-docs/parity.md lists all of them with their tests.
+tests/parity.md lists all of them with their tests.
 """
 
 from __future__ import annotations

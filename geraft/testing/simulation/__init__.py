@@ -24,7 +24,7 @@ register.py   the replicated state
 app_under_test.py  a user's state machine beside the replicated state
 agenda.py     virtual time
 
-docs/proof.md lists what is checked and what is not.
+tests/proof.md lists what is checked and what is not.
 """
 
 from geraft.testing.simulation.cluster import Simulation as Simulation
