@@ -151,7 +151,6 @@ MAY_IMPORT: dict[str, set[str]] = {
         "threads.per_process",
         "tracing",
         "transport",
-        "transport.protocol.grpc_mode",
         *PLAIN,
     },
     "sql": {
@@ -190,7 +189,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "db.url_nodes": {
         *("common.logs", "db", "errors", "names", "node", "opening", "simple", "sites", "storage"),
-        *("structures", "threads", "transport.protocol.grpc_mode"),
+        *("structures", "threads"),
     },
     "db.adapter": {"db.adapter", "threads.native"},
     "watches": {"errors", "threads", "watches"},

@@ -18,8 +18,8 @@ from geraft.errors import NodeStopped, NoLeader, NotLeader, SnapshotFailed, Unre
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.reports.status import ClusterInfo
 from geraft.threads.native import monotonic
+from geraft.threads.waiters import sleep
 from geraft.transport.protocol.failures import error_from_rpc
-from geraft.transport.protocol.grpc_mode import sleep
 from geraft.transport.protocol.lazy_grpc import grpc
 
 MAGIC = b"geraft backup 1\n"

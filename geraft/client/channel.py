@@ -15,9 +15,9 @@ from geraft.client.gateway import Gateway
 from geraft.errors import GeraftError, NodeForked, NodeStopped
 from geraft.threads.native import monotonic
 from geraft.threads.user_hub import user_hub_callbacks
-from geraft.threads.waiters import HubCallbacks, Waiter, fail, finish
+from geraft.threads.waiters import HubCallbacks, Waiter, fail, finish, sleep
 from geraft.transport.protocol import failures
-from geraft.transport.protocol.grpc_mode import GeventMode, GrpcMode, sleep
+from geraft.transport.protocol.grpc_mode import GeventMode, GrpcMode
 
 UPLOAD_BYTES = 32 * 1024
 """A larger request uses the connection for large messages."""

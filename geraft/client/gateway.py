@@ -39,8 +39,8 @@ from geraft.names import checked_addresses, is_address
 from geraft.pb import geraft_pb2 as pb
 from geraft.security.tls import Tls
 from geraft.threads.hub import HubThread, acquire_client_hub, release_hub
-from geraft.threads.native import fork_generation, monotonic, native_lock
-from geraft.threads.waiters import Waiter, fail, finish
+from geraft.threads.native import fork_generation, interpreter_is_ending, monotonic, native_lock
+from geraft.threads.waiters import Waiter, fail, finish, sleep
 from geraft.transport.clients.call_client import CallStream, CheckServer, GrpcCallStream
 from geraft.transport.clients.call_client_frames import (
     RECEIVING_SECONDS,
@@ -53,7 +53,7 @@ from geraft.transport.clients.seeds import shows_leader
 from geraft.transport.protocol import failures, wire
 from geraft.transport.protocol.dialer import TURN_SECONDS, Dialer
 from geraft.transport.protocol.groups import group_metadata
-from geraft.transport.protocol.grpc_mode import GrpcMode, interpreter_is_ending, mode_for, sleep
+from geraft.transport.protocol.grpc_mode import GrpcMode, mode_for
 from geraft.transport.protocol.lazy_grpc import grpc
 from geraft.transport.protocol.rpcs import store_metadata, store_name
 from geraft.transport.protocol.wire import BadMessage

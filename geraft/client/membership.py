@@ -22,8 +22,8 @@ from geraft.errors import (
 )
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic
+from geraft.threads.waiters import sleep
 from geraft.transport.clients.admin_requests import encode_admin_request
-from geraft.transport.protocol.grpc_mode import sleep
 
 if TYPE_CHECKING:
     from geraft.client.gateway import Gateway, Metadata

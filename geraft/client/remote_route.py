@@ -50,9 +50,8 @@ from geraft.feeds.items import FeedPage, FeedRequest
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.reports.measurements import Measurements, decode_measurements
 from geraft.runtime.reports.status import ClusterInfo, NodeStatus, decode_status
-from geraft.threads.native import monotonic
+from geraft.threads.native import interpreter_is_ending, monotonic
 from geraft.transport.clients.feed_rpcs import ask_by
-from geraft.transport.protocol.grpc_mode import interpreter_is_ending
 from geraft.transport.serving.limits import SLOWEST_BYTES
 
 T = TypeVar("T")

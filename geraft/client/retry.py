@@ -19,7 +19,7 @@ from geraft.errors import (
     Unreachable,
 )
 from geraft.threads.native import monotonic
-from geraft.transport.protocol.grpc_mode import sleep
+from geraft.threads.waiters import sleep
 
 RETRY_SECONDS = 0.02
 RETRY_SECONDS_MAX = 0.25

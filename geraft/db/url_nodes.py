@@ -24,7 +24,7 @@ from geraft.storage.store_lock import is_held
 from geraft.structures import Structures
 from geraft.threads.native import monotonic
 from geraft.threads.per_process import ProcessLocal
-from geraft.transport.protocol.grpc_mode import sleep
+from geraft.threads.waiters import sleep
 
 log = Logger(__name__)
 

@@ -25,7 +25,7 @@ from geraft.storage.disk import DiskStorage
 from geraft.storage.ownership import other_owner
 from geraft.storage.store_lock import FileLock, release_in_children
 from geraft.threads.native import monotonic, native_rlock
-from geraft.transport.protocol.grpc_mode import sleep
+from geraft.threads.waiters import sleep
 
 TOKEN = re.compile(r"\d+-[0-9a-f]{8}")
 REQUEST = "request"

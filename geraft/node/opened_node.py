@@ -32,8 +32,7 @@ from geraft.storage.disk import DiskStorage
 from geraft.storage.store_lock import FileLock, claim_with_lock, drop_claim, holder_of
 from geraft.threads.backends import ThreadBackend, user_code_backend
 from geraft.threads.native import fork_generation, monotonic, native_lock, start_native_thread
-from geraft.threads.waiters import check_timeout
-from geraft.transport.protocol.grpc_mode import sleep
+from geraft.threads.waiters import check_timeout, sleep
 
 log = Logger(__name__)
 

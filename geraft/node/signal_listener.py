@@ -19,7 +19,7 @@ from geraft.runtime.reports.signal_dispatcher import SHARED_SIGNALS, STATE_SIGNA
 from geraft.threads.backends import ThreadBackend
 from geraft.threads.native import fork_generation, native_lock
 from geraft.threads.queues import CooperativeLock
-from geraft.transport.protocol.grpc_mode import sleep
+from geraft.threads.waiters import sleep
 
 log = Logger(__name__)
 

@@ -19,7 +19,7 @@ from geraft.common.logs import Logger
 from geraft.storage.store_lock import FileLock, wait_for_lock
 from geraft.threads.backends import ThreadBackend
 from geraft.threads.native import fork_lock, native_lock, start_native_thread
-from geraft.transport.protocol.grpc_mode import sleep
+from geraft.threads.waiters import sleep
 
 log = Logger(__name__)
 

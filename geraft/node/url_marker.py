@@ -12,7 +12,7 @@ from geraft.errors import ConfigError, GeraftError
 from geraft.files import FILE_MODE
 from geraft.node.opened_node import OpenedNode
 from geraft.threads.native import monotonic
-from geraft.transport.protocol.grpc_mode import sleep
+from geraft.threads.waiters import sleep
 
 URL_MARKER = "founded-by-url"
 OWNER_SECONDS = 5.0

@@ -275,3 +275,10 @@ def run_and_answer(waiter: Waiter, run: Callable[..., Any], *args: Any) -> None:
         fail([waiter], error)
     else:
         finish([waiter], [value])
+
+
+def sleep(seconds: float) -> None:
+    """Block the calling native thread, or only the calling greenlet if there is one. Works in patched and unpatched
+    processes."""
+    if seconds > 0:
+        Waiter().wait(seconds)

@@ -16,6 +16,7 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.security.tls import Tls
 from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic, native_lock
+from geraft.threads.waiters import sleep
 from geraft.transport.clients.call_server_frames import FramedCallService
 from geraft.transport.clients.direct_reads_server import DirectReadService
 from geraft.transport.clients.health import HealthService, NodeHealth
@@ -29,7 +30,7 @@ from geraft.transport.members.peer_streams import GrpcPeerConnection, PeerConnec
 from geraft.transport.members.peer_streams_frames import FramedPeerConnection
 from geraft.transport.members.read_questions import OnReadIndex
 from geraft.transport.protocol.dialer import Dialer
-from geraft.transport.protocol.grpc_mode import mode_for, sleep
+from geraft.transport.protocol.grpc_mode import mode_for
 from geraft.transport.protocol.lazy_grpc import grpc
 from geraft.transport.services import Services, SnapshotSink
 from geraft.transport.serving import port

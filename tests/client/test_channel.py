@@ -17,7 +17,7 @@ from geraft import Client, Config, MemoryStorage, RaftNode, make_raft_service, r
 from geraft.kv import KeyValueApp
 from geraft.service import grpc_executor, run_in_grpc
 from geraft.testing.cluster import free_addresses, wait_until
-from geraft.transport.protocol.grpc_mode import sleep
+from geraft.threads.waiters import sleep
 
 PATIENT = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5, acceptable_pause_seconds=2.0)
 

@@ -74,7 +74,8 @@ from geraft.transport.members.peer_inbound import FramedPeerService, InboundStre
 from geraft.transport.protocol import wire
 from geraft.transport.protocol.failures import error_from_failure, failure_from_error
 from geraft.transport.protocol.frames import PREFACE, FrameReader, frame
-from geraft.transport.protocol.grpc_mode import NativeMode, NativeOutbox
+from geraft.transport.protocol.grpc_mode import NativeMode
+from geraft.transport.protocol.outboxes import NativeOutbox
 from geraft.transport.serving import port
 from geraft.transport.serving.authorization import Authorizer
 from geraft.transport.serving.limits import ConcurrencyLimit, ServerLimits

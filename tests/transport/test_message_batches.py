@@ -6,7 +6,7 @@ import pytest
 
 from geraft.pb import geraft_pb2 as pb
 from geraft.transport.members.multiplexer import MESSAGE_BATCH_BYTES, MESSAGE_BATCH_ITEMS, message_batches
-from geraft.transport.protocol.grpc_mode import NativeOutbox
+from geraft.transport.protocol.outboxes import NativeOutbox
 
 KIND = pb.ITEM_KIND_HEARTBEAT_REQ
 

@@ -31,9 +31,9 @@ from geraft.core.messages import (
 )
 from geraft.errors import AddressInUse, ConfigError
 from geraft.testing.cluster import free_addresses
+from geraft.threads.waiters import sleep
 from geraft.transport.members.peer_streams import GrpcPeerConnection
 from geraft.transport.members.peer_streams_frames import FramedPeerConnection
-from geraft.transport.protocol.grpc_mode import sleep
 from geraft.transport.serving import port
 
 HERE = Path(__file__).parent

@@ -27,8 +27,8 @@ from geraft.runtime.startup.settings import NodeSpec
 from geraft.storage.base import Identity, StoredState
 from geraft.storage.newcomer_mark import NewcomerMark
 from geraft.threads.native import monotonic
+from geraft.threads.waiters import sleep
 from geraft.transport.clients.seeds import SeedClient
-from geraft.transport.protocol.grpc_mode import sleep
 
 log = Logger(__name__)
 

@@ -35,14 +35,16 @@ from geraft.errors import (
 from geraft.pb import geraft_pb2 as pb
 from geraft.security.identity import SecurityRole, TlsIdentity
 from geraft.threads.native import monotonic, native_lock
+from geraft.threads.waiters import sleep
 from geraft.tracing import followed
 from geraft.transport.clients.audit_log import checked_act
 from geraft.transport.clients.call_client import ITEM_BYTES, PACK_BYTES, PACK_COUNT
 from geraft.transport.clients.feed_rpcs import checked_mark
 from geraft.transport.members.peer_inbound import admission_refusal
 from geraft.transport.protocol import failures, wire
-from geraft.transport.protocol.grpc_mode import GrpcMode, Outbox, sleep
+from geraft.transport.protocol.grpc_mode import GrpcMode
 from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.outboxes import Outbox
 from geraft.transport.protocol.rpcs import (
     Context,
     OpenStreams,

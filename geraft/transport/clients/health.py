@@ -12,8 +12,9 @@ from grpc_health.v1 import health_pb2 as pb
 from grpc_reflection.v1alpha import reflection_pb2
 
 from geraft.threads.native import native_lock
-from geraft.transport.protocol.grpc_mode import GrpcMode, Outbox
+from geraft.transport.protocol.grpc_mode import GrpcMode
 from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.outboxes import Outbox
 from geraft.transport.serving.limits import ConcurrencyLimit
 
 OVERALL = ""

@@ -36,8 +36,9 @@ from geraft.transport.members.peer_streams import GrpcPeerStream, PeerConnection
 from geraft.transport.protocol import failures, wire
 from geraft.transport.protocol.dialer import Dialer, LazyChannel
 from geraft.transport.protocol.groups import GROUP_CHARACTERS_MAX, group_in_metadata, unknown_group
-from geraft.transport.protocol.grpc_mode import GrpcMode, Outbox, mode_for
+from geraft.transport.protocol.grpc_mode import GrpcMode, mode_for
 from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.outboxes import Outbox
 from geraft.transport.protocol.rpcs import Context, OpenStreams, accept_stream
 from geraft.transport.protocol.wire import BadMessage
 from geraft.transport.services import Services

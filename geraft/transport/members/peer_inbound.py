@@ -34,8 +34,9 @@ from geraft.transport.members.member_support import SupportTracker
 from geraft.transport.members.read_questions import answer_question
 from geraft.transport.protocol import failures, wire
 from geraft.transport.protocol.frames import FrameConnection, Frames, LargeMessages
-from geraft.transport.protocol.grpc_mode import GrpcMode, SendQueue
+from geraft.transport.protocol.grpc_mode import GrpcMode
 from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.outboxes import SendQueue
 from geraft.transport.protocol.rpcs import Context, OpenStreams, accept_stream, limited_by_deadline, opening_header
 from geraft.transport.protocol.wire import BadMessage
 from geraft.transport.services import Services

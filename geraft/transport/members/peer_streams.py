@@ -17,12 +17,14 @@ from geraft.config import Config
 from geraft.core.entries import Pieces
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock
+from geraft.threads.waiters import sleep
 from geraft.transport.clients.call_client import GrpcCallStream, ReturnUnexecuted
 from geraft.transport.members.keepalive import ProcessKeepalive
 from geraft.transport.protocol import failures
 from geraft.transport.protocol.dialer import Dialer, LazyChannel
-from geraft.transport.protocol.grpc_mode import GrpcMode, Outbox, SendQueue, sleep
+from geraft.transport.protocol.grpc_mode import GrpcMode
 from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.outboxes import Outbox, SendQueue
 from geraft.transport.protocol.rpcs import HEADER_KEY, store_metadata, wait_until_accepted
 from geraft.transport.protocol.wire import BadMessage
 

@@ -31,7 +31,8 @@ from geraft.transport.members.read_questions import ReadQuestions
 from geraft.transport.protocol import wire
 from geraft.transport.protocol.dialer import Dialer
 from geraft.transport.protocol.frames import PREFACE, FrameConnection, FrameOutbox, frame
-from geraft.transport.protocol.grpc_mode import GrpcMode, SendQueue
+from geraft.transport.protocol.grpc_mode import GrpcMode
+from geraft.transport.protocol.outboxes import SendQueue
 from geraft.transport.protocol.tls_socket import frame_connection
 from geraft.transport.protocol.wire import BadMessage
 

@@ -17,14 +17,16 @@ from geraft.errors import OutcomeUnknown, ReadTimeout, Rejected, StorageError
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import encoding as records
 from geraft.threads.native import monotonic, native_lock
+from geraft.threads.waiters import sleep
 from geraft.transport.clients.audit_log import AuditLog
 from geraft.transport.members.peer_inbound import check_admitted
 from geraft.transport.members.peer_streams import RETRY_SECONDS, RETRY_SECONDS_MAX
 from geraft.transport.protocol import failures, wire
 from geraft.transport.protocol.dialer import Dialer, LazyChannel
 from geraft.transport.protocol.groups import group_metadata
-from geraft.transport.protocol.grpc_mode import GrpcMode, Outbox, sleep
+from geraft.transport.protocol.grpc_mode import GrpcMode
 from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.outboxes import Outbox
 from geraft.transport.protocol.rpcs import Context, OpenStreams, limited_by_deadline
 from geraft.transport.protocol.wire import BadMessage
 from geraft.transport.services import Services, SnapshotSink

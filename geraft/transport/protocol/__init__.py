@@ -9,5 +9,6 @@ failures         errors over the wire
 groups           names of groups in RPCs
 rpcs             common parts of all RPCs
 grpc_mode        gRPC on native threads or on gevent
+outboxes         queues of the messages that wait to be sent on a stream
 lazy_grpc        loads gRPC at its first use
 """

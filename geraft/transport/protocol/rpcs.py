@@ -15,8 +15,9 @@ from geraft.errors import NodeStopped, WrongCluster
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import native_lock
 from geraft.transport.protocol import failures, wire
-from geraft.transport.protocol.grpc_mode import GrpcMode, Outbox, SendQueue
+from geraft.transport.protocol.grpc_mode import GrpcMode
 from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.outboxes import Outbox, SendQueue
 from geraft.transport.protocol.wire import BadMessage
 
 log = Logger(__name__)

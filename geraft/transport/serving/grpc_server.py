@@ -20,10 +20,10 @@ from geraft.common.platform import PrivateSocket, make_short_directory
 from geraft.config import Config
 from geraft.errors import AddressInUse, ConfigError, NodeStopped
 from geraft.names import join_address, split_address
-from geraft.threads.native import native_lock
+from geraft.threads.native import interpreter_is_ending, native_lock
 from geraft.threads.single_flight import SingleFlight
 from geraft.transport.protocol.frames import UNHEARD_SECONDS
-from geraft.transport.protocol.grpc_mode import GrpcMode, interpreter_is_ending
+from geraft.transport.protocol.grpc_mode import GrpcMode
 from geraft.transport.protocol.lazy_grpc import grpc
 from geraft.transport.serving.listening_sockets import check_address_free
 

@@ -28,9 +28,8 @@ from geraft.config import Config
 from geraft.errors import NodeFull
 from geraft.security.identity import TlsIdentity
 from geraft.threads.native import monotonic, native_lock, start_native_thread
-from geraft.threads.waiters import Waiter, finish
+from geraft.threads.waiters import Waiter, finish, sleep
 from geraft.transport.protocol import failures
-from geraft.transport.protocol.grpc_mode import sleep
 from geraft.transport.protocol.lazy_grpc import grpc
 from geraft.transport.protocol.rpcs import Context
 
