@@ -158,6 +158,7 @@ def test_every_rule_of_safety_stands_in_the_hazards_with_tests_that_exist() -> N
         assert named, f"rule {number} names no test"
         for path, name in named:
             assert f"\ndef {name}" in (ROOT / path).read_text(), f"{path}::{name}"
+    page += (ROOT / "tests" / "proof.md").read_text()
     for path in re.findall(r"`(tests/[\w/]+\.\w+)`", page):
         assert (ROOT / path).is_file(), path
     for name in re.findall(r"`(test_\w+?)_?\.\.\.`", page):
