@@ -18,9 +18,9 @@ from click.testing import CliRunner
 
 from geraft import errors, signals
 from geraft.cli import VERBS, main
-from geraft.cli.cluster import free_addresses
 from geraft.config import Config, is_same_on_all, is_tunable
 from geraft.runtime.reports.signal_dispatcher import PROCESS_SIGNALS
+from geraft.testing.ports import free_addresses
 
 ROOT = Path(__file__).resolve().parent.parent
 DOCS = ROOT / "docs"

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from geraft.cli.cluster import free_addresses
 from geraft.errors import StorageFailed
 from geraft.files import new_file, when_descriptors_are_free
 from geraft.simple import FileRepository
 from geraft.storage import FileStorage, SqliteStorage
+from geraft.testing.ports import free_addresses
 from geraft.testing.storage_suite import IDENTITY, membership
 
 STARTED_WITHOUT_STANDARD_DESCRIPTORS = """

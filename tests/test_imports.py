@@ -84,7 +84,9 @@ def test_the_list_of_verbs_loads_none_of_them() -> None:
     ours = {name for name in loaded if name.startswith("geraft.")}
     assert ours == {
         "geraft.cli",
-        "geraft.cli.command",
+        "geraft.admin",
+        "geraft.admin.command",
+        "geraft.common.moved_modules",
         "geraft.common",
         "geraft.common.lazy",
         "geraft.errors",
@@ -98,7 +100,7 @@ def test_the_list_of_verbs_loads_none_of_them() -> None:
 def test_command_loads_only_what_it_needs() -> None:
     loaded = loaded_by_the_command("kv", "get", "--seeds", "127.0.0.1:1", "--timeout", "0.1", "key")
     assert "geraft.client.gateway" in loaded
-    assert {name for name in loaded if name.startswith("geraft.cli.")} == {"geraft.cli.command", "geraft.cli.kv"}
+    assert {name for name in loaded if name.startswith("geraft.cli.")} == {"geraft.cli.kv"}
     assert not loaded & {"geraft.core.raft", "geraft.kv.app", "sqlite3", "rich"}
 
 
@@ -128,7 +130,7 @@ def test_served_node_loads_only_what_it_needs() -> None:
         f"{when_it_runs}geraft.signals.node_started.connect(end)\n{command('serve', *node)}",
     )
     assert "geraft.runtime.loop.node_loop" in loaded
-    assert {name for name in loaded if name.startswith("geraft.cli.")} == {"geraft.cli.command", "geraft.cli.serve"}
+    assert {name for name in loaded if name.startswith("geraft.cli.")} == {"geraft.cli.serve"}
     assert not loaded & {
         "geraft.storage.sqlite",
         "geraft.storage.rocksdb",

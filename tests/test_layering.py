@@ -259,6 +259,10 @@ MAY_IMPORT: dict[str, set[str]] = {
         "watches",
     },
     "doctor": {"common.platform", "common.versions", "config", "doctor", "names", "security"},
+    "admin": {
+        *("admin", "client", "doctor.disk", "kv", "objects.factory", "plugins", "runtime.reports.measurements"),
+        *("security", "sites", "testing.cluster", "testing.ports", "transport.protocol.groups", *PLAIN),
+    },
     "cli": {"*"},
     "__main__": {"cli"},
     "testing": {
@@ -447,6 +451,17 @@ def test_no_modules_of_the_plugins_import_each_other() -> None:
     assert circles(graph) == []
 
 
+def test_web_plugin_imports_nothing_of_the_command_line() -> None:
+    known = set(modules())
+    imported = {
+        one
+        for module, path in modules(ROOT / "plugins" / "geraft-web", "geraft_web/**/*.py").items()
+        for one, _ in imports_of(path.read_text(), module, known)
+    }
+    assert "geraft.admin.watcher" in imported
+    assert [one for one in imported if f"{one}.".startswith("geraft.cli.")] == []
+
+
 def test_cycle_is_detected() -> None:
     graph = {"a": {"b"}, "b": {"c"}, "c": {"a", "d"}, "d": set(), "e": {"a"}, "f": {"f"}}
     assert sorted(map(sorted, circles(graph))) == [["a", "b", "c"], ["f"]]
@@ -496,6 +511,7 @@ def test_code_on_native_threads_uses_nothing_that_gevent_patches() -> None:
     never_there = (
         "geraft.common.logs",
         "geraft.threads.per_process",
+        "geraft.admin",
         "geraft.cli",
         "geraft.testing",
         "geraft.objects.app",
@@ -524,7 +540,12 @@ def test_only_verbs_for_trials_and_tests_import_test_code() -> None:
         for module, imported in import_graph().items()
         if not module.startswith("geraft.testing") and any(one.startswith("geraft.testing") for one in imported)
     }
-    assert importers == {f"geraft.cli.{name}" for name in ("chaos", "check_app", "cluster", "simulate")}
+    assert importers == {
+        "geraft.admin.local_cluster",
+        "geraft.cli.chaos",
+        "geraft.cli.check_app",
+        "geraft.cli.simulate",
+    }
 
 
 def test_the_map_of_each_package_names_its_files() -> None:

@@ -9,7 +9,7 @@ import click
 import pytest
 
 from geraft import Client, MemoryStorage, RaftHost, RaftNode
-from geraft.cli.command import AddressParam, MembersParam, NodeIdParam, one_line
+from geraft.admin.command import AddressParam, MembersParam, NodeIdParam, one_line
 from geraft.core.entries import EntryBatch, EntryKind
 from geraft.core.membership import Configuration, Member
 from geraft.errors import ConfigError, GeraftError

@@ -23,11 +23,11 @@ from geraft import (
     SqliteStorage,
     to_raft_app,
 )
-from geraft.cli.cluster import free_addresses
 from geraft.errors import ConfigError, StorageForeign, StorageLocked
 from geraft.kv import KeyValueApp, commands
 from geraft.storage import FileStorage, RaftStorage, RocksdbStorage
 from geraft.testing.cluster import wait_until
+from geraft.testing.ports import free_addresses
 from geraft.transport.protocol import dialer
 
 ROOT = Path(__file__).resolve().parent.parent

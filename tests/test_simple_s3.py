@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from geraft import FsspecRepository
+from geraft.admin.command import Failed
 from geraft.cli.backup_files import BackupDirectory, fetched_backup
-from geraft.cli.command import Failed
 from geraft.errors import StorageCorrupt, StorageFailed
 
 

@@ -13,9 +13,8 @@ from typing import Any
 import pytest
 
 import geraft
+from geraft.admin.command import Failed
 from geraft.cli import main, run_for_site
-from geraft.cli.cluster import free_addresses
-from geraft.cli.command import Failed
 from geraft.errors import AddressInUse, ConfigError, NodeStopped
 from geraft.feeds.items import FeedRequest
 from geraft.names import split_address
@@ -24,6 +23,7 @@ from geraft.sites import Site
 from geraft.sql import Database
 from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
+from geraft.testing.ports import free_addresses
 from geraft.web import SiteNames
 
 ELSEWHERE = {"n2": "198.51.100.2:7001", "n3": "198.51.100.3:7001"}

@@ -1,9 +1,8 @@
 """The command line `geraft`. SECTIONS lists its verbs; the module of a verb is loaded when the verb is called.
 
-command         shared by all verbs: groups, parameter types, options, errors as one line
 serve           runs a node of the key-value store or of an app
 status, monitor, config, membership     status, settings and members of running nodes
-monitoring      state of a cluster over time, for `geraft monitor` and the page of geraft-web
+monitoring      the interactive display of `geraft monitor`
 doctor          prints what geraft.doctor finds
 secret          prints a new secret
 access, certs   rules for clients, certificates and tokens
@@ -13,7 +12,8 @@ data, kv, feed  data of a cluster
 db              import and export of databases
 demo, bench, check_app, simulate, chaos     trials and tests
 plugins         packages that add something to geraft
-cluster         nodes in processes of their own, for demo and bench
+
+The building blocks of verbs, and all other code that plugins use too, are in geraft.admin.
 """
 
 from __future__ import annotations
@@ -24,10 +24,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.command import LazyVerbGroup, SiteCall
+from geraft.admin.command import LazyVerbGroup, SiteCall
+from geraft.common.moved_modules import keep_earlier_paths
 
 if TYPE_CHECKING:
     from geraft.sites import Site
+
+keep_earlier_paths()
 
 SECTIONS = {
     "Run a node": {

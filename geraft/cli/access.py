@@ -6,7 +6,7 @@ import json
 
 import click
 
-from geraft.cli.command import TextParam, VerbGroup, client_of, cluster_options, one_line, timeout_option
+from geraft.admin.command import TextParam, VerbGroup, client_of, cluster_options, one_line, timeout_option
 
 
 @click.group(cls=VerbGroup)

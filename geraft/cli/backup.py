@@ -12,8 +12,8 @@ from pathlib import Path
 
 import click
 
+from geraft.admin.command import AddressParam, Failed, client_of, cluster_options, group_option, one_line
 from geraft.cli.backup_files import BackupDirectory, encrypt_backup, key_option
-from geraft.cli.command import AddressParam, Failed, client_of, cluster_options, group_option, one_line
 from geraft.client.backups import LEADER_SECONDS, Backup
 from geraft.errors import GeraftError, NotLeader
 from geraft.files import new_file

@@ -13,7 +13,7 @@ from zlib import crc32
 
 import click
 
-from geraft.cli.command import Failed, Verb, one_line
+from geraft.admin.command import Failed, Verb, one_line
 from geraft.client.backups import HEAD, MAGIC
 from geraft.files import make_directory, make_private, sync
 from geraft.pb import geraft_pb2 as pb

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from geraft.cli.cluster import ADMIN, LocalCluster, directory_on_disk
-from geraft.cli.command import Failed, Verb, VerbGroup
+from geraft.admin.command import Failed, Verb, VerbGroup
+from geraft.admin.local_cluster import ADMIN, LocalCluster, directory_on_disk
 from geraft.cli.serve import StorageParam, make_app_and_storage
 from geraft.doctor.disk import filesystem_of
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import click
 
-from geraft.cli.command import Failed, NodeIdParam, TextParam, Verb, VerbGroup
+from geraft.admin.command import Failed, NodeIdParam, TextParam, Verb, VerbGroup
 
 DIRECTORY = click.Path(file_okay=False)
 DAYS_MAX = 36_500

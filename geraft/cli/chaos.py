@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.cluster import directory_on_disk
-from geraft.cli.command import Failed
+from geraft.admin.command import Failed
+from geraft.admin.local_cluster import directory_on_disk
 from geraft.storage import LOG_NAMES
 
 if TYPE_CHECKING:

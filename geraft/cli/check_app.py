@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from geraft.cli.command import Failed
+from geraft.admin.command import Failed
 
 if TYPE_CHECKING:
     from geraft.testing.objects import Calls

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.command import Failed, SettingParam, client_of, cluster_options, one_line, timeout_option
+from geraft.admin.command import Failed, SettingParam, client_of, cluster_options, timeout_option
+from geraft.admin.tuning import tune_all
 from geraft.cli.status import collect_statuses
-from geraft.errors import GeraftError
 
 if TYPE_CHECKING:
-    from geraft.client import Client
     from geraft.config import Setting
 
 
@@ -127,22 +125,6 @@ def set_(
         raise Failed(f"not changed on nodes that did not answer: {'; '.join(silent)}")
 
 
-def tune_all(client: Client, nodes: dict[str, str], wanted: dict[str, float]) -> Iterator[str]:
-    """Change the settings on one node after the other, and yield the id of each node that has applied them.
-
-    nodes: addresses by id, the leader first. If a node rejects a change, raises Failed with the nodes changed so far.
-    """
-    done: list[str] = []
-    for node in _order(client, nodes, wanted) if len(nodes) > 1 else list(nodes):
-        try:
-            client.tune_config(wanted, nodes[node])
-        except GeraftError as error:
-            so_far = f"; changed so far: {', '.join(done)}" if done else "; nothing was changed"
-            raise Failed(f"{node} at {nodes[node]}: {one_line(error)}{so_far}") from None
-        done.append(node)
-        yield node
-
-
 def _nodes(
     seeds: tuple[str, ...], group: str, node_address: str | None, timeout_seconds: float
 ) -> tuple[dict[str, str], list[str]]:
@@ -158,12 +140,3 @@ def _nodes(
         raise Failed(f"no node answers: {'; '.join(silent)}")
     asked.sort(key=lambda node: (node["role"] != "leader", node["id"]))
     return {node["id"]: node["address"] for node in asked}, silent
-
-
-def _order(client: Client, nodes: dict[str, str], wanted: dict[str, float]) -> list[str]:
-    """Return the leader first, or last if heartbeats become rarer: followers must expect that before it begins."""
-    leader, *followers = nodes
-    now = {setting.name: setting.value for setting in client.get_config(nodes[leader])}
-    name = "heartbeat_interval_seconds"
-    rarer = wanted.get(name, now.get(name, 0.0)) > now.get(name, 0.0)
-    return [*followers, leader] if rarer else [leader, *followers]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.command import Failed, TextParam, client_of, cluster_options, current_site, make_app, timeout_option
+from geraft.admin.command import Failed, TextParam, client_of, cluster_options, current_site, make_app, timeout_option
 from geraft.names import printable
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from geraft.cli.command import (
+from geraft.admin.command import (
     AppFactoryParam,
     Failed,
     TextParam,

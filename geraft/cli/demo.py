@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Self
 
 import click
 
-from geraft.cli.cluster import ADMIN, LocalCluster, directory_on_disk
-from geraft.cli.command import Failed
+from geraft.admin.command import Failed
+from geraft.admin.local_cluster import ADMIN, LocalCluster, directory_on_disk
 from geraft.doctor.disk import filesystem_of
 from geraft.errors import GeraftError, OutcomeUnknown
 

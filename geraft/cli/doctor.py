@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.command import (
+from geraft.admin.command import (
     AddressesParam,
     Failed,
     MembersParam,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.command import Failed, VerbGroup, client_of, cluster_options, one_line, timeout_option
+from geraft.admin.command import Failed, VerbGroup, client_of, cluster_options, one_line, timeout_option
 
 if TYPE_CHECKING:
     from geraft.feeds import Compacted, FeedItem

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.command import Failed, TextParam, VerbGroup, client_of, cluster_options, for_terminal, timeout_option
-from geraft.errors import AccessDenied, ReadFailed, Refused
+from geraft.admin.command import Failed, TextParam, VerbGroup, client_of, cluster_options, for_terminal, timeout_option
+from geraft.admin.survey import other_app_than_kv
 from geraft.names import printable
 
 if TYPE_CHECKING:
@@ -240,25 +240,6 @@ def _client_of_store(seeds: tuple[str, ...], timeout_seconds: float, group: str)
         if other := other_app_than_kv(client):
             raise Failed(f"the cluster holds a {other}, and no key-value store: geraft data shows structures")
         yield client
-
-
-def other_app_than_kv(client: Client) -> str:
-    """Return the name of the cluster's app if it is no key-value store, else "". Raises the errors of a read.
-
-    A read decides rather than the name, as an app of another class may implement the commands of the store.
-    """
-    from google.protobuf.message import DecodeError
-
-    from geraft.kv import commands
-
-    try:
-        commands.decode_value(client.read(commands.get("geraft probe"), consistency="stale"))
-    except AccessDenied:
-        pass  # a rule restricts the client to other keys, and so rejects the commands of other apps too
-    except (ReadFailed, Refused, DecodeError):
-        if (name := client.status().app) != "KeyValueApp":
-            return name.removeprefix("object ")
-    return ""
 
 
 def _write(command: bytes, seeds: tuple[str, ...], group: str, timeout_seconds: float) -> CommandReply:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.command import Failed
+from geraft.admin.command import Failed
 from geraft.core.entries import VOTING_DISABLED
 from geraft.names import printable
 from geraft.pages.commands import is_database_request

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from geraft.cli.command import AddressParam, Failed, NodeIdParam, client_of, cluster_options, group_option
+from geraft.admin.command import AddressParam, Failed, NodeIdParam, client_of, cluster_options, group_option
 from geraft.errors import GeraftError
 
 if TYPE_CHECKING:

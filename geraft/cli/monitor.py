@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.command import Failed, client_of, cluster_options
-from geraft.cli.monitoring.picture import headline, lag_of, leader_of
+from geraft.admin.command import Failed, client_of, cluster_options
+from geraft.admin.picture import headline, lag_of, leader_of
 from geraft.cli.status import collect_statuses, explain_silence
 from geraft.common.versions import describe_cluster_level
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import click
 
-from geraft.cli.command import Failed, one_line
+from geraft.admin.command import Failed, one_line
 from geraft.names import printable
 
 NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")

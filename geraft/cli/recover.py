@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from geraft.cli.command import Failed, MembersParam, current_site
+from geraft.admin.command import Failed, MembersParam, current_site
 from geraft.cli.log import find_store
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.cli.command import AppFactoryParam, Failed, explain_state_errors, for_terminal, make_app
+from geraft.admin.command import AppFactoryParam, Failed, explain_state_errors, for_terminal, make_app
 from geraft.cli.data import print_data, structures_over
 from geraft.cli.log import open_log_store
 from geraft.files import new_file

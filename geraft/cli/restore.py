@@ -13,8 +13,7 @@ from zlib import crc32
 
 import click
 
-from geraft.cli.backup_files import decrypted_backup, fetched_backup, key_option, read_app_state, read_verified_head
-from geraft.cli.command import (
+from geraft.admin.command import (
     AppFactoryParam,
     Failed,
     MembersParam,
@@ -23,6 +22,7 @@ from geraft.cli.command import (
     current_site,
     explain_state_errors,
 )
+from geraft.cli.backup_files import decrypted_backup, fetched_backup, key_option, read_app_state, read_verified_head
 from geraft.cli.log import open_log_store, read_batches
 from geraft.cli.replay import apply_log
 from geraft.cli.serve import STORAGES, make_app_and_storage

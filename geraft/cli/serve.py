@@ -20,7 +20,7 @@ import click
 import gevent
 from gevent import monkey
 
-from geraft.cli.command import (
+from geraft.admin.command import (
     AddressesParam,
     AddressParam,
     AppFactoryParam,

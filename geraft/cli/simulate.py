@@ -12,9 +12,9 @@ from typing import Any, BinaryIO
 
 import click
 
+from geraft.admin.command import Failed, describe_user_error, make_app
 from geraft.app import DiskRaftApp
 from geraft.cli.check_app import calls_in, utf8_of
-from geraft.cli.command import Failed, describe_user_error, make_app
 from geraft.objects.replicated import ReplicatedObject
 from geraft.simple import SimpleRaftApp
 

@@ -5,26 +5,18 @@ them.
 from __future__ import annotations
 
 import json
-import time
-from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
-from geraft.cli.command import Failed, client_of, cluster_options, one_line, timeout_option
-from geraft.cli.monitoring.picture import databases_of
+from geraft.admin.command import Failed, client_of, cluster_options, one_line, timeout_option
+from geraft.admin.picture import databases_of
+from geraft.admin.survey import query_status, survey_members
 from geraft.common.versions import describe_cluster_level, describe_releases
 from geraft.doctor.clocks import summarize_clocks
-from geraft.errors import AccessDenied, GeraftError, UnknownGroup, Unreachable
 from geraft.runtime.reports.status import counted
 
-if TYPE_CHECKING:
-    from geraft.client import Client
-
-PAUSE_SECONDS = 0.1
-"""Pause before the next attempt to reach a node that accepts connections but does not answer."""
 COLUMNS = {
     "id": "id",
     "address": "address",
@@ -131,56 +123,6 @@ def collect_statuses(seeds: tuple[str, ...], timeout_seconds: float, group: str 
     """Return the result of survey_members for a cluster."""
     with client_of(seeds, timeout_seconds, group) as client:
         return survey_members(lambda address: query_status(client, address, timeout_seconds), seeds)
-
-
-def survey_members(query_status: Callable[[str], dict[str, Any]], seeds: Iterable[str]) -> list[dict[str, Any]]:
-    """Ask the nodes at the seeds, and all members that one of them knows. Return one dict per node, ordered by id.
-
-    ask: returns the NodeStatus fields of the node at an address, or its address and an error. Several threads call it.
-    """
-    nodes: dict[str, dict[str, Any]] = {}
-    ids: dict[str, str] = {}
-    with ThreadPoolExecutor(max_workers=16) as threads:
-        unasked = set(seeds)
-        while unasked:
-            asked = sorted(unasked)
-            found = list(threads.map(query_status, asked))
-            nodes.update(zip(asked, found, strict=True))
-            for node in found:
-                ids.update({peer["address"]: peer["id"] for peer in node.get("peers", ())})
-            unasked = set(ids) - set(nodes)
-    for address, node in nodes.items():
-        node["address"] = address  # reachable, while the one that the node listens on may be 0.0.0.0
-        node.setdefault("id", ids.get(address, ""))
-    # A node may have answered at several addresses. Keep one, if possible the one that the other members use.
-    distinct: dict[tuple[str, str], dict[str, Any]] = {}
-    for address in sorted(nodes, key=lambda address: (address not in ids, address)):
-        node = nodes[address]
-        distinct.setdefault((node.get("cluster_id", ""), node["id"] or address), node)
-    return sorted(distinct.values(), key=lambda node: (node["id"], node["address"]))
-
-
-def query_status(client: Client, address: str, timeout_seconds: float) -> dict[str, Any]:
-    """Return the NodeStatus fields of a node, or its address and an error.
-
-    Beside the error, unknown_group or refused is true if the server answered but has no such group, or denied access.
-    """
-    deadline = time.monotonic() + timeout_seconds
-    try:
-        while True:
-            try:
-                return asdict(client.status(address, timeout_seconds=max(deadline - time.monotonic(), PAUSE_SECONDS)))
-            except Unreachable as error:
-                # The node loads gRPC for its first caller, which takes longer than the time limit of a connection.
-                if "does not respond" not in str(error) or time.monotonic() + PAUSE_SECONDS > deadline:
-                    raise
-                time.sleep(PAUSE_SECONDS)
-    except UnknownGroup as error:
-        return {"address": address, "error": one_line(error), "unknown_group": True}
-    except AccessDenied as error:
-        return {"address": address, "error": one_line(error), "refused": True}
-    except GeraftError as error:
-        return {"address": address, "error": one_line(error)}
 
 
 def _print_table(nodes: list[dict[str, Any]]) -> None:

@@ -46,6 +46,11 @@ PRESENT_PATHS = {
     f"{package.rpartition('.')[0]}.{name}": f"{package}.{name}"
     for package, names in MOVED.items()
     for name in names.split()
+} | {
+    "geraft.cli.cluster": "geraft.admin.local_cluster",
+    "geraft.cli.command": "geraft.admin.command",
+    "geraft.cli.monitoring.picture": "geraft.admin.picture",
+    "geraft.cli.monitoring.watcher": "geraft.admin.watcher",
 }
 """The present path of each moved module, by its earlier path."""
 

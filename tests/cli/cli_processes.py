@@ -12,8 +12,8 @@ from typing import IO, Any
 
 from click.testing import CliRunner
 
+from geraft.admin.local_cluster import LocalCluster, NodeProcess
 from geraft.cli import main
-from geraft.cli.cluster import LocalCluster, NodeProcess
 from geraft.testing import fork_server
 from geraft.testing.fork_server import ForkedProcess
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from geraft import Measurements
-from geraft.cli.monitoring.picture import ClusterSample
+from geraft.admin.picture import ClusterSample
 from geraft.runtime.reports.measurements import BOUNDS_SECONDS, Durations
 
 NONE = Durations(counts=(0,) * (len(BOUNDS_SECONDS) + 1), sum_seconds=0.0)

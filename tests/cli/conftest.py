@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from cli_processes import Command, ForkedCluster, environment
 
-from geraft.cli.cluster import LocalCluster
+from geraft.admin.local_cluster import LocalCluster
 from geraft.testing.cluster import PATIENT
 from geraft.testing.fork_server import run_program
 

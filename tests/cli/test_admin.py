@@ -14,8 +14,8 @@ import pytest
 from cli_processes import Command, ForkedCluster, assert_one_line, geraft_command, run_here
 from click.testing import CliRunner
 
+from geraft.admin.local_cluster import LocalCluster
 from geraft.cli import main
-from geraft.cli.cluster import LocalCluster
 from geraft.client import Client
 from geraft.errors import OutcomeUnknown
 from geraft.kv import decode_value, get, put

@@ -7,7 +7,7 @@ import json
 import pytest
 from cli_processes import assert_one_line, run_here
 
-from geraft.cli.cluster import LocalCluster
+from geraft.admin.local_cluster import LocalCluster
 from geraft.client import Client
 from geraft.testing.cluster import wait_until
 

@@ -30,9 +30,9 @@ from cli_processes import (
 pytest.importorskip("apsw", reason="the extra db installs it")
 
 from geraft import Client, opening
+from geraft.admin.command import Failed
+from geraft.admin.local_cluster import ADMIN, CERTIFICATES, free_addresses
 from geraft.cli import run_for_site
-from geraft.cli.cluster import ADMIN, CERTIFICATES, free_addresses
-from geraft.cli.command import Failed
 from geraft.db import connect, import_file
 from geraft.errors import AccessDenied
 from geraft.objects import command, method_calls

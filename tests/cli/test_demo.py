@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from cli_processes import Command, ForkedCluster, assert_one_line
 
-from geraft.cli.command import Failed
+from geraft.admin.command import Failed
 from geraft.cli.demo import Demo, longest_silence
 
 

@@ -8,7 +8,7 @@ import pytest
 from cli_processes import Command, assert_one_line, run_here
 
 from geraft.cli import run_for
-from geraft.cli.cluster import free_addresses
+from geraft.testing.ports import free_addresses
 
 
 @pytest.mark.parametrize(

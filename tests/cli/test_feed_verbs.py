@@ -10,8 +10,8 @@ from click.testing import CliRunner, Result
 
 from geraft import Config, MemoryRepository, MemoryStorage, RaftNode, to_raft_app
 from geraft.cli import main
-from geraft.cli.cluster import free_addresses
 from geraft.kv import KeyValueApp, commands
+from geraft.testing.ports import free_addresses
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from collections.abc import Callable
 import pytest
 from cli_processes import Command, assert_one_line, environment, geraft_command, run_here
 
-from geraft.cli.cluster import LocalCluster
+from geraft.admin.local_cluster import LocalCluster
 from geraft.client import Client
 from geraft.kv import put
 

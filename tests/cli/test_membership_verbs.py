@@ -7,9 +7,9 @@ from click.testing import CliRunner
 
 from geraft import Config, MemoryRepository, MemoryStorage, RaftNode, to_raft_app
 from geraft.cli import main
-from geraft.cli.cluster import free_addresses
 from geraft.kv import KeyValueApp
 from geraft.testing.cluster import wait_until
+from geraft.testing.ports import free_addresses
 
 PATIENT = Config(election_timeout_seconds=5.0)
 """Timeouts that a busy machine does not exceed, so that no election, aborted transfer or silence disturbs the test."""

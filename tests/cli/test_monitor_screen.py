@@ -20,11 +20,11 @@ import pytest
 from cli_processes import ForkedCluster, environment, geraft_command
 from cluster_samples import SOUND, gone, measured, node, took
 
-from geraft.cli.monitoring.picture import ClusterSample, picture_of
+from geraft.admin.picture import ClusterSample, picture_of
+from geraft.admin.watcher import ClusterEvent
 from geraft.cli.monitoring.screen import Quit, Screen, ScreenPage, TransferConfirmed
 from geraft.cli.monitoring.terminal import keys_in
 from geraft.cli.monitoring.view import ASCII_BLOCKS, draw, plot
-from geraft.cli.monitoring.watcher import ClusterEvent
 from geraft.client import Client
 from geraft.testing.cluster import PATIENT, wait_until
 

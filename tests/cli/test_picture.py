@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 from cluster_samples import NONE, SOUND, gone, measured, node, took
 
-from geraft.cli.monitoring.picture import ClusterSample, events_between, lag_of, picture_of, quantiles
-from geraft.cli.status import _print_table, describe_encryption, explain_silence, query_status
+from geraft.admin.picture import ClusterSample, events_between, lag_of, picture_of, quantiles
+from geraft.admin.survey import query_status
+from geraft.cli.status import _print_table, describe_encryption, explain_silence
 from geraft.errors import AccessDenied, GeraftError, Unreachable
 
 

@@ -16,7 +16,6 @@ from click.testing import CliRunner
 
 from geraft import MemoryStorage, RaftNode, to_raft_app
 from geraft.cli import main
-from geraft.cli.cluster import free_addresses
 from geraft.cli.serve import StopRequest, describe_readiness
 from geraft.client import Client
 from geraft.kv import KeyValueApp
@@ -24,6 +23,7 @@ from geraft.opening import open as opened
 from geraft.storage import LOG_NAMES
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
+from geraft.testing.ports import free_addresses
 
 pytestmark = pytest.mark.slow  # real nodes are started and asked from the command line
 

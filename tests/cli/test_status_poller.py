@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import Any
 
-from geraft.cli.monitoring.watcher import StatusPoller
+from geraft.admin.watcher import StatusPoller
 from geraft.testing.cluster import wait_until
 
 

@@ -23,9 +23,9 @@ from geraft import (
     SqliteStorage,
     to_raft_app,
 )
-from geraft.cli.cluster import free_addresses
 from geraft.errors import NodeForked, NothingHappened, Rejected
 from geraft.testing.cluster import wait_until
+from geraft.testing.ports import free_addresses
 
 
 class Counter(SimpleRaftApp):

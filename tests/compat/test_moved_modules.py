@@ -26,6 +26,7 @@ def test_earlier_and_present_path_give_the_same_module() -> None:
     [
         "from geraft.transport import wire; wire.__name__",
         "import geraft.runtime.status; geraft.runtime.status.NodeStatus",
+        "from geraft.cli.monitoring.watcher import Watcher; from geraft.cli.config import tune_all",
         "from geraft.structures.locks import Lock",
         "import geraft.structures; geraft.structures.queues.Queue",
     ],

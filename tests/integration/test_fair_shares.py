@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from geraft import Client
-from geraft.cli.cluster import CERTIFICATES, LocalCluster
+from geraft.admin.local_cluster import CERTIFICATES, LocalCluster
 from geraft.errors import OutcomeUnknown
 from geraft.kv import commands
 from geraft.security.authority import CertificateAuthority, write_credentials

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from rich.filesize import decimal
 
-from geraft.cli.monitoring.picture import Figures
+from geraft.admin.picture import Figures
 
 
 class Column(NamedTuple):

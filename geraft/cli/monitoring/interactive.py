@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 from rich.console import Console
 
-from geraft.cli.command import Failed
+from geraft.admin.command import Failed
+from geraft.admin.watcher import Watcher
 from geraft.cli.membership import wait_for_leader
 from geraft.cli.monitoring.screen import Quit, Screen, TransferConfirmed
 from geraft.cli.monitoring.terminal import Terminal, TerminalClosed
 from geraft.cli.monitoring.view import ASCII_BLOCKS, BLOCKS, draw
-from geraft.cli.monitoring.watcher import Watcher
 from geraft.errors import GeraftError, OutcomeUnknown, ReadTimeout
 
 if TYPE_CHECKING:

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
+from geraft.admin.picture import Figures
+from geraft.admin.watcher import ClusterEvent
 from geraft.cli.monitoring.columns import COLUMNS, SORTS, sorted_by
-from geraft.cli.monitoring.picture import Figures
-from geraft.cli.monitoring.watcher import ClusterEvent
 
 
 class ScreenPage(Enum):

@@ -10,11 +10,11 @@ from rich import get_console
 from rich.filesize import decimal
 from rich.text import Text
 
-from geraft.cli.command import one_line
+from geraft.admin.command import one_line
+from geraft.admin.picture import Figures, headline
+from geraft.admin.watcher import ClusterEvent
 from geraft.cli.monitoring.columns import COLUMNS, LEAST_FIRST, fitting, role_of
-from geraft.cli.monitoring.picture import Figures, headline
 from geraft.cli.monitoring.screen import Screen, ScreenPage, TransferPrompt
-from geraft.cli.monitoring.watcher import ClusterEvent
 from geraft.common.versions import describe_cluster_level
 from geraft.runtime.reports.status import counted
 

@@ -18,10 +18,10 @@ from geraft_flask.own_writes import watch_visits
 from geraft_flask.settings import Settings, read_settings
 
 import geraft
-from geraft.cli.cluster import free_addresses
 from geraft.errors import ArgumentRefused, ConfigError, NoLeader, OutcomeUnknown, Refused, StorageFailed
 from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
+from geraft.testing.ports import free_addresses
 
 
 def new_site(directory: Path, **settings: Any) -> Flask:

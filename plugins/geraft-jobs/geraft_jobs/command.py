@@ -13,7 +13,7 @@ from types import ModuleType
 
 import click
 
-from geraft.cli.command import AppFactoryParam, describe_user_error
+from geraft.admin.command import AppFactoryParam, describe_user_error
 from geraft.errors import ConfigError, GeraftError
 from geraft_jobs.frameworks import application_context, flask_app_in, flask_app_of, set_up_django
 from geraft_jobs.running import log

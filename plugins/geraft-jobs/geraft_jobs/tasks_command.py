@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from geraft.cli.command import (
+from geraft.admin.command import (
     Failed,
     TextParam,
     Verb,

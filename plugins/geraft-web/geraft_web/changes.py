@@ -10,7 +10,7 @@ from itertools import pairwise
 from typing import Any
 
 from geraft import Client, Config
-from geraft.cli.monitoring.picture import Figures
+from geraft.admin.picture import Figures
 from geraft.errors import ConfigError, GeraftError, TransferFailed
 from geraft_web.data import Missing
 

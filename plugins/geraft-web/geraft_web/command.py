@@ -18,8 +18,8 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 import click
 
-from geraft.cli.cluster import LocalCluster, directory_on_disk
-from geraft.cli.command import Failed, client_of, cluster_options
+from geraft.admin.command import Failed, client_of, cluster_options
+from geraft.admin.local_cluster import LocalCluster, directory_on_disk
 
 ASKED_SECONDS = 5.0
 """Time limit of a request to the cluster."""

@@ -10,8 +10,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from geraft import Client
-from geraft.cli.kv import other_app_than_kv
-from geraft.cli.monitoring.picture import Figures
+from geraft.admin.picture import Figures
+from geraft.admin.survey import other_app_than_kv
 from geraft.errors import ConfigError, GeraftError, ReadFailed, Refused, WrongKind
 from geraft.feeds import FeedItem
 from geraft.feeds.items import FeedRequest

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from geraft import Client
-from geraft.cli.config import tune_all
-from geraft.cli.monitoring.watcher import Watcher
+from geraft.admin.tuning import tune_all
+from geraft.admin.watcher import Watcher
 from geraft.errors import ConfigError, MembershipRefused
 from geraft.kv import commands
 from geraft_web import changes, data

@@ -15,8 +15,8 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 from geraft import Client, OpenedNode, RaftNode
-from geraft.cli.command import Failed
-from geraft.cli.monitoring.watcher import Watcher
+from geraft.admin.command import Failed
+from geraft.admin.watcher import Watcher
 from geraft.common.logs import Logger, audit, recent
 from geraft.errors import AccessDenied, ConfigError, GeraftError, ReadFailed, Refused
 from geraft.web import RETRY_SECONDS, answer_to

@@ -31,7 +31,6 @@ from geraft_web.openapi import openapi
 from geraft_web.routes import ROLES, ROUTES
 
 from geraft import Client, Config, MemoryStorage, RaftNode, to_raft_app
-from geraft.cli.cluster import free_addresses
 from geraft.client.backups import MAGIC
 from geraft.common import logs
 from geraft.common.logs import Logger
@@ -43,6 +42,7 @@ from geraft.structures import Structures
 from geraft.testing.certificates import Certificates
 from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
+from geraft.testing.ports import free_addresses
 
 
 class Answer(NamedTuple):

@@ -16,13 +16,13 @@ from headless import Browser, chromium
 pytest.importorskip("geraft_web", reason="make .venv/dev installs it")
 
 from geraft import Client, Config, MemoryStorage, RaftNode, to_raft_app
-from geraft.cli.cluster import free_addresses
 from geraft.kv import KeyValueApp, commands
 from geraft.objects.app import ObjectApp
 from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, NO_TOKEN, Kind, encode_request
 from geraft.pages.deltas import encode_whole
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
+from geraft.testing.ports import free_addresses
 
 pytestmark = pytest.mark.slow  # starts a browser
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Self
 
-from geraft.cli.command import Failed, format_members
+from geraft.admin.command import Failed, format_members
 from geraft.common.platform import cpu_seconds_of
 from geraft.doctor.disk import filesystem_of
 from geraft.testing.ports import free_addresses

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from geraft.cli.monitoring.picture import ClusterSample, Figures, events_between, leader_of, picture_of
-from geraft.cli.status import query_status, survey_members
+from geraft.admin.picture import ClusterSample, Figures, events_between, leader_of, picture_of
+from geraft.admin.survey import query_status, survey_members
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError, ReadTimeout
 

@@ -1,0 +1,88 @@
+"""Requests the status of all members of a cluster, and finds out which app the cluster runs."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+from geraft.admin.command import one_line
+from geraft.errors import AccessDenied, GeraftError, ReadFailed, Refused, UnknownGroup, Unreachable
+
+if TYPE_CHECKING:
+    from geraft.client import Client
+
+PAUSE_SECONDS = 0.1
+"""Pause before the next attempt to reach a node that accepts connections but does not answer."""
+
+
+def survey_members(query_status: Callable[[str], dict[str, Any]], seeds: Iterable[str]) -> list[dict[str, Any]]:
+    """Ask the nodes at the seeds, and all members that one of them knows. Return one dict per node, ordered by id.
+
+    ask: returns the NodeStatus fields of the node at an address, or its address and an error. Several threads call it.
+    """
+    from concurrent.futures import ThreadPoolExecutor  # slow to import, and geraft kv does not need it
+
+    nodes: dict[str, dict[str, Any]] = {}
+    ids: dict[str, str] = {}
+    with ThreadPoolExecutor(max_workers=16) as threads:
+        unasked = set(seeds)
+        while unasked:
+            asked = sorted(unasked)
+            found = list(threads.map(query_status, asked))
+            nodes.update(zip(asked, found, strict=True))
+            for node in found:
+                ids.update({peer["address"]: peer["id"] for peer in node.get("peers", ())})
+            unasked = set(ids) - set(nodes)
+    for address, node in nodes.items():
+        node["address"] = address  # reachable, while the one that the node listens on may be 0.0.0.0
+        node.setdefault("id", ids.get(address, ""))
+    # A node may have answered at several addresses. Keep one, if possible the one that the other members use.
+    distinct: dict[tuple[str, str], dict[str, Any]] = {}
+    for address in sorted(nodes, key=lambda address: (address not in ids, address)):
+        node = nodes[address]
+        distinct.setdefault((node.get("cluster_id", ""), node["id"] or address), node)
+    return sorted(distinct.values(), key=lambda node: (node["id"], node["address"]))
+
+
+def query_status(client: Client, address: str, timeout_seconds: float) -> dict[str, Any]:
+    """Return the NodeStatus fields of a node, or its address and an error.
+
+    Beside the error, unknown_group or refused is true if the server answered but has no such group, or denied access.
+    """
+    deadline = time.monotonic() + timeout_seconds
+    try:
+        while True:
+            try:
+                return asdict(client.status(address, timeout_seconds=max(deadline - time.monotonic(), PAUSE_SECONDS)))
+            except Unreachable as error:
+                # The node loads gRPC for its first caller, which takes longer than the time limit of a connection.
+                if "does not respond" not in str(error) or time.monotonic() + PAUSE_SECONDS > deadline:
+                    raise
+                time.sleep(PAUSE_SECONDS)
+    except UnknownGroup as error:
+        return {"address": address, "error": one_line(error), "unknown_group": True}
+    except AccessDenied as error:
+        return {"address": address, "error": one_line(error), "refused": True}
+    except GeraftError as error:
+        return {"address": address, "error": one_line(error)}
+
+
+def other_app_than_kv(client: Client) -> str:
+    """Return the name of the cluster's app if it is no key-value store, else "". Raises the errors of a read.
+
+    A read decides rather than the name, as an app of another class may implement the commands of the store.
+    """
+    from google.protobuf.message import DecodeError
+
+    from geraft.kv import commands
+
+    try:
+        commands.decode_value(client.read(commands.get("geraft probe"), consistency="stale"))
+    except AccessDenied:
+        pass  # a rule restricts the client to other keys, and so rejects the commands of other apps too
+    except (ReadFailed, Refused, DecodeError):
+        if (name := client.status().app) != "KeyValueApp":
+            return name.removeprefix("object ")
+    return ""
