@@ -35,7 +35,8 @@ This package uses no gevent, gRPC, disk, clock or global random state: time arri
     transfer            leadership transfer
     membership_changes  adding and removing members
     commit              the commit rule
-    compaction          recording and installing snapshots, and cutting the log
+    compaction          recording snapshots, and cutting the log
+    snapshot_fetching   whether a follower fetches an offered snapshot, and how it installs the snapshot
     quarantine          a server with a wrong state
 
     raft                Raft.step(), HANDLERS and IGNORED: which function handles an event in which role

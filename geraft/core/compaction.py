@@ -1,28 +1,21 @@
-"""Snapshots and log compaction: recording, sending and installing snapshots, and cutting the log behind them.
+"""Log compaction: recording the app's snapshots, and cutting the log behind them.
 
 Source: Raft dissertation 5.1, 5.3. A snapshot is a record beside the log, not an entry of it. The app creates it. This
-module has it recorded durably, then cuts the log in bounded steps. A follower whose next entry is gone is offered the
-newest snapshot, and fetches its bytes while appends continue. Once they are verified and durable, it installs the
-snapshot in one event.
+module has it recorded durably, then cuts the log in bounded steps. snapshot_fetching.py handles a follower that needs
+entries which were cut.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from geraft.core import replication, roles
 from geraft.core.effects import (
-    Committed,
     CompactLog,
     DiscardSnapshot,
-    FetchSnapshot,
-    InstallSnapshot,
     RecordSnapshot,
-    Role,
 )
 from geraft.core.entries import EntryId
-from geraft.core.messages import OfferSnapshot
-from geraft.core.snapshots import Fetch, Snapshot
+from geraft.core.snapshots import Snapshot
 
 if TYPE_CHECKING:
     from geraft.core.events import (
@@ -30,8 +23,6 @@ if TYPE_CHECKING:
         LogRetentionChanged,
         SnapshotCreated,
         SnapshotDamaged,
-        SnapshotFetched,
-        SnapshotFetchFailed,
         SnapshotRecorded,
     )
     from geraft.core.state import RaftState
@@ -148,101 +139,3 @@ def note_compacted(raft: RaftState, compacted: LogCompacted) -> None:
         raft.log.compact_to(compacted.base.index)
     else:
         raft.compact_to, raft.futile_cut_index = raft.log.base.index, index
-
-
-# Installing a snapshot -----------------------------------------------------------------------------------------------
-
-
-def answer_offer(raft: RaftState, message: OfferSnapshot) -> None:
-    """Fetch the offered snapshot, or acknowledge its last entry if our log agrees with the leader's up to it.
-
-    A snapshot at or below commit_index is not fetched, as the leader's log has the same committed entries. Exception:
-    our state is wrong, and the snapshot is of an entry that the app has not applied.
-    """
-    roles.hear_leader(raft, message.sender)
-    if replication.detect_lost_entries(raft, message.acknowledged):
-        return  # the leader probes again once a heartbeat reply reports the loss
-    wanted = message.last_entry
-    renews = raft.wants_replacement_state and wanted.index > raft.last_applied
-    if renews and raft.fetching is not None and raft.fetching.leader == message.sender:
-        return  # a newer one would do as well, but the fetch might never end if more follow
-    if raft.agrees(wanted) and not renews:
-        raft.commit_to(wanted.index)  # a snapshot contains committed entries only
-        raft.send_when_durable(message.sender, raft.append_reply(match_index=wanted.index))
-        return
-    fetch = Fetch(message.sender, wanted)
-    if raft.fetched_snapshot is None and raft.fetching != fetch:
-        raft.fetching = fetch
-        raft.emit(FetchSnapshot(leader=message.sender, last_entry=wanted))
-
-
-def fetch_failed(raft: RaftState, failed: SnapshotFetchFailed) -> None:
-    """Reject the offer, so that the leader offers another one: it lost the snapshot, or the bytes were damaged."""
-    if raft.fetching != Fetch(failed.leader, failed.last_entry):
-        return
-    raft.fetching = None
-    if raft.role is Role.FOLLOWER and raft.leader_id == failed.leader:
-        raft.reply(failed.leader, raft.append_reply(rejected=failed.last_entry, hint=raft.log.last_entry))
-
-
-def take_fetched(raft: RaftState, fetched: SnapshotFetched) -> None:
-    """Install the fetched snapshot, or discard it if it is no longer wanted."""
-    if raft.fetching != Fetch(fetched.leader, fetched.snapshot.last_entry):
-        raft.emit(DiscardSnapshot(index=fetched.snapshot.index, fetched=True))
-        return
-    raft.fetching = None
-    raft.fetched_snapshot = fetched.snapshot
-    install_fetched(raft)
-
-
-def install_fetched(raft: RaftState) -> None:
-    """Install the fetched snapshot once the app has applied all entries it was given.
-
-    An outdated snapshot is discarded. A log that agrees with the snapshot is kept; any other is replaced as a whole:
-    none of its entries beyond commit_index was committed (5.1).
-    """
-    snapshot = raft.fetched_snapshot
-    if snapshot is None or raft.applying:
-        return
-    raft.fetched_snapshot = None
-    renews = raft.diverged and snapshot.index > raft.last_applied and raft.agrees(snapshot.last_entry)
-    if (snapshot.index <= raft.commit_index and not renews) or raft.role is Role.LEADER:
-        # A leader never removes entries from its log.
-        raft.emit(DiscardSnapshot(index=snapshot.index, fetched=True))
-    elif renews:
-        _replace_state(raft, snapshot)
-    elif raft.agrees(snapshot.last_entry):
-        raft.emit(RecordSnapshot(snapshot=snapshot))
-        raft.commit_to(snapshot.index)
-    else:
-        _replace_log(raft, snapshot)
-    if raft.role is Role.FOLLOWER and raft.leader_id:
-        raft.send_when_durable(raft.leader_id, raft.append_reply(match_index=snapshot.index))
-    raft.hand_to_app()
-
-
-def _replace_state(raft: RaftState, snapshot: Snapshot) -> None:
-    """Replace a wrong app state: the log is right, so the app continues from the snapshot with the entries after it."""
-    raft.emit(RecordSnapshot(snapshot=snapshot))
-    raft.commit_to(snapshot.index)
-    raft.handed_to_app = snapshot.index
-    _install(raft, snapshot)
-
-
-def _install(raft: RaftState, snapshot: Snapshot) -> None:
-    raft.diverged = raft.wants_replacement_state = False
-    raft.state_hashes = ()
-    raft.installed_index = snapshot.index
-    raft.applying.append((snapshot.index, 0))
-    raft.emit(InstallSnapshot(snapshot=snapshot))
-
-
-def _replace_log(raft: RaftState, snapshot: Snapshot) -> None:
-    first_index = raft.commit_index + 1
-    raft.log.reset(snapshot)
-    raft.reset_to(snapshot)
-    raft.durable_index = min(raft.durable_index, raft.commit_index)
-    raft.commit_index = raft.handed_to_app = snapshot.index
-    raft.configuration_changed()
-    raft.emit(Committed(first_index=first_index, last_index=snapshot.index))
-    _install(raft, snapshot)

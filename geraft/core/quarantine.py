@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from geraft.core import compaction, transfer
+from geraft.core import snapshot_fetching, transfer
 
 if TYPE_CHECKING:
     from geraft.core.events import AppStateDiverged, ReplaceDivergedState
@@ -32,7 +32,7 @@ def begin(raft: RaftState, diverged: AppStateDiverged) -> None:
     leader = raft.leadership
     if leader is not None and leader.transfer is None:
         transfer.hand_over_diverged(raft, leader)
-    compaction.install_fetched(raft)
+    snapshot_fetching.install_fetched(raft)
 
 
 def renew(raft: RaftState, _: ReplaceDivergedState) -> None:

@@ -21,6 +21,7 @@ from geraft.core import (
     reads,
     replication,
     roles,
+    snapshot_fetching,
     state_checks,
     time_entries,
     transfer,
@@ -233,7 +234,7 @@ class Raft(RaftState):
         while applying and applying[0][0] <= event.index:
             self.applying_bytes -= applying.popleft()[1]
         if self.fetched_snapshot is not None:
-            compaction.install_fetched(self)
+            snapshot_fetching.install_fetched(self)
         self.hand_to_app()
 
     def peer_connected(self, event: PeerConnected) -> None:
@@ -299,7 +300,7 @@ HANDLERS: dict[tuple[Role, type[Any]], Handler] = _by_role(
         (NOT_LEADING, AppendEntries, replication.answer_append),
         (NOT_LEADING, Heartbeat, replication.answer_heartbeat),
         (NOT_LEADING, CommitReported, commit.adopt_reported),
-        (NOT_LEADING, OfferSnapshot, compaction.answer_offer),
+        (NOT_LEADING, OfferSnapshot, snapshot_fetching.answer_offer),
         ([Role.LEADER], AppendEntriesReply, _for_leader(commit.handle_append_reply)),
         ([Role.LEADER], HeartbeatReply, _for_leader(reads.handle_heartbeat_reply)),
         ([Role.LEADER], CommitNoticeDue, _for_leader(replication.send_commit_notices)),
@@ -309,8 +310,8 @@ HANDLERS: dict[tuple[Role, type[Any]], Handler] = _by_role(
         (EVERY_ROLE, SnapshotDamaged, compaction.note_damaged),
         (EVERY_ROLE, LogCompacted, compaction.note_compacted),
         (EVERY_ROLE, LogRetentionChanged, compaction.note_retention),
-        (EVERY_ROLE, SnapshotFetched, compaction.take_fetched),
-        (EVERY_ROLE, SnapshotFetchFailed, compaction.fetch_failed),
+        (EVERY_ROLE, SnapshotFetched, snapshot_fetching.take_fetched),
+        (EVERY_ROLE, SnapshotFetchFailed, snapshot_fetching.fetch_failed),
         ([Role.LEADER], Propose, _for_leader(replication.append_proposal)),
         (NOT_LEADING, Propose, replication.refuse_proposal),
         ([Role.LEADER], ReadRequested, _for_leader(reads.queue_read)),
