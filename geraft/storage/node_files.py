@@ -8,9 +8,15 @@ from pathlib import Path
 
 from geraft.storage.base import LOG_NAMES
 
+STORE_SUFFIXES = (".lock", ".identity", ".joining", "-wal", "-shm")
+"""Suffixes that are added to the path of a log to name the other files of its store."""
+TRANSIENT_SUFFIXES = ("-journal", ".sock", ".processes")
+"""Suffixes of further files beside a log, which matter only while a process uses the store."""
+
+SUFFIXES = "|".join(map(re.escape, STORE_SUFFIXES + TRANSIENT_SUFFIXES))
 LOGS = "|".join(map(re.escape, LOG_NAMES.values()))
 NODE_FILE = re.compile(
-    rf"(?:{LOGS})(?:-wal|-shm|-journal|\.lock|\.identity|\.joining|\.sock|\.processes)?(?:/.+)?"
+    rf"(?:{LOGS})(?:{SUFFIXES})?(?:/.+)?"
     r"|snapshots/snapshot-\d+|databases/.+\.pages(?:-\w+)?|data\.db(?:-wal|-shm|-journal)?"
 )
 """Paths relative to a data directory."""

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 
 from geraft.errors import StorageFailed
 from geraft.files import create_files_for, give_to_owner, why_denied
+from geraft.storage.node_files import STORE_SUFFIXES
 
 SNAPSHOT_FILE = re.compile(r"snapshot-\d+|applied-code\.json")
 
@@ -63,7 +64,7 @@ def _files_of(path: str, snapshots_directory: str) -> Iterator[tuple[str, int | 
 
     Follows no symbolic links, which the owner could point to files of root.
     """
-    for suffix in ("", ".lock", ".identity", ".joining", "-wal", "-shm"):
+    for suffix in ("", *STORE_SUFFIXES):
         yield path + suffix, None
     yield snapshots_directory, None
     for top in (path, snapshots_directory):
