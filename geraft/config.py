@@ -1,18 +1,20 @@
-"""Settings of a node."""
+"""Settings of a node. Plugins also import the helpers of common/environment.py from here."""
 
 from __future__ import annotations
 
 import math
-import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import Field, dataclass, field, fields, replace
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
+from geraft.common.environment import QUOTES as QUOTES
+from geraft.common.environment import from_environment as from_environment
+from geraft.common.environment import typed as typed
+from geraft.common.environment import typed_path as typed_path
+from geraft.common.environment import whole_number as whole_number
 from geraft.errors import ConfigError
-
-Value = TypeVar("Value")
 
 MIB = 1024 * 1024
 ENVELOPE_BYTES = 4096
@@ -277,30 +279,6 @@ def _as_declared(setting: Field[Any], value: float) -> float:
     return int(value) if whole else value
 
 
-# Settings in environment variables and on command lines ---------------------------------------------------------------
-
-QUOTES = ('""', "''", "\u201c\u201d")
-
-
-def typed(text: str) -> str:
-    """Remove what environment files leave around a value: quotes, spaces, a carriage return, a byte-order mark."""
-    text = text.strip().strip("\ufeff").strip()
-    return text[1:-1].strip() if len(text) > 1 and text[0] + text[-1] in QUOTES else text
-
-
-def typed_path(text: str) -> str:
-    """Clean a path by `typed` and expand ~. Raises ValueError for an unexpanded variable or an unpaired quote.
-
-    If something exists at exactly that text, returns the text unchanged: an earlier release may have created it there.
-    """
-    if os.path.lexists(text):
-        return text
-    path = os.path.expanduser(typed(text))
-    if path[:1] in ("~", "$") or "${" in path or {path[:1], path[-1:]} & set("".join(QUOTES)):
-        raise ValueError(f"{text!r} has an unexpanded variable, or a quote at one end only: write the whole path")
-    return path
-
-
 def typed_number(name: str, text: str) -> float:
     """Parse the value of a setting of Config. Raises ValueError if it is not a number, or ambiguous: as a whole number,
     10.000 may mean 10 or 10000.
@@ -310,28 +288,3 @@ def typed_number(name: str, text: str) -> float:
     if declared.get(name) == "int" and re.fullmatch(r"[+-]?[1-9]\d{0,2}(\.\d{3})+", typed(text)):
         raise ValueError(f"{name} must be a whole number, not {text!r}: write {number:.0f} or {text.replace('.', '')}")
     return number
-
-
-def from_environment(name: str, read: Callable[[str], Value], default: Value, what: str) -> Value:
-    """Parse an environment variable with `read`; return the default if it is unset or empty.
-
-    If `read` raises ValueError, raises ConfigError with the variable, its value, and `what`, the kind of value needed.
-    """
-    text = typed(os.environ.get(name, ""))
-    if not text:
-        return default
-    try:
-        return read(text)
-    except ValueError:
-        raise ConfigError(f"{name} must be {what}, not {text!r}") from None
-
-
-def whole_number(least: int, most: int) -> Callable[[str], int]:
-    """Return a parser for from_environment that accepts whole numbers from least to most."""
-
-    def read(text: str) -> int:
-        if not least <= int(text) <= most:
-            raise ValueError
-        return int(text)
-
-    return read

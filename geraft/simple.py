@@ -1,32 +1,49 @@
-"""SimpleRaftApp, whose state fits into bytes; to_raft_app, which makes a RaftApp of it; and snapshot repositories.
+"""SimpleRaftApp, a state machine whose state fits into bytes, and to_raft_app, which turns it into a RaftApp.
 
-MemoryRepository, FileRepository and FsspecRepository store the snapshots.
+The repositories for its snapshots are defined in storage/snapshot_repositories.py, and can be imported from here.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
-import re
-import struct
-import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from geraft.app import LogTime, MakeSnapshot, RaftApp
 from geraft.common.logs import Logger
-from geraft.errors import ConfigError, Refused, StorageCorrupt, StorageFailed
-from geraft.files import make_directory, make_private, new_file, open_file, sync, wait_for_disk, write_all
+from geraft.errors import ConfigError, Refused
+from geraft.storage.snapshot_repositories import (
+    CHUNK_BYTES,
+    MAGIC,
+    TRAILER,
+    UNSYNCED_BYTES_MAX,
+    FileRepository,
+    FsspecRepository,
+    MemoryRepository,
+    SnapshotRepository,
+    file_system_at,
+    is_local_file_system,
+)
+
+__all__ = [
+    "CHUNK_BYTES",
+    "MAGIC",
+    "TRAILER",
+    "UNSYNCED_BYTES_MAX",
+    "FileRepository",
+    "FsspecRepository",
+    "MemoryRepository",
+    "SimpleRaftApp",
+    "SnapshotRepository",
+    "TimedAppAdapter",
+    "file_system_at",
+    "is_local_file_system",
+    "to_raft_app",
+]
 
 log = Logger(__name__)
-
-CHUNK_BYTES = 256 * 1024
-UNSYNCED_BYTES_MAX = 4 * 1024 * 1024
-"""A snapshot file is synced each time it has grown by this much. While the disk works off one large sync, the syncs of
-the log wait, and so do all writes."""
 
 
 class SimpleRaftApp(ABC):
@@ -101,326 +118,6 @@ class SimpleRaftApp(ABC):
             with contextlib.suppress(Refused):
                 fresh.process_write(request, 0)
         return fresh.snapshot()
-
-
-class SnapshotRepository(ABC):
-    """Stores snapshots by index. Several threads may use it at once, but only one thread per index.
-
-    durable: whether saved snapshots survive the end of the process. If False, it fits a log in memory only.
-    local_directory: directory of its files on this machine, "" if it has none. Two running nodes can't share one.
-    """
-
-    durable: bool = True
-    local_directory: str = ""
-
-    @abstractmethod
-    def save(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
-        """Store the snapshot durably before returning. A failed call leaves no partial snapshot."""
-
-    @abstractmethod
-    def open(self, snapshot_index: int) -> Iterator[bytes]:
-        """Return the snapshot in chunks. Raises StorageFailed if there is none, and StorageCorrupt if it is damaged.
-
-        Damage may be detected only after the last chunk, so do not use any chunk before you have all.
-        """
-
-    @abstractmethod
-    def delete(self, snapshot_index: int) -> None:
-        """Delete the snapshot; no error if there is none."""
-
-    @abstractmethod
-    def indexes(self) -> list[int]:
-        """Return the indexes of all stored snapshots, ascending."""
-
-
-class MemoryRepository(SnapshotRepository):
-    """Stores snapshots in memory. They are lost when the process ends, as is a log in MemoryStorage."""
-
-    durable = False
-
-    def __init__(self) -> None:
-        self._snapshots: dict[int, bytes] = {}
-
-    def save(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
-        self._snapshots[snapshot_index] = b"".join(chunks)
-
-    def open(self, snapshot_index: int) -> Iterator[bytes]:
-        snapshot = self._snapshots.get(snapshot_index)
-        if snapshot is None:
-            raise StorageFailed(f"there is no snapshot of index {snapshot_index}")
-        return (bytes(snapshot[start : start + CHUNK_BYTES]) for start in range(0, len(snapshot), CHUNK_BYTES))
-
-    def delete(self, snapshot_index: int) -> None:
-        self._snapshots.pop(snapshot_index, None)
-
-    def indexes(self) -> list[int]:
-        return sorted(self._snapshots)
-
-
-MAGIC = b"geraft snapshot 1\n"
-TRAILER = struct.Struct(">QI")
-"""End of a snapshot file: length of the snapshot in bytes, and its CRC-32."""
-
-
-class FileRepository(SnapshotRepository):
-    """Stores each snapshot in a file of its own in one directory, which it creates if necessary.
-
-    A file is written under a temporary name, synced and renamed, and then its directory is synced. So a crash leaves at
-    most a temporary file, which the next node that starts with the directory deletes.
-    directory: must belong to this node alone, as a starting node deletes all snapshots there that it did not record.
-    """
-
-    def __init__(self, directory: str | os.PathLike[str]) -> None:
-        self.directory = Path(os.path.abspath(directory))
-        self.local_directory = str(self.directory)
-        self._swept = False
-        with self._errors():
-            make_directory(self.directory)
-
-    @contextlib.contextmanager
-    def _errors(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            raise StorageFailed(f"{self.directory} can't be used: {error}", path=str(self.directory)) from error
-
-    def save(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
-        path = self._path(snapshot_index)
-        temporary = f"{path}.temporary"
-        try:
-            make_directory(self.directory)  # it may have been deleted since the start
-            with contextlib.ExitStack() as stack, new_file(str(path), temporary) as descriptor:
-                stack.callback(os.close, descriptor)
-                offset = 0
-                for block in _with_syncs(_blocks(_framed(chunks)), temporary):
-                    wait_for_disk(write_all, descriptor, [block], offset)
-                    offset += len(block)
-        except OSError as error:
-            raise StorageFailed(f"snapshot {path} could not be written: {error}", path=str(path)) from error
-
-    def open(self, snapshot_index: int) -> Iterator[bytes]:
-        path = self._path(snapshot_index)
-        try:
-            file = os.fdopen(open_file(path, os.O_RDONLY), "rb")
-        except FileNotFoundError:
-            raise StorageFailed(f"there is no snapshot {path}", path=str(path)) from None
-        except OSError as error:
-            raise StorageFailed(f"snapshot {path} can't be read: {error}", path=str(path)) from error
-
-        def chunks() -> Iterator[bytes]:
-            with file:
-                try:
-                    size_bytes = os.fstat(file.fileno()).st_size
-                    yield from _checked_chunks(partial(wait_for_disk, file.read), path, size_bytes)
-                except OSError as error:
-                    raise StorageFailed(f"snapshot {path} can't be read: {error}", path=str(path)) from error
-
-        return chunks()
-
-    def delete(self, snapshot_index: int) -> None:
-        path = self._path(snapshot_index)
-        try:
-            path.unlink(missing_ok=True)
-        except OSError as error:
-            raise StorageFailed(f"snapshot {path} could not be removed: {error}", path=str(path)) from error
-
-    def indexes(self) -> list[int]:
-        with self._errors():
-            make_directory(self.directory)
-            # Not in __init__: a node calls this once it has locked its log, when no other process writes here.
-            if not self._swept:
-                self._swept = True
-                for leftover in self.directory.glob("snapshot-*.temporary"):
-                    leftover.unlink()
-            matches = (re.fullmatch(r"snapshot-(\d+)", path.name) for path in self.directory.iterdir())
-            return sorted(int(match[1]) for match in matches if match)
-
-    def _path(self, snapshot_index: int) -> Path:
-        return self.directory / f"snapshot-{snapshot_index:020d}"
-
-
-def file_system_at(url: str, **options: Any) -> tuple[Any, str]:
-    """Return the fsspec file system of the URL, and the path within it. Raises ConfigError."""
-    try:
-        from fsspec.core import url_to_fs
-    except ImportError:
-        raise ConfigError(f"{url} needs the package fsspec: run `pip install fsspec`") from None
-    try:
-        files, path = url_to_fs(url, **options)
-    except (ImportError, ValueError) as error:
-        raise ConfigError(f"{url} can't be used: {error}") from error
-    return files, path
-
-
-class FsspecRepository(SnapshotRepository):
-    """Stores each snapshot as a file or object of its own below any fsspec URL. Needs the extra `fsspec`.
-
-        FsspecRepository("s3://bucket/cluster/n1", key=..., secret=...)
-
-    url: must belong to this node alone; created if necessary.
-    options: arguments of the fsspec file system.
-
-    Writes each file under a temporary name first. Every file ends with its length and checksum, so a partial file is
-    never read as a snapshot. On the local file system files are synced; elsewhere durability depends on the file
-    system.
-
-    Raises ConfigError if fsspec or the package for the URL's protocol is missing. Also for a network file system in a
-    process patched by gevent, where the event loop of fsspec does not work.
-    """
-
-    def __init__(self, url: str, **options: Any) -> None:
-        self.url = url
-        self._files, self._root = file_system_at(url, **options)
-        protocols = _protocols(self._files)
-        self._is_local = "file" in protocols
-        self.local_directory = self._root if self._is_local else ""
-        self.durable = "memory" not in protocols
-        self._swept = False
-        with self._errors("used"):
-            self._make_directory()
-            try:
-                self._files.makedirs(self._root, exist_ok=True)
-            except NotImplementedError as error:
-                raise ConfigError(
-                    f"{url} can't be used here: {error}. Network file systems of fsspec do not work in a process"
-                    " patched by gevent: store snapshots in files, or run the node in its own process by geraft serve"
-                ) from error
-
-    def _make_directory(self) -> None:
-        if self._is_local:
-            make_directory(self._root)
-
-    def save(self, snapshot_index: int, chunks: Iterable[bytes]) -> None:
-        path = self._path(snapshot_index)
-        temporary = path + ".temporary"
-        with self._errors("written"):
-            self._make_directory()  # see FileRepository.save
-            try:
-                pieces = _framed(chunks)
-                if is_local_file_system(self._files):
-                    make_private(temporary)
-                    pieces = _with_syncs(pieces, temporary)
-                with self._files.open(temporary, "wb") as file:
-                    for piece in pieces:
-                        file.write(piece)
-                self._sync(temporary)
-                self._files.mv(temporary, path)
-                self._sync(self._root)
-            except BaseException:
-                with contextlib.suppress(Exception):
-                    self._files.rm_file(temporary)
-                raise
-
-    def open(self, snapshot_index: int) -> Iterator[bytes]:
-        path = self._path(snapshot_index)
-        with self._errors("read"):
-            file = self._files.open(path, "rb")
-            size_bytes = int(self._files.info(path)["size"])
-
-        def chunks() -> Iterator[bytes]:
-            with file, self._errors("read"):
-                yield from _checked_chunks(file.read, path, size_bytes)
-
-        return chunks()
-
-    def delete(self, snapshot_index: int) -> None:
-        with self._errors("removed"), contextlib.suppress(FileNotFoundError):
-            self._files.rm_file(self._path(snapshot_index))
-
-    def indexes(self) -> list[int]:
-        with self._errors("listed"):
-            if not self._swept:  # see FileRepository.indexes
-                self._swept = True
-                for path in self._paths(r"snapshot-\d+\.temporary"):
-                    self._files.rm_file(path)
-            return sorted(int(path.rpartition("-")[2]) for path in self._paths(r"snapshot-\d+"))
-
-    def _path(self, snapshot_index: int) -> str:
-        return f"{self._root.rstrip('/')}/snapshot-{snapshot_index:020d}"
-
-    def _paths(self, pattern: str) -> list[str]:
-        self._files.invalidate_cache()  # another process may have changed the directory since it was listed
-        try:
-            names = self._files.ls(self._root, detail=False)
-        except FileNotFoundError:
-            return []  # an object store has no empty directories
-        return [name for name in names if re.fullmatch(pattern, name.rpartition("/")[2])]
-
-    def _sync(self, path: str) -> None:
-        if self._is_local:
-            sync(path)
-
-    @contextlib.contextmanager
-    def _errors(self, done: str) -> Iterator[None]:
-        """Raise StorageFailed for the OSErrors of file systems. Errors of geraft and of the chunks' source pass."""
-        try:
-            yield
-        except FileNotFoundError as error:
-            raise StorageFailed(f"there is no snapshot {error}", path=self.url) from error
-        except OSError as error:
-            raise StorageFailed(f"{self.url} can't be {done}: {error}", path=self.url) from error
-
-
-def _framed(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Content of a snapshot file: MAGIC, the snapshot, and TRAILER, by which reading detects damage."""
-    length, checksum = 0, 0
-    yield MAGIC
-    for chunk in chunks:
-        yield chunk
-        length += len(chunk)
-        checksum = zlib.crc32(chunk, checksum)
-    yield TRAILER.pack(length, checksum)
-
-
-def _blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Join small pieces into blocks of at least CHUNK_BYTES, except for the last: an app may yield single rows."""
-    waiting: list[bytes] = []
-    size_bytes = 0
-    for piece in pieces:
-        waiting.append(piece)
-        size_bytes += len(piece)
-        if size_bytes >= CHUNK_BYTES:
-            yield b"".join(waiting)
-            waiting, size_bytes = [], 0
-    yield b"".join(waiting)
-
-
-def _with_syncs(pieces: Iterable[bytes], path: str) -> Iterator[bytes]:
-    """Pass the pieces on to the writer of a file, and sync the file each time it has taken UNSYNCED_BYTES_MAX."""
-    unsynced_bytes = 0
-    for piece in pieces:
-        yield piece
-        unsynced_bytes += len(piece)
-        if unsynced_bytes >= UNSYNCED_BYTES_MAX:
-            sync(path)
-            unsynced_bytes = 0
-
-
-def is_local_file_system(files: Any) -> bool:
-    """Whether an fsspec file system is that of this machine, without a cache or directory in front of it."""
-    return getattr(files, "fs", None) is None and "file" in _protocols(files)
-
-
-def _protocols(files: Any) -> set[str]:
-    """Protocols of an fsspec file system, and of those that it wraps, as a cache or a directory does."""
-    protocols: set[str] = set()
-    while files is not None:
-        protocols |= {files.protocol} if isinstance(files.protocol, str) else set(files.protocol)
-        files = getattr(files, "fs", None)
-    return protocols
-
-
-def _checked_chunks(read: Callable[..., bytes], path: Path | str, size_bytes: int) -> Iterator[bytes]:
-    length = size_bytes - len(MAGIC) - TRAILER.size
-    if length < 0 or read(len(MAGIC)) != MAGIC:
-        raise StorageCorrupt(f"{path} is not a snapshot, or is truncated", path=str(path))
-    left, checksum = length, 0
-    while left > 0 and (chunk := read(min(CHUNK_BYTES, left))):
-        left -= len(chunk)
-        checksum = zlib.crc32(chunk, checksum)
-        yield chunk
-    if read() != TRAILER.pack(length, checksum):
-        raise StorageCorrupt(f"snapshot {path} is damaged: length or checksum differ", path=str(path))
 
 
 def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None) -> RaftApp:

@@ -50,7 +50,8 @@ MAY_IMPORT: dict[str, set[str]] = {
     "threads.per_process": {"threads"},
     "calls.fresh_reads": {"calls.requests", "errors", "threads"},
     "files": {"common.platform"},
-    "config": {"errors"},
+    "common.environment": {"errors"},
+    "config": {"common.environment", "errors"},
     "replicated.encoding": {"common.versions", "errors", "names", "pb", *CORE_TYPES},
     "replicated.applied_time": {"app", "core.entries", "pb"},
     "feeds": {"app", "calls.requests", "common.lazy", "common.logs", "errors", "feeds", "names", "pb", "threads"},
@@ -106,7 +107,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "watches.topics",
         *PLAIN,
     },
-    "simple": {"app", "common.logs", "errors", "files"},
+    "simple": {"app", "common.logs", "errors", "storage.snapshot_repositories"},
     "client": {
         "app",
         "calls",

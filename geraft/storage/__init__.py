@@ -9,8 +9,10 @@ file.py            FileStorage: append-only files
 segment.py         the format of one of these files
 rocksdb.py         RocksdbStorage, which needs the extra `rocksdb`
 
+snapshot_repositories.py  repositories for the snapshots of a SimpleRaftApp: memory, local files, fsspec
+
 disk.py            the common part of all stores on disk, also after a failed write
-node_files.py      the files of a data directory, which no command may write its output to
+node_files.py      the names of the files of a store and a data directory; no command may write its output to them
 ownership.py       keeps a store usable for its owner while root or another user has it open
 store_lock.py      lock files and claims: one process per store
 identity_file.py   a copy of a store's identity, for other processes
