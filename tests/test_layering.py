@@ -55,12 +55,14 @@ MAY_IMPORT: dict[str, set[str]] = {
     "replicated.encoding": {"common.versions", "errors", "names", "pb", *CORE_TYPES},
     "replicated.applied_time": {"app", "core.entries", "pb"},
     "feeds": {"app", "calls.requests", "common.lazy", "common.logs", "errors", "feeds", "names", "pb", "threads"},
-    "replicated.sessions": {
+    "replicated.sessions": {"errors", "pb"},
+    "replicated.cluster_state": {
         "errors",
         "feeds.marks",
         "pb",
         "replicated.applied_time",
         "replicated.encoding",
+        "replicated.sessions",
         "rights",
         *CORE_TYPES,
     },
@@ -92,6 +94,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "feeds",
         "replicated.app_files",
         "replicated.applied_time",
+        "replicated.cluster_state",
         "replicated.costly_commands",
         "replicated.sessions",
         "replicated.user_class",

@@ -15,15 +15,8 @@ from geraft.objects.app import ObjectApp
 from geraft.objects.calls import pack_batch, pack_call, seal_method
 from geraft.objects.methods import command
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated.sessions import (
-    SessionAnswer,
-    SessionLimits,
-    SessionTable,
-    admin_act_command,
-    expire_sessions_command,
-    open_session_command,
-    restored_session_table,
-)
+from geraft.replicated.cluster_state import ClusterState, admin_act_command, restored_cluster_state
+from geraft.replicated.sessions import SessionAnswer, SessionLimits, expire_sessions_command, open_session_command
 from geraft.rights import (
     EVERYBODY,
     PREFIXES_MAX,
@@ -84,7 +77,7 @@ def test_invalid_access_rule_is_rejected() -> None:
 
 
 def test_access_rules_survive_recovery_and_restore() -> None:
-    table = SessionTable()
+    table = ClusterState()
     table.track_changes()
     table.changes()
 
@@ -102,8 +95,8 @@ def test_access_rules_survive_recovery_and_restore() -> None:
     assert rules == [AccessRule("ann", ("a", "b")), AccessRule("web", (), ("orders/",))]
     assert "access" in table.changes() and "access" not in table.changes()
     apply(4, expire_sessions_command(7))
-    for encoded in (table.encode(), restored_session_table(pb.AppliedTime(), table.encode())):
-        kept = SessionTable.decode(encoded).access
+    for encoded in (table.encode(), restored_cluster_state(pb.AppliedTime(), table.encode())):
+        kept = ClusterState.decode(encoded).access
         assert kept is not None and list(kept) == rules
     apply(5, act(client="web", dropped=True))
     apply(6, act(client="ann", dropped=True))
@@ -212,7 +205,7 @@ def test_earlier_release_ignores_an_admin_act() -> None:
     reads."""
     record = pb.SessionCommand.FromString(admin_act_command(pb.AdminAct(who="ann", did="it").SerializeToString()))
     record.ClearField("act")
-    table = SessionTable()
+    table = ClusterState()
     table.apply(1, open_session_command(SessionLimits()), lambda command, index: b"")
     before = table.encode()
     assert table.apply(2, record.SerializeToString(), lambda command, index: b"") == SessionAnswer(2)

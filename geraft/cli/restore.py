@@ -257,8 +257,8 @@ def _fill(
     from geraft.objects.factory import open_empty
     from geraft.pages.snapshots import MAGIC as DATABASES_MAGIC
     from geraft.replicated.app_files import AppWithFiles
+    from geraft.replicated.cluster_state import restored_cluster_state
     from geraft.replicated.encoding import decode_snapshot, time_in_session_table
-    from geraft.replicated.sessions import restored_session_table
     from geraft.storage.base import Identity, new_store_id
 
     kept = decode_snapshot(head.snapshot)
@@ -289,7 +289,7 @@ def _fill(
                 last_entry=EntryId(1, kept.index),  # the new cluster starts with term 1
                 configuration=initial_configuration(voters),
                 configuration_index=kept.index,
-                sessions=restored_session_table(time, sessions),  # keeps the time, and drops all sessions
+                sessions=restored_cluster_state(time, sessions),  # keeps the time, and drops all sessions
             )
         )
     finally:

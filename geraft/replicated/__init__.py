@@ -1,7 +1,8 @@
 """The contents of log entries and snapshots beside the app's own state. They are equal on every node.
 
 encoding.py          entries, configurations and snapshot records as bytes
-sessions.py          client sessions, whose writes are applied exactly once; log time and feature level
+cluster_state.py     geraft's own replicated state: sessions, log time, feeds, access rules, feature level, identity
+sessions.py          client sessions, whose writes are applied exactly once
 applied_time.py      log time as apps see it
 state_hash.py        a hash of the state that is updated with each change
 layered_dict.py      a dict that commands change while a snapshot reads its earlier content

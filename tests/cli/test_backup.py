@@ -22,7 +22,7 @@ from geraft.core.entries import EntryId
 from geraft.core.membership import initial_cluster_id, is_founded_by
 from geraft.kv import KeyValueApp, decode_pairs, decode_value, get, list_pairs, put
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated.sessions import SessionTable
+from geraft.replicated.cluster_state import ClusterState
 from geraft.storage import SqliteStorage
 from geraft.testing.cluster import PATIENT, NodeProcess, free_addresses, wait_until, write_surely
 
@@ -135,7 +135,9 @@ def test_restore_rejects_damaged_files_and_existing_nodes(geraft: Command, tmp_p
     assert geraft("restore", str(file), *one).returncode == 0
     with closing(SqliteStorage(tmp_path / "new" / "log.db")) as restored:
         (snapshot,) = restored.open().snapshots
-    assert not len(SessionTable.decode(snapshot.sessions)), "a session of the old cluster is none of the new one"
+    assert not len(ClusterState.decode(snapshot.sessions).sessions), (
+        "a session of the old cluster is none of the new one"
+    )
 
 
 def backup_of(

@@ -9,8 +9,8 @@ from typing import Any
 from geraft.core.entries import EntryBatch, EntryKind, EntryTime
 from geraft.core.snapshots import Snapshot
 from geraft.feeds.items import FeedItem
+from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.encoding import encode_session_write
-from geraft.replicated.sessions import SessionTable
 from geraft.runtime.reads.feeds import AppliedLog
 from geraft.runtime.reads.recent_entries import RecentEntries
 from geraft.storage import MemoryStorage
@@ -30,7 +30,7 @@ class Node:
         self.storage.initialise(Identity("c", "n", "s"), batches)
         self.applied_index = self.durable_index = batches[-1].last_index
         self.newest: Snapshot | None = None
-        self.recent, self.sessions = RecentEntries(), SessionTable()
+        self.recent, self.cluster_state = RecentEntries(), ClusterState()
         node: Any = self
         self.log = AppliedLog(node, self.storage, node, durable_index=lambda: self.durable_index)
 
@@ -81,12 +81,12 @@ def test_feed_contains_a_repeated_write_once() -> None:
     late = encode_session_write(9, 1, 1, b"of a session that expired")
     node = Node(batch(1, open_session_command(SessionLimits(), 7), written, written, late, kind=EntryKind.SESSION))
     outcomes = [
-        node.sessions.apply(index, command, lambda command, index: b"done")
+        node.cluster_state.apply(index, command, lambda command, index: b"done")
         for index, command in enumerate((open_session_command(SessionLimits(), 7), written, written, late), 1)
     ]
     assert node.after(0) == [b"once"]
-    restored = SessionTable.decode(node.sessions.encode())
-    node.sessions = restored
+    restored = ClusterState.decode(node.cluster_state.encode())
+    node.cluster_state = restored
     assert node.after(0) == [b"once"], "also after a restart from a snapshot"
     node.log.read(4, 1)
     node.recent.add(

@@ -1,4 +1,4 @@
-"""SessionTable: a numbered write is applied once and keeps its first answer. The log alone decides what expires."""
+"""ClusterState: a numbered write is applied once and keeps its first answer. The log alone decides what expires."""
 
 from __future__ import annotations
 
@@ -19,23 +19,21 @@ from geraft.errors import (
     SessionExpired,
 )
 from geraft.pb import geraft_pb2 as pb
+from geraft.replicated.cluster_state import ClusterState, commands_for_app, feed_mark_command
 from geraft.replicated.encoding import BadRecord, encode_session_write
 from geraft.replicated.sessions import (
     SessionAnswer,
     SessionLimits,
-    SessionTable,
     close_session_command,
-    commands_for_app,
     expire_sessions_command,
-    feed_mark_command,
     open_session_command,
 )
 
 DEFAULT = SessionLimits()
 
 
-def new_table(feature_level: int = 1) -> SessionTable:
-    table = SessionTable()
+def new_table(feature_level: int = 1) -> ClusterState:
+    table = ClusterState()
     table.feature_level = feature_level
     return table
 
@@ -76,7 +74,7 @@ def test_session_name_comes_from_its_entry_and_is_unique() -> None:
     log.write(2**64 - 1, 1)
     assert isinstance(log.put(open_session_command(DEFAULT, name=2**64 - 1)), ProposalDropped)
     assert log.write(2**64 - 1, 1) == SessionAnswer(12, b"c 1"), "what is known of its writes stays"
-    assert len(log.table) == 1 and len(log.given) == 1
+    assert len(log.table.sessions) == 1 and len(log.given) == 1
 
 
 def test_session_without_a_name_is_named_by_its_index() -> None:
@@ -175,7 +173,7 @@ def test_refusal_is_stored_like_an_answer() -> None:
     refused = SessionAnswer(50, None, "too poor")
     assert log.table.apply(50, write, lambda command, index: Refused("too poor")) == refused
     assert log.put(write) == refused
-    log.table = SessionTable.decode(log.table.encode())
+    log.table = ClusterState.decode(log.table.encode())
     assert log.put(write) == refused
     assert log.write(session, 2) == SessionAnswer(14, b"c 1")
     assert log.write(session, 2) == SessionAnswer(14, None), "the refusal takes room like an answer"
@@ -191,7 +189,7 @@ def test_least_recently_used_session_expires_beyond_the_limit() -> None:
     expired = log.write(first, 2)
     assert isinstance(expired, SessionExpired) and f"session {first} has expired" in str(expired)
     assert all(isinstance(log.write(session, 2), SessionAnswer) for session in (second, third, fourth))
-    assert len(log.table) == 3
+    assert len(log.table.sessions) == 3
 
 
 @pytest.mark.slow
@@ -207,7 +205,7 @@ def test_client_that_opens_sessions_in_a_loop_expires_only_its_own(writes: int) 
         for number in range(1, writes + 1):
             assert isinstance(log.write(session, number), SessionAnswer), "who opened one gets to use it"
     assert all(isinstance(log.write(session, writes + 2), SessionAnswer) for session in others)
-    assert len(log.table) == 100
+    assert len(log.table.sessions) == 100
 
 
 def test_at_feature_level_0_the_least_recently_used_session_expires() -> None:
@@ -256,7 +254,7 @@ def test_sessions_with_too_many_unacknowledged_writes_expire() -> None:
         for session in greedy:
             log.write(session, number, command=b"")
         assert len(log.table.encode()) <= 100_000
-    assert len(log.table) < 11
+    assert len(log.table.sessions) < 11
     assert isinstance(log.write(modest, 2), SessionAnswer)
 
 
@@ -265,7 +263,7 @@ def test_limits_come_from_the_entry_that_opens_the_session() -> None:
     old = [log.open() for _ in range(10)]
     log.limits = SessionLimits(sessions_max=2, writes_max=1)
     new = log.open()
-    assert len(log.table) == 2
+    assert len(log.table.sessions) == 2
     assert isinstance(log.write(new, 2), ProposalDropped)
     assert isinstance(log.write(old[-1], 2), SessionAnswer)
 
@@ -278,7 +276,7 @@ def test_closing_a_session_twice_is_no_error() -> None:
         log.put(close_session_command(session)), SessionAnswer
     )
     assert isinstance(log.write(session, 1), SessionExpired)
-    assert len(log.table) == 0 and len(log.given) == 1
+    assert len(log.table.sessions) == 0 and len(log.given) == 1
 
 
 def test_write_can_be_repeated_after_an_exception_of_the_app() -> None:
@@ -304,8 +302,8 @@ def test_position_of_a_feed_is_limited_to_the_log(feature_level: int, index: int
 
 def test_invalid_session_table_raises_an_error() -> None:
     with pytest.raises(BadRecord, match="not a table of sessions"):
-        SessionTable.decode(b"\xff\xff\xff")
-    assert len(SessionTable.decode(b"")) == 0
+        ClusterState.decode(b"\xff\xff\xff")
+    assert len(ClusterState.decode(b"").sessions) == 0
     assert issubclass(AnswerForgotten, GeraftError)
 
 
@@ -348,7 +346,7 @@ def batches_of(story: list[tuple[Any, ...]]) -> list[EntryBatch]:
 
 
 def play(
-    table: SessionTable, batches: list[EntryBatch]
+    table: ClusterState, batches: list[EntryBatch]
 ) -> tuple[list[SessionAnswer | tuple[type[GeraftError], str]], list[bytes], list[bytes]]:
     """Return the outcomes, the commands that the app was given, and the table after each entry."""
     outcomes: list[SessionAnswer | tuple[type[GeraftError], str]] = []
@@ -384,7 +382,7 @@ def test_table_restored_at_any_index_equals_the_original(story: list[tuple[Any, 
     outcomes, given, tables = play(new_table(), batches)
     cut = data.draw(st.integers(0, len(batches)))
     head_outcomes, head_given, head_tables = play(new_table(), batches[:cut])
-    restored = SessionTable.decode(head_tables[-1] if head_tables else new_table().encode())
+    restored = ClusterState.decode(head_tables[-1] if head_tables else new_table().encode())
     rest_outcomes, rest_given, rest_tables = play(restored, batches[cut:])
     assert head_outcomes + rest_outcomes == outcomes
     assert head_given + rest_given == given
@@ -400,7 +398,7 @@ def test_folding_passes_the_same_commands_to_the_app_as_applying(
     _, given, tables = play(new_table(), batches)
     cut = data.draw(st.integers(0, len(batches)))
     _, head, _ = play(new_table(), batches[:cut])
-    folded = commands_for_app(SessionTable.decode(tables[cut - 1]) if cut else new_table(), batches[cut:])
+    folded = commands_for_app(ClusterState.decode(tables[cut - 1]) if cut else new_table(), batches[cut:])
     assert head + folded == given
 
 
@@ -427,12 +425,12 @@ def test_which_sessions_expire_does_not_depend_on_replies() -> None:
 def test_session_table_stays_within_its_limits(story: list[tuple[Any, ...]]) -> None:
     table = new_table()
     play(table, batches_of(story))
-    for session in table._sessions.values():
+    for session in table.sessions._sessions.values():
         assert len(session.answers) <= session.writes_max
         assert session.answer_bytes == sum(len(a.reply) for a in session.answers.values() if a.reply is not None)
         assert session.answer_bytes <= session.answer_bytes_max
         assert all(number >= session.answered_below for number in session.answers)
-    assert table._reply_bytes == sum(session.answer_bytes for session in table._sessions.values())
-    assert table._answers == sum(len(session.answers) for session in table._sessions.values())
-    assert table._records_bytes <= table._bytes_max // 2 or not table._sessions
-    assert table._reply_bytes + table._records_bytes <= table._bytes_max
+    assert table.sessions._reply_bytes == sum(session.answer_bytes for session in table.sessions._sessions.values())
+    assert table.sessions._answers == sum(len(session.answers) for session in table.sessions._sessions.values())
+    assert table.sessions._records_bytes <= table.sessions.bytes_max // 2 or not table.sessions._sessions
+    assert table.sessions._reply_bytes + table.sessions._records_bytes <= table.sessions.bytes_max

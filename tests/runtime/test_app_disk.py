@@ -17,8 +17,9 @@ from geraft.app import DiskRaftApp
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
 from geraft.errors import OutcomeUnknown, StorageCorrupt, StorageForeign
 from geraft.files import sync
+from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.encoding import encode_session_write
-from geraft.replicated.sessions import SessionLimits, SessionTable, close_session_command, open_session_command
+from geraft.replicated.sessions import SessionLimits, close_session_command, open_session_command
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.simple import FileRepository
 from geraft.storage.base import Identity, StoredState
@@ -173,13 +174,13 @@ def test_restart_applies_large_entries_that_fit_into_memory_only_alone(tmp_path:
     with started(replayed, tmp_path, address) as node:
         words = node.read(b"", timeout_seconds=20).decode().split()[1::2]
         assert words == ["a", "a", "large", "large", "b", "b", "large", "large"]
-        table = node._runtime.parts.applier.sessions
+        table = node._runtime.parts.applier.cluster_state
     joined = b"".join(part for name, part in sorted(replayed.records.items()) if name.startswith("sessions/"))
-    assert SessionTable.decode(joined).encode() == table.encode()
+    assert ClusterState.decode(joined).encode() == table.encode()
 
 
 def test_session_table_is_joined_from_its_stored_parts() -> None:
-    table = SessionTable()
+    table = ClusterState()
     table.track_changes()
     records: dict[str, bytes] = {}
 
@@ -192,7 +193,7 @@ def test_session_table_is_joined_from_its_stored_parts() -> None:
 
     rng = random.Random(1)
     for index in range(1, 200):
-        open_ones = list(table._sessions)
+        open_ones = list(table.sessions._sessions)
         if rng.random() < 0.4 or not open_ones:
             table.apply(
                 index,
@@ -203,12 +204,12 @@ def test_session_table_is_joined_from_its_stored_parts() -> None:
             table.apply(index, close_session_command(rng.choice(open_ones)), lambda command, at: b"")
         else:
             name = rng.choice(open_ones)
-            number = table._sessions[name].writes + 1
+            number = table.sessions._sessions[name].writes + 1
             written = encode_session_write(name, number, rng.randint(max(number - 3, 1), number), b"x")
             table.apply(index, written, lambda command, at: bytes(rng.randint(0, 400)))
         if rng.random() < 0.3:
             keep()
-            joined = SessionTable.decode(b"".join(records[name] for name in sorted(records)))
+            joined = ClusterState.decode(b"".join(records[name] for name in sorted(records)))
             assert joined.encode() == table.encode()
             if rng.random() < 0.3:  # a restart: items that expire next must not reappear with another one
                 table = joined
@@ -237,7 +238,7 @@ def app_at(index: int, directory: Path, store_id: str = "s1") -> AppDisk:
     before = AppDisk(app, "n1")
     before.open(stored(last=1, store_id=store_id))
     app.install_snapshot(None)
-    sessions = SessionTable()
+    sessions = ClusterState()
     sessions.track_changes()
     before.commit(EntryId(1, index), sessions)
     return AppDisk(Journal(directory), "n1")

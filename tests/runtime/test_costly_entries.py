@@ -13,9 +13,9 @@ from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.membership import Configuration, Member
 from geraft.core.snapshots import Snapshot
 from geraft.errors import OutcomeUnknown
+from geraft.replicated.cluster_state import ClusterState, need_higher_level
 from geraft.replicated.costly_commands import CostlyCommand, Exhausted, LeaderFirst
 from geraft.replicated.encoding import Verdict, encode_level, encode_verdict
-from geraft.replicated.sessions import SessionTable, need_higher_level
 from geraft.runtime.applying.applier import (
     AppliedStateRequest,
     Applier,
@@ -136,7 +136,7 @@ def test_rule_19_follower_waits_for_the_first_verdict(bench: Bench) -> None:
     bench.append(Verdict(8, False), Verdict(8, True))
     wait_until(lambda: bench.app.commands[-1] == b"c")
     assert bench.app.commands == [b"a", b"costly", b"b", b"c"]
-    assert bench.applier.sessions.refused == (8,)
+    assert bench.applier.cluster_state.refused == (8,)
     assert bench.proposed == []
 
 
@@ -248,7 +248,7 @@ def fetch_snapshot(bench: Bench, refused: tuple[int, ...] = ()) -> Snapshot:
     """Have the applier fetch a snapshot of entry 9."""
     fetch = SnapshotFetch("n1", EntryId(1, 9))
     bench.applier.queue.put(FetchWork(fetch))
-    table = SessionTable()
+    table = ClusterState()
     for index in refused:
         table.refuse(index)
     members = Configuration(voters=(Member("n1", "127.0.0.1:1"),))
@@ -300,14 +300,14 @@ def test_applier_ends_while_it_waits_for_a_verdict(bench: Bench) -> None:
 
 
 def test_refused_entries_are_part_of_the_session_table() -> None:
-    table = SessionTable()
+    table = ClusterState()
     table.track_changes()
     table.changes()
     table.refuse(5)
     table.refuse(9)
     parts = table.changes()
-    assert SessionTable.decode(b"".join(part for part in parts.values() if part)).refused == (5, 9)
-    assert SessionTable.decode(table.encode()).refused == (5, 9)
+    assert ClusterState.decode(b"".join(part for part in parts.values() if part)).refused == (5, 9)
+    assert ClusterState.decode(table.encode()).refused == (5, 9)
 
 
 def test_members_without_verdicts_get_no_entry_with_one() -> None:

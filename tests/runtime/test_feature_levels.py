@@ -13,7 +13,7 @@ from geraft.core.entries import EntryBatch, EntryId, EntryKind
 from geraft.core.snapshots import Snapshot
 from geraft.errors import ReadTimeout, Refused
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated import sessions
+from geraft.replicated import cluster_state, sessions
 from geraft.replicated.encoding import encode_level
 from geraft.runtime.applying.applier import Applier, ApplyWork, InstallWork, SnapshotMaker
 from geraft.storage import MemoryStorage
@@ -58,7 +58,7 @@ class Bench:
             configuration_index=1,
             size_bytes=0,
             checksum=0,
-            sessions=self.applier.sessions.encode(),
+            sessions=self.applier.cluster_state.encode(),
         )
 
 
@@ -78,7 +78,7 @@ def test_app_learns_of_a_higher_level_between_two_entries_and_levels_never_fall(
         b"b",
         b"c",
     ]
-    assert bench.applier.sessions.feature_level == 2
+    assert bench.applier.cluster_state.feature_level == 2
 
 
 def test_restarted_app_learns_the_level_before_its_first_entry() -> None:
@@ -136,7 +136,7 @@ def test_level_is_1_once_the_log_has_entries_that_level_0_misreads() -> None:
         ],
         start=1,
     ):
-        table = sessions.SessionTable()
+        table = cluster_state.ClusterState()
         table.apply(index, command, _no_write)
         assert table.feature_level == expected, command
 
@@ -144,11 +144,11 @@ def test_level_is_1_once_the_log_has_entries_that_level_0_misreads() -> None:
 def test_snapshot_of_release_0_1_0_shows_its_level() -> None:
     limits = sessions.SessionLimits()
     for name, expected in ((0, 0), (2**63, 1)):
-        table = sessions.SessionTable()
+        table = cluster_state.ClusterState()
         table.apply(7, sessions.open_session_command(limits, name=name), _no_write)
         record = pb.SessionTable.FromString(table.encode())
         record.ClearField("feature_level")
-        assert sessions.SessionTable.decode(record.SerializeToString()).feature_level == expected
+        assert cluster_state.ClusterState.decode(record.SerializeToString()).feature_level == expected
 
 
 def test_app_with_feature_level_raised_is_copied_and_never_folded() -> None:

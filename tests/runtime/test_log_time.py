@@ -19,7 +19,7 @@ from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
 from geraft.errors import Refused
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated import sessions
+from geraft.replicated import cluster_state, sessions
 from geraft.replicated.applied_time import AppliedTime, due_in_us
 from geraft.replicated.encoding import encode_level
 from geraft.runtime.applying.applier import Applier, ApplyWork, InstallWork, SnapshotMaker
@@ -120,7 +120,7 @@ def test_split_batch_has_one_time() -> None:
     for cut in (1, 2):
         bench = Bench()
         bench.apply(whole.slice(1, cut))
-        state, own = bench.applier._session_state(), bench.app.snapshot()
+        state, own = bench.applier._encoded_cluster_state(), bench.app.snapshot()
         later = Bench()
         later.app.restore(own)
         later.applier.resume_from_snapshot(
@@ -216,7 +216,7 @@ def test_recovered_cluster_has_another_generation() -> None:
     candles: Any = bench.app
     assert candles.time == LogTime(2.0, 1_800_000_000.0, 1_800_000_000)
 
-    kept = pb.SessionTable.FromString(bench.applier._session_state()).time
+    kept = pb.SessionTable.FromString(bench.applier._encoded_cluster_state()).time
     restored = Bench()
     restored.repository.save(3, [bench.app.snapshot()])
     snapshot = Snapshot(
@@ -225,7 +225,7 @@ def test_recovered_cluster_has_another_generation() -> None:
         configuration_index=3,
         size_bytes=0,
         checksum=0,
-        sessions=sessions.restored_session_table(kept),
+        sessions=cluster_state.restored_cluster_state(kept),
     )
     restored.applier.work(InstallWork(snapshot, []))
     assert restored.told == [(EntryTime(2 * SECOND, 1_800_000_000 * SECOND), 0)]

@@ -16,8 +16,9 @@ from geraft.core.messages import AppendEntries, Heartbeat, OfferSnapshot, PeerMe
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.errors import MemberTooOld
+from geraft.replicated.cluster_state import feed_mark_command
 from geraft.replicated.encoding import encode_level, encode_session_write
-from geraft.replicated.sessions import SessionLimits, feed_mark_command, open_session_command
+from geraft.replicated.sessions import SessionLimits, open_session_command
 from geraft.runtime.loop.feature_levels import ASK_SECONDS, SILENT_SECONDS, FeatureLevels
 from geraft.runtime.loop.raft_driver import RaftDriver
 from geraft.transport.members.member_support import MemberSupport

@@ -18,8 +18,9 @@ from geraft.core.events import SnapshotCreated, SnapshotDamaged
 from geraft.core.membership import initial_configuration
 from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageCorrupt, StorageFailed
+from geraft.replicated.cluster_state import ClusterState, commands_for_app
 from geraft.replicated.encoding import encode_session_write
-from geraft.replicated.sessions import SessionLimits, SessionTable, commands_for_app, open_session_command
+from geraft.replicated.sessions import SessionLimits, open_session_command
 from geraft.runtime.applying.applier import AppliedStateRequest
 from geraft.runtime.log_io import ForgetSnapshot
 from geraft.runtime.snapshots.snapshot_catalogue import measure
@@ -514,7 +515,7 @@ def test_repeated_client_write_is_folded_once(desk: Desk) -> None:
         ],
     )
     assert list(LoggedCommands(desk.storage, None, 6)) == [b"write 1;", b"plain;", b"write 2;"]
-    table = SessionTable()
+    table = ClusterState()
     commands_for_app(table, desk.storage.read(1, 2, 10**9))
     desk.app.held[2] = b"write 1;"
     older = dataclasses.replace(desk.record(2), sessions=table.encode())

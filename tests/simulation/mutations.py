@@ -195,7 +195,7 @@ MUTATIONS = (
         10,
         "a feed gives a repeated write once more",
         "runtime/reads/feeds.py",
-        "        if index > after and write is not None and table.was_applied(index):",
+        "        if index > after and write is not None and cluster_state.sessions.was_applied(index):",
         "        if index > after and write is not None:",
     ),
     Mutation(

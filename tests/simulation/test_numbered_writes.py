@@ -8,39 +8,40 @@ from typing import Any
 import pytest
 
 from geraft.errors import GeraftError, SessionExpired
+from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.encoding import decode_session_write
-from geraft.replicated.sessions import SessionAnswer, SessionTable, _Session
+from geraft.replicated.sessions import SessionAnswer, _Session
 from geraft.testing.simulation import Simulation, SimulationFailed
 
 Write = Callable[[bytes, int], bytes]
-sound_apply = SessionTable.apply
+sound_apply = ClusterState.apply
 
 
-def forget_everything(table: SessionTable, index: int, encoded: bytes, write: Write) -> SessionAnswer | GeraftError:
-    for session in table._sessions.values():
+def forget_everything(table: ClusterState, index: int, encoded: bytes, write: Write) -> SessionAnswer | GeraftError:
+    for session in table.sessions._sessions.values():
         session.answers.clear()
     return sound_apply(table, index, encoded, write)
 
 
 def forget_when_somebody_else_writes(
-    table: SessionTable, index: int, encoded: bytes, write: Write
+    table: ClusterState, index: int, encoded: bytes, write: Write
 ) -> SessionAnswer | GeraftError:
     """Wrong: keeps only the newest answer of all sessions."""
     apart = decode_session_write(encoded)
-    for id, session in table._sessions.items():
+    for id, session in table.sessions._sessions.items():
         if apart is not None and apart[0] != id:
             session.answers.clear()
     return sound_apply(table, index, encoded, write)
 
 
-def answer_anew(table: SessionTable, index: int, encoded: bytes, write: Write) -> SessionAnswer | GeraftError:
+def answer_anew(table: ClusterState, index: int, encoded: bytes, write: Write) -> SessionAnswer | GeraftError:
     """Wrong: answers a repeated write with its own index."""
     outcome = sound_apply(table, index, encoded, write)
     return outcome._replace(index=index) if isinstance(outcome, SessionAnswer) else outcome
 
 
 def apply_in_expired_sessions(
-    table: SessionTable, index: int, encoded: bytes, write: Write
+    table: ClusterState, index: int, encoded: bytes, write: Write
 ) -> SessionAnswer | GeraftError:
     outcome = sound_apply(table, index, encoded, write)
     apart = decode_session_write(encoded)
@@ -56,10 +57,10 @@ def keep_nothing_over_the_limit(session: _Session, number: int, answer: SessionA
 
 
 MUTATIONS: dict[str, tuple[type, str, Any, int]] = {
-    "a repeated write is applied again": (SessionTable, "apply", forget_everything, 3),
-    "one session makes the table forget the others": (SessionTable, "apply", forget_when_somebody_else_writes, 3),
-    "a repeated write gets a new answer": (SessionTable, "apply", answer_anew, 3),
-    "a write of an expired session is applied": (SessionTable, "apply", apply_in_expired_sessions, 24),
+    "a repeated write is applied again": (ClusterState, "apply", forget_everything, 3),
+    "one session makes the table forget the others": (ClusterState, "apply", forget_when_somebody_else_writes, 3),
+    "a repeated write gets a new answer": (ClusterState, "apply", answer_anew, 3),
+    "a write of an expired session is applied": (ClusterState, "apply", apply_in_expired_sessions, 24),
     "a write is forgotten with its answer": (_Session, "keep", keep_nothing_over_the_limit, 28),
 }
 """Each with the seed that found it last, which is tried first."""

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from geraft.core.entries import StateHash
-from geraft.replicated.sessions import SessionTable
+from geraft.replicated.cluster_state import ClusterState
 from geraft.runtime.applying.state_hash_checker import StateHashChecker
 from geraft.testing.simulation import Simulation, SimulationFailed
 
@@ -46,7 +46,7 @@ def test_more_seeds_pass() -> None:
 
 @pytest.mark.slow
 def test_server_that_ignores_the_majority_hash_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    def content(judge: StateHashChecker, table: SessionTable, agreed: StateHash | None) -> bool:
+    def content(judge: StateHashChecker, table: ClusterState, agreed: StateHash | None) -> bool:
         return False
 
     monkeypatch.setattr(StateHashChecker, "is_wrong", content)

@@ -20,8 +20,8 @@ from geraft.core.membership import Configuration, Member
 from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageCorrupt, StorageFormatTooNew
 from geraft.kv import KeyValueApp, commands
+from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.encoding import encode_level
-from geraft.replicated.sessions import SessionTable
 from geraft.storage import rocksdb, segment, sqlite_schema
 from geraft.storage.formats import check_format
 
@@ -73,7 +73,7 @@ def level_batch(index: int) -> EntryBatch:
 
 
 def snapshot_at(index: int, level: int) -> Snapshot:
-    table = SessionTable()
+    table = ClusterState()
     table.feature_level = level
     configuration = Configuration(voters=(Member("n1", "127.0.0.1:7001"),))
     return Snapshot(

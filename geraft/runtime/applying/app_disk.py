@@ -14,7 +14,7 @@ from geraft.core.entries import EntryId
 from geraft.core.log import Log
 from geraft.errors import Refused, StorageCorrupt, StorageForeign
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated.sessions import SessionTable
+from geraft.replicated.cluster_state import ClusterState
 from geraft.storage.base import StoredState
 
 log = Logger(__name__)
@@ -77,18 +77,18 @@ class AppDisk:
         parts = (part for name, part in sorted(records.items()) if name.startswith(SESSIONS))
         return AppDiskState(reached, b"".join(parts))
 
-    def writing(self, last_entry: EntryId, sessions: SessionTable) -> Callable[[], None]:
+    def writing(self, last_entry: EntryId, cluster_state: ClusterState) -> Callable[[], None]:
         """A function that has the app store its state after last_entry; it may be called again if it raises."""
         position = pb.AppPosition(
             last_entry=pb.EntryId(term=last_entry.term, index=last_entry.index), store_id=self._store_id
         )
-        records: dict[str, bytes | None] = {SESSIONS + name: part for name, part in sessions.changes().items()}
+        records: dict[str, bytes | None] = {SESSIONS + name: part for name, part in cluster_state.changes().items()}
         records[POSITION] = position.SerializeToString()
         return partial(self._write, records, last_entry.index)
 
-    def commit(self, last_entry: EntryId, sessions: SessionTable) -> None:
+    def commit(self, last_entry: EntryId, cluster_state: ClusterState) -> None:
         """Have the app store its state. Raises what the app raises."""
-        self.writing(last_entry, sessions)()
+        self.writing(last_entry, cluster_state)()
 
     def _write(self, records: Mapping[str, bytes | None], index: int) -> None:
         try:

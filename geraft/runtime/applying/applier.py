@@ -20,8 +20,8 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import AnswerLost, GeraftError, OutcomeUnknown, Refused, StorageCorrupt
 from geraft.replicated.app_files import AppWithFiles
 from geraft.replicated.applied_time import due_in_us
+from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.costly_commands import CostlyCommand
-from geraft.replicated.sessions import SessionTable
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.costly_entries import ClusterView, CostlyEntries
 from geraft.runtime.applying.state_hash_checker import StateHashChecker
@@ -240,7 +240,7 @@ class Applier(WorkerThread):
         self._disk = AppDisk(app, label) if isinstance(app, DiskRaftApp) else None
         self._batches: tuple[EntryBatch | None, EntryBatch | None] = None, None
         """The current batch and the one before it; only for an app with its own disk."""
-        self._restore_sessions(b"")
+        self._restore_cluster_state(b"")
         self._copy_requested = False  # to be made after the next commit to the app's own disk
         self.recent = RecentEntries()
         self._interrupt = CooperativeQueue()
@@ -300,9 +300,9 @@ class Applier(WorkerThread):
         return max(self._stuck_index - 1, 0) if self._dropping else self._applied_index
 
     @property
-    def sessions(self) -> SessionTable:
+    def cluster_state(self) -> ClusterState:
         """Session table after the last applied entry. Other threads may use only its members marked "any thread"."""
-        return self._sessions
+        return self._cluster_state
 
     def start(
         self, threads: ThreadBackend = NATIVE_THREADS, queue: SimpleQueue[Any] | CooperativeQueue | None = None
@@ -367,7 +367,7 @@ class Applier(WorkerThread):
             return False
         self._applied_index = found.last_entry.index
         self._under_way = self._applied_index, iter(())
-        self._restore_sessions(found.sessions)
+        self._restore_cluster_state(found.sessions)
         self._notify_feature_level()
         return True
 
@@ -376,31 +376,31 @@ class Applier(WorkerThread):
         if snapshot is not None:
             self._applied_index = snapshot.index
             self._under_way = snapshot.index, iter(())
-            self._restore_sessions(snapshot.sessions)
+            self._restore_cluster_state(snapshot.sessions)
             self._notify_feature_level()
             if self._disk is not None:
-                self._disk.commit(snapshot.last_entry, self._sessions)
+                self._disk.commit(snapshot.last_entry, self._cluster_state)
 
-    def _session_state(self) -> bytes:
+    def _encoded_cluster_state(self) -> bytes:
         """The session table after the last applied entry, encoded."""
-        return self._sessions.encode()
+        return self._cluster_state.encode()
 
-    def _restore_sessions(self, encoded: bytes) -> None:
+    def _restore_cluster_state(self, encoded: bytes) -> None:
         """Take over an encoded session table, of a snapshot or of the app's disk."""
-        self._sessions = SessionTable.decode(encoded)
+        self._cluster_state = ClusterState.decode(encoded)
         self._time_came_last = False
         if self._disk is not None:
-            self._sessions.track_changes()
+            self._cluster_state.track_changes()
 
     def _notify_feature_level(self) -> None:
         """Tell the app the feature level by whose rules the next entries are applied."""
-        if self._sessions.feature_level > INITIAL_LEVEL:
-            self._app.feature_level_raised(self._sessions.feature_level)
+        if self._cluster_state.feature_level > INITIAL_LEVEL:
+            self._app.feature_level_raised(self._cluster_state.feature_level)
 
     @property
     def time(self) -> EntryTime:
         """Log time of the last applied entry."""
-        return self._sessions.time.entry
+        return self._cluster_state.time.entry
 
     def drop(self, item: Any) -> None:
         if not isinstance(item, ApplyWork | InstallWork):
@@ -475,7 +475,7 @@ class Applier(WorkerThread):
     def _do_snapshot_work(self, item: Any) -> None:
         match item:
             case AppliedStateRequest(answer=answer):
-                answer(self._applied_index, self._session_state())
+                answer(self._applied_index, self._encoded_cluster_state())
             case InstallWork():
                 self._install(item)
             case FetchWork(fetch=fetch):
@@ -493,7 +493,7 @@ class Applier(WorkerThread):
         self._app.install_snapshot(snapshot.index)
         self._awaits_snapshot = False
         self.recent.forget()
-        self._restore_sessions(snapshot.sessions)
+        self._restore_cluster_state(snapshot.sessions)
         self._notify_feature_level()
         self.hash_checker.begin_anew()
         if self.state_error:
@@ -562,7 +562,7 @@ class Applier(WorkerThread):
         self._snapshots.log_grew(size_bytes)
         if self._disk is not None:
             self._batches = batch, self._batches[0]
-        if self._sessions.time.advance_to(batch.time, self._sessions.feature_level) and self._wants_time:
+        if self._cluster_state.time.advance_to(batch.time, self._cluster_state.feature_level) and self._wants_time:
             self._notify_time_passed(batch.first_index)
         self._time_came_last = batch.kind not in COMMAND_KINDS
         if batch.kind is EntryKind.SESSION:
@@ -594,10 +594,10 @@ class Applier(WorkerThread):
         """Apply the following entries by the rules of a higher feature level."""
         for index, command in enumerate(batch.commands, batch.first_index):
             self._commit_preceding(index)  # an app with its own disk may have to open it again for the new rules
-            if self._sessions.raise_level(command):
+            if self._cluster_state.raise_level(command):
                 with contextlib.suppress(Refused):  # a refusal changes nothing, on any node
                     self._retry_until_done("feature_level_raised", self._notify_feature_level, index)
-                level = self._sessions.feature_level
+                level = self._cluster_state.feature_level
                 log.info("%s: the cluster has feature level %d from entry %d on", self._label, level, index)
         self._under_way = batch.last_index, iter(())
         if replies is not None:
@@ -605,7 +605,7 @@ class Applier(WorkerThread):
 
     def _check_state(self, check: StateCheck, entry: EntryId) -> None:
         """Compare the state with the majority's hash, and compute the next hash. Raises _Diverged."""
-        if self.hash_checker.is_wrong(self._sessions, check.agreed) and self._events.quarantines:
+        if self.hash_checker.is_wrong(self._cluster_state, check.agreed) and self._events.quarantines:
             raise _Diverged(entry.index - 1)
         if check.full and self._disk is not None:
             self._commit(entry)  # a hash in the background must see no open transaction
@@ -615,7 +615,7 @@ class Applier(WorkerThread):
 
     def _take_hash(self, made: StateHash) -> bool:
         """Record a hash of this node's state; True if it proves that the state is wrong."""
-        wrong = self.hash_checker.take(self._sessions, made)
+        wrong = self.hash_checker.take(self._cluster_state, made)
         self._events.state_hashed(made)
         return wrong and self._events.quarantines
 
@@ -644,7 +644,7 @@ class Applier(WorkerThread):
         commands = iter(batch.commands)
         self._under_way = batch.last_index, commands
         for index, command in enumerate(commands, batch.first_index):
-            outcome = self._sessions.apply(index, command, write)
+            outcome = self._cluster_state.apply(index, command, write)
             if snapshot_request is not MakeSnapshot.NONE:  # only now does the table have the answer, for the snapshot
                 self._snapshot_request(snapshot_request, index)
                 snapshot_request = MakeSnapshot.NONE
@@ -708,7 +708,7 @@ class Applier(WorkerThread):
     def _apply_costly(self, costly: CostlyCommand, command: bytes, index: int) -> Any:
         answer = self._costly.apply(costly, index, lambda: self._app.process_write(command, index))
         if self._costly.is_refused(index):
-            self._sessions.refuse(index)
+            self._cluster_state.refuse(index)
         return answer
 
     def _pause_for_verdict(self, seconds: float) -> Snapshot | None:
@@ -731,12 +731,12 @@ class Applier(WorkerThread):
             last_entry = before.last_entry
         else:
             return
-        self._retry_until_done("commit", self._disk.writing(last_entry, self._sessions), last_entry.index)
-        self._sessions.track_changes()  # the retried entry will change the table again
+        self._retry_until_done("commit", self._disk.writing(last_entry, self._cluster_state), last_entry.index)
+        self._cluster_state.track_changes()  # the retried entry will change the table again
 
     def _notify_time_passed(self, index: int) -> None:
         """Have the app expire what is due, before the batch that begins at index."""
-        time = self._sessions.time.log_time
+        time = self._cluster_state.time.log_time
         try:
             self._retry_until_done("time_passed", lambda: self._app.time_passed(time, index), index)
         except Refused:
@@ -745,7 +745,7 @@ class Applier(WorkerThread):
     def _commit(self, last_entry: EntryId) -> None:
         """Have the app store its state up to last_entry on its own disk, atomically. Raises _Stopped."""
         assert self._disk is not None
-        write = self._disk.writing(last_entry, self._sessions)
+        write = self._disk.writing(last_entry, self._cluster_state)
         self._retry_until_done("commit", write, last_entry.index)
         if self._copy_requested:
             self._copy_requested = False
@@ -764,7 +764,7 @@ class Applier(WorkerThread):
 
     def _update_deadline(self) -> None:
         """Report when the app wants time_passed to be called next, if that has changed."""
-        time = self._sessions.time.entry
+        time = self._cluster_state.time.entry
         try:
             due_us = due_in_us(self._app.next_deadline())
             error = f"next_deadline returns {due_us / 1e6} s, which time_passed has already got" if due_us else ""
@@ -798,7 +798,7 @@ class Applier(WorkerThread):
         except Exception as error:
             self._snapshots.failed(index, error)
         else:
-            self._snapshots.copied(index, self._session_state(), store)
+            self._snapshots.copied(index, self._encoded_cluster_state(), store)
 
     def _retry(self, called: str, call: Callable[[], Any], index: int, error: BaseException) -> Any:
         """Retry the call with growing pauses until it succeeds. To skip the entry would make the replicas diverge."""

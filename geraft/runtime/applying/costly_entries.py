@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 from geraft.common.logs import Logger
 from geraft.core.entries import INDEX_MAX, EntryKind
 from geraft.core.snapshots import Snapshot
+from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.costly_commands import CostlyCommand, Exhausted, LeaderFirst
 from geraft.replicated.encoding import Verdict, decode_verdict
-from geraft.replicated.sessions import SessionTable
 from geraft.runtime.log_io import read_log
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic
@@ -164,7 +164,7 @@ class CostlyEntries(LeaderFirst):
             self.cluster.ask_leader(self._take_progress)
         if (snapshot := self._pause(seconds)) is not None:
             self.snapshot_index = snapshot.index
-            self._refused_in_snapshot = SessionTable.decode(snapshot.sessions).refused
+            self._refused_in_snapshot = ClusterState.decode(snapshot.sessions).refused
 
     def _take_progress(self, applied_index: int, last_index: int) -> None:
         self._leader_progress = applied_index, last_index

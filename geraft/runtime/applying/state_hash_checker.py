@@ -10,7 +10,7 @@ from time import thread_time
 from geraft.app import RaftApp, overrides_state_hash
 from geraft.common.logs import Logger
 from geraft.core.entries import HASH_VERSION_BYTES, StateHash, append_state_hash
-from geraft.replicated.sessions import SessionTable
+from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.user_class import user_class_app
 
 log = Logger(__name__)
@@ -60,9 +60,11 @@ class StateHashChecker:
         self.sound_index = 0
         self._proved = None
 
-    def is_wrong(self, table: SessionTable, agreed: StateHash | None) -> bool:
+    def is_wrong(self, cluster_state: ClusterState, agreed: StateHash | None) -> bool:
         """Whether this node's state certainly differs from the majority's. agreed: the majority's hash at a check."""
-        own = next((one for one in table.state_hashes if agreed is not None and one.index == agreed.index), None)
+        own = next(
+            (one for one in cluster_state.state_hashes if agreed is not None and one.index == agreed.index), None
+        )
         if agreed is None or own is None:
             if agreed is not None and agreed.full:
                 self._proved = agreed
@@ -74,11 +76,11 @@ class StateHashChecker:
         self.differing.append(agreed.index)
         return own.full and agreed.full
 
-    def take(self, table: SessionTable, made: StateHash) -> bool:
+    def take(self, cluster_state: ClusterState, made: StateHash) -> bool:
         """Record a hash of this node's state. True if it proves that the state is wrong."""
-        table.state_hashes = append_state_hash(table.state_hashes, made)
+        cluster_state.state_hashes = append_state_hash(cluster_state.state_hashes, made)
         proved = self._proved
-        return proved is not None and proved.index == made.index and self.is_wrong(table, proved)
+        return proved is not None and proved.index == made.index and self.is_wrong(cluster_state, proved)
 
     def make(self, index: int, anew: bool) -> StateHash | None:
         """Have the app hash its state after the entry at index. None if the hash comes later or the app has none."""

@@ -35,7 +35,7 @@ from geraft.errors import (
     ReadTimeout,
     StateDiverged,
 )
-from geraft.replicated import sessions
+from geraft.replicated import cluster_state, sessions
 from geraft.replicated.encoding import Verdict, encode_level, encode_session_write, encode_verdict
 from geraft.rights import AccessRules
 from geraft.runtime.loop.callers import WaitingCallers
@@ -252,9 +252,9 @@ class CallHandler:
             name = self._raft.rng.randrange(1, 2**64) if self.levels.can_name_sessions else 0
             return sessions.open_session_command(self.session_limits, name)
         if call.kind is CallKind.MARK_FEED:
-            return sessions.feed_mark_command(call.message)
+            return cluster_state.feed_mark_command(call.message)
         if call.kind is CallKind.RECORD_ACT:
-            return sessions.admin_act_command(call.message)
+            return cluster_state.admin_act_command(call.message)
         assert call.session is not None
         if call.kind is CallKind.CLOSE_SESSION:
             return sessions.close_session_command(call.session.session)

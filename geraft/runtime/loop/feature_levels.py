@@ -15,7 +15,7 @@ from geraft.core.effects import Role
 from geraft.core.messages import AppendEntries, OfferSnapshot, PeerMessage
 from geraft.core.raft import Raft
 from geraft.errors import MemberTooOld
-from geraft.replicated.sessions import need_higher_level
+from geraft.replicated.cluster_state import need_higher_level
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
 from geraft.transport.members.member_support import MemberSupport
 

@@ -38,7 +38,7 @@ class FeedLogRetention:
         """
         self._store_id = store_id
         self._applied_from = self._applier.applied_index
-        feeds = self._reported = self._applier.sessions.feeds
+        feeds = self._reported = self._applier.cluster_state.feeds
         if stored_index > self._applied_from and (feeds or not self._applied_from):
             # Without a snapshot it is unknown whether there are feeds. Their consumers will reconnect, so keep what is
             # applied now, with its results.
@@ -48,7 +48,7 @@ class FeedLogRetention:
 
     def look(self) -> None:
         """Report newer positions of consumers to the core. Called after entries were applied."""
-        feeds = self._applier.sessions.feeds
+        feeds = self._applier.cluster_state.feeds
         if self._stored_index and self._applier.applied_index >= self._stored_index:
             self._stored_index = 0
             if not feeds and not self._applier.recent.has_waiters:
@@ -60,7 +60,7 @@ class FeedLogRetention:
 
     def renew(self) -> None:
         """Recalculate the byte limit, which moves with the log. Any thread."""
-        feeds = self._applier.sessions.feeds
+        feeds = self._applier.cluster_state.feeds
         if feeds:
             self._update(self._needed(feeds))
 

@@ -13,8 +13,9 @@ from geraft.errors import FeedTaken, GeraftError, NothingHappened, OutcomeUnknow
 from geraft.feeds.items import AdminAct, Compacted, FeedItem, FeedPage, FeedRequest
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.applied_time import log_time_of
+from geraft.replicated.cluster_state import ClusterState, admin_act_in
 from geraft.replicated.encoding import decode_session_write
-from geraft.replicated.sessions import SessionAnswer, SessionTable, admin_act_in
+from geraft.replicated.sessions import SessionAnswer
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.log_io import read_log
 from geraft.runtime.reads.key_authorizer import KeyAuthorizer
@@ -69,8 +70,8 @@ class AppliedLog:
             found = [AppliedBatch(batch, None) for batch in read_log(self._storage, after + 1, readable, bytes_max)]
             if not found:
                 return self._behind(after)
-        table = applier.sessions
-        generation = table.time.generation
+        cluster_state = applier.cluster_state
+        generation = cluster_state.time.generation
         items: list[FeedItem] = []
         for batch, outcomes in found:
             if batch.kind is EntryKind.COMMAND:
@@ -83,7 +84,7 @@ class AppliedLog:
                 fields = zip(indexes, repeat(batch.term), repeat(time), commands, results, strict=False)
                 items += map(_new, repeat(FeedItem), fields)
             elif batch.kind is EntryKind.SESSION:
-                items += _writes(batch, outcomes, after, table, acts)
+                items += _writes(batch, outcomes, after, cluster_state, acts)
         return FeedPage(items, max(found[-1].batch.last_index, after))
 
     def _behind(self, after: int) -> FeedPage:
@@ -95,14 +96,14 @@ class AppliedLog:
 
 
 def _writes(
-    batch: EntryBatch, outcomes: Sequence[Any] | None, after: int, table: SessionTable, acts: bool
+    batch: EntryBatch, outcomes: Sequence[Any] | None, after: int, cluster_state: ClusterState, acts: bool
 ) -> Iterator[FeedItem]:
     """Session writes after that entry, each repeated write only once. acts: also admins' actions, in log order."""
-    time = log_time_of(batch.time, table.time.generation)
+    time = log_time_of(batch.time, cluster_state.time.generation)
     for position, encoded in enumerate(batch.commands):
         index = batch.first_index + position
         write = decode_session_write(encoded)
-        if index > after and write is not None and table.was_applied(index):
+        if index > after and write is not None and cluster_state.sessions.was_applied(index):
             result = _result(outcomes[position]) if outcomes is not None else None
             yield FeedItem(index, batch.term, time, write[3], result)
         elif acts and index > after and write is None and (act := admin_act_in(encoded)) is not None:
@@ -165,7 +166,7 @@ class NodeFeeds:
             except (NothingHappened, OutcomeUnknown):
                 pass  # the consumer sends its position again
         page = self._authorizer.visible(self._read(ask), ask.client)
-        return page._replace(mark=mark, generation=applier.sessions.time.generation)
+        return page._replace(mark=mark, generation=applier.cluster_state.time.generation)
 
     def _write(self, ask: FeedRequest, timeout_seconds: float) -> pb.FeedMark | None:
         if ask.mark is None:

@@ -107,7 +107,7 @@ class StatusReporter:
             leader_address=leader.address if leader is not None else "",
             members=tuple(configuration.members[id] for id in sorted(configuration.members)),
             learners=configuration.learners,
-            identity=self._parts.applier.sessions.identity,
+            identity=self._parts.applier.cluster_state.identity,
         )
 
     def lease_seconds(self) -> float:
@@ -202,8 +202,8 @@ class StatusReporter:
             state_error=parts.applier.state_error,
             state_difference=difference,
             not_ready_reason=not_ready_reason,
-            identity=parts.applier.sessions.identity,
-            feature_level=parts.applier.sessions.feature_level,
+            identity=parts.applier.cluster_state.identity,
+            feature_level=parts.applier.cluster_state.feature_level,
             feature_level_supported=FEATURE_LEVEL,
             feature_level_allowed=parts.calls.levels.allowed,
             clock_ahead_seconds=raft.clock.clock_ahead_seconds(raft.id) if raft.role is Role.LEADER else 0.0,
@@ -436,5 +436,5 @@ def feed_statuses(parts: NodeComponents) -> tuple[FeedStatus, ...]:
             index=mark.index,
             lag_entries=max(applied_index - mark.index, 0),
         )
-        for mark in parts.applier.sessions.feeds.records
+        for mark in parts.applier.cluster_state.feeds.records
     )

@@ -25,7 +25,7 @@ def make_last_snapshot(parts: NodeComponents) -> None:
     index, newest_index = applier.last_whole_index, catalogue.newest_index
     if parts.user_class is None or index <= newest_index or not parts.snapshot_manager.ended:
         return
-    feed_indexes = [mark.index for mark in applier.sessions.feeds.records]
+    feed_indexes = [mark.index for mark in applier.cluster_state.feeds.records]
     try:
         if not parts.is_store_open or not parts.user_class._geraft_wants_last_snapshot(newest_index, feed_indexes):
             return
@@ -37,7 +37,9 @@ def make_last_snapshot(parts: NodeComponents) -> None:
     except Exception as error:
         log.warning("%s stops without a snapshot, so its next start applies the log again: %s", parts.label, error)
         return
-    made = SnapshotCreated(index=index, size_bytes=size_bytes, checksum=checksum, sessions=applier.sessions.encode())
+    made = SnapshotCreated(
+        index=index, size_bytes=size_bytes, checksum=checksum, sessions=applier.cluster_state.encode()
+    )
     snapshot = describe_created(parts.raft, made)
     if snapshot is not None:
         parts.log_writer.queue.put(RecordSnapshot(snapshot=snapshot))

@@ -18,7 +18,7 @@ from geraft.common.logs import Logger
 from geraft.core.events import ReplaceDivergedState, SnapshotCreated, SnapshotDamaged
 from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageError, StorageFailed
-from geraft.replicated.sessions import SessionTable, commands_for_app
+from geraft.replicated.cluster_state import ClusterState, commands_for_app
 from geraft.replicated.user_class import user_class_app
 from geraft.runtime.applying.applier import AppliedStateRequest, Applier, SnapshotMaker
 from geraft.runtime.log_io import ForgetSnapshot, LogWriter, read_log
@@ -55,7 +55,7 @@ class LoggedCommands(Sequence[bytes]):
         self._length: int | None = None
 
     def __iter__(self) -> Iterator[bytes]:
-        index, table, yield_timer = self._first_index, SessionTable.decode(self._sessions), YieldTimer()
+        index, table, yield_timer = self._first_index, ClusterState.decode(self._sessions), YieldTimer()
         while index <= self._last_index:
             batches = read_log(self._storage, index, self._last_index, READ_BYTES)
             if not batches:

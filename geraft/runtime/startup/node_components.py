@@ -123,7 +123,7 @@ class NodeComponents:
         )
         self.snapshot_manager.tune(settings.compaction_log_bytes)
         self.applied_log = AppliedLog(applier, storage, self.snapshot_manager, lambda: self.raft.durable_index)
-        self.key_authorizer = KeyAuthorizer(app, lambda: applier.sessions.access)
+        self.key_authorizer = KeyAuthorizer(app, lambda: applier.cluster_state.access)
         self.readers = self.readers_kind(app, settings.read_threads, on_crash, app_pool, self.key_authorizer)
 
     def _spans(self, name: str) -> TraceSpans:
@@ -257,7 +257,7 @@ class NodeComponents:
             session_limits=settings.sessions,
             why_no_leader=why_no_leader,
             key_authorizer=self.key_authorizer,
-            cluster_level=lambda: applier.sessions.feature_level,
+            cluster_level=lambda: applier.cluster_state.feature_level,
             level_allowed=settings.level_allowed,
             label=label,
         )
