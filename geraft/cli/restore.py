@@ -223,7 +223,9 @@ class _LaterLog:
                 raise Failed(f"{self.place} and the backup differ in entry {last.index}: use the log of another node")
             later = read_batches(storage, begin.index + 1, state.last_entry.index)
             last = last_until(later, self._until_us) or last
-            sessions = apply_log(app, storage, replace(begin, sessions=head.sessions), last.index).sessions.encode()
+            sessions = apply_log(
+                app, storage, replace(begin, sessions=head.sessions), last.index
+            ).cluster_state.encode()
         if isinstance(app, DiskRaftApp):
             app.commit({}, last.index)
         store = app.copy_snapshot(last.index)
