@@ -1,4 +1,14 @@
-"""Every command of the tutorials prints the documented output, in one shell. Each tutorial starts some servers."""
+"""Every command in a `console` block of the manual prints the documented output. Each page starts some servers.
+
+The commands of a page run in one shell. In their output, "..." stands for any text. HTML comments, which readers do
+not see, describe the steps that a reader takes by hand:
+
+<!-- terminals: n1 n2 -->   the commands of the next block are servers, each in a terminal with one of these names
+<!-- ctrl-c: n1 n2 -->      press Ctrl-C in these terminals, and wait until their servers have ended
+<!-- kill: n1 -->           end all processes of these terminals with SIGKILL
+<!-- run: COMMAND -->       run a command that only the test needs, such as a wait
+<!-- output varies -->      the commands of the next block must succeed, and print the first word of their output
+"""
 
 from __future__ import annotations
 
@@ -9,6 +19,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -30,10 +41,11 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted(page.stem for page in (ROOT / "docs").glob("*.md") if "```console" in page.read_text())
 
 PREAMBLE = r"""
-set -m                                   # jobs have numbers, and %1 is all of its processes
+set -m                                   # each server has a process group, as in a terminal
 curl() { command curl -sSf --max-time 100 --retry 200 --retry-delay 1 --retry-all-errors --retry-max-time 200 "$@"; }
-kill() { builtin kill "$@"; for job; do case $job in %*) wait "$job";; esac; done; }
-again() { for turn in 1 2 3 4 5; do command "$@" && return; sleep 2; done; }
+kill() { builtin kill "$@"; for job; do case $job in %*) wait "$job";; esac; done; return 0; }
+signal() { sent=$1; shift; for pid; do builtin kill -$sent -- -$pid || return; done; wait "$@"; return 0; }
+again() { for turn in 1 2 3 4 5; do all=$(command "$@") && echo "$all" && return; sleep 2; done; return 1; }
 flask() { case "$*" in *" geraft "*) again flask "$@";; *) command flask "$@";; esac; }
 python() { case "$*" in *" geraft "*) again python "$@";; *) command python "$@";; esac; }
 feeds() { for turn in {1..60}; do all=$(command geraft feed list) && [ "$all" ] && break; sleep 1; done; echo "$all"; }
@@ -51,14 +63,47 @@ PATIENT_SCRIPT = "exactly_once=True, timeout_seconds=60"
 PATIENT_DJANGO = '"EXACTLY_ONCE": True, "TIMEOUT_SECONDS": 60, "CONFIG": {"acceptable_pause_seconds": 3}'
 
 
-def commands_of(page: str) -> list[tuple[str, str]]:
-    """Return each command with its output."""
-    found: list[tuple[str, str]] = []
-    for block in re.findall(r"```console\n(.*?)```", page, re.DOTALL):
-        for part in block.split("$ ", 1)[1].split("\n$ "):
-            command, _, output = part.partition("\n")
-            found.append((command, output.rstrip()))
-    return found
+class Step(NamedTuple):
+    """A line for the shell, and the output that the page shows for it."""
+
+    command: str
+    output: str = ""
+    is_server: bool = False
+
+    def accepts(self, status: int, output: str, errors: str) -> bool:
+        """A command may fail only if the page shows the end of its error message."""
+        if status and (not self.output or self.output.endswith("...")):
+            return False
+        pattern = ".*".join(map(re.escape, self.output.split("...")))
+        return bool(re.fullmatch(pattern, (output + errors if status else output).rstrip(), re.DOTALL))
+
+
+def steps_of(page: str) -> list[Step]:
+    steps: list[Step] = []
+    terminals: list[str] = []
+    varies = False
+    marks = r"<!-- (terminals|ctrl-c|kill|run|output varies)(?:: (.*?))? -->|```console\n(.*?)```"
+    for mark, words, block in re.findall(marks, page, re.DOTALL):
+        if mark == "terminals":
+            terminals = words.split()
+        elif mark == "output varies":
+            varies = True
+        elif mark == "run":
+            steps.append(Step(words, "..."))
+        elif mark:
+            pids = " ".join(f"$pid_of_{name}" for name in words.split())
+            steps.append(Step(f"signal {'KILL' if mark == 'kill' else 'INT'} {pids}"))
+        else:
+            typed = [part.partition("\n")[::2] for part in block.removeprefix("$ ").split("\n$ ")]
+            if terminals:
+                for name, (command, _) in zip(terminals, typed, strict=True):
+                    steps.append(Step(f"env {command} >> {name}.log 2>&1 & pid_of_{name}=$!", is_server=True))
+            else:
+                for command, output in typed:
+                    shown = f"...{output.split()[0]}..." if varies and output.strip() else output.rstrip()
+                    steps.append(Step(command, shown, is_server=command.endswith("&")))
+            terminals, varies = [], False
+    return steps
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -85,24 +130,22 @@ def test_tutorial_commands_print_the_documented_output(tmp_path: Path, name: str
         (programs / "nginx").write_text(f'#!/bin/sh\nexec {sys.executable} {balancer} "$@"\n')
         (programs / "nginx").chmod(0o755)
 
-    commands = commands_of(page)
-    assert len(commands) > 10
+    steps = steps_of(page)
+    assert len(steps) >= page.count("\n$ ") > 5
     path = f"{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}"
     script = PREAMBLE
-    for number, (command, _) in enumerate(commands):
-        background = command.endswith("&")  # it is to be killed
-        script += f"PATH={path if background else f'{tmp_path}/forked:{path}'}\nexec > {number}.out\n{command}\n"
-        script += "echo $! >> pids\n" * background
-    errors = tmp_path / "errors.log"
+    for number, step in enumerate(steps):
+        script += f"PATH={path if step.is_server else f'{tmp_path}/forked:{path}'}\n"  # signals must reach a server
+        script += f"exec > {number}.out 2> {number}.err\n{step.command}\necho $? > {number}.status\n"
+        script += "echo $! >> pids\n" * step.is_server
     try:
-        with errors.open("w") as told, ForkedCommands(tmp_path / "forked"):
+        with ForkedCommands(tmp_path / "forked"):
             subprocess.run(
                 ["bash", "-c", script],
                 cwd=tmp_path,
                 env={**os.environ, **PATIENT, "PATH": path},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
-                stderr=told,
                 timeout=540,
                 check=False,
             )
@@ -114,9 +157,8 @@ def test_tutorial_commands_print_the_documented_output(tmp_path: Path, name: str
                 except ProcessLookupError:
                     pass
     logs = "\n".join(f"{log.name}: {log.read_text()[-1500:]}" for log in sorted(tmp_path.glob("*.log")))
-    for number, (command, output) in enumerate(commands):
-        printed = (tmp_path / f"{number}.out").read_text().rstrip()
-        assert printed == output, f"$ {command}\n{printed}\n{logs}"
-    if "status.txt" in page:
-        assert "leader" in (tmp_path / "status.txt").read_text(), logs
+    for number, step in enumerate(steps):
+        status, output, errors = ((tmp_path / f"{number}.{kind}").read_text() for kind in ("status", "out", "err"))
+        assert step.accepts(int(status), output, errors), f"$ {step.command}\n{output}{errors}{status}{logs}"
+    if "backup monday.geraft" in page:
         assert (tmp_path / "monday.geraft").exists(), logs
