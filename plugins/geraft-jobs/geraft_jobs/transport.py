@@ -32,7 +32,7 @@ from geraft.structures.base.handle import checked_seconds
 from geraft.structures.queueing.queues import describe_error
 from geraft_jobs.celery_hooks import adapt_worker
 from geraft_jobs.late_acks import LateAcks, remove_marker
-from geraft_jobs.mail import Mailboxes
+from geraft_jobs.mail import BINDING_SECONDS, Mailboxes
 from geraft_jobs.outbox import collect
 from geraft_jobs.places import SCHEME, Place, check_options, name_of, place_of, store_at
 from geraft_jobs.receiving import Bell, Payload, Receiver
@@ -103,6 +103,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self.receiver: Receiver | None = None
         """Takes messages in threads if the connection belongs to an event loop; else None."""
         self.late_acks = LateAcks()
+        self._expiring: set[str] = set()
+        """Queues that are not durable and have a short x-expires. At a fanout exchange, they end with their consumer.
+
+        Each server process of Socket.IO declares such a queue, which would otherwise grow for ever after its exit.
+        """
         self._group: tuple[list[str], QueueGroup[str]] | None = None
         super().__init__(connection, **kwargs)
 
@@ -305,9 +310,13 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     # Queues and exchanges
 
-    def _new_queue(self, queue: str, auto_delete: bool = False, **_: Any) -> None:
+    def _new_queue(
+        self, queue: str, auto_delete: bool = False, durable: bool = True, arguments: Any = None, **_: Any
+    ) -> None:
         if auto_delete:
             self.connection.mailboxes.short_lived.add(queue)
+        elif not durable and float((arguments or {}).get("x-expires") or inf) <= BINDING_SECONDS * 1000:
+            self._expiring.add(queue)
 
     def queue_bind(
         self, queue: str, exchange: str | None = None, routing_key: str = "", arguments: Any = None, **kwargs: Any
@@ -345,7 +354,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self.connection.mailboxes.unbind(exchange or "amq.direct", queue, routing_key)
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str | None, queue: str) -> None:
-        by_mail = self.typeof(exchange).type != "direct"
+        kind = self.typeof(exchange).type
+        if kind == "fanout" and queue in self._expiring:
+            self.connection.mailboxes.short_lived.add(queue)
+        by_mail = kind != "direct"
         self.connection.mailboxes.bind(exchange, routing_key or "", pattern or "", queue, by_mail=by_mail)
 
     def get_table(self, exchange: str) -> list[tuple[str, str, str]]:
@@ -386,6 +398,11 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         self._bell: Bell | None = None
         self._news = Event()
         """Set when messages or broadcasts have arrived."""
+        self._expiring: set[str] = set()
+        """Queues that are not durable and have a short x-expires. At a fanout exchange, they end with their consumer.
+
+        Each server process of Socket.IO declares such a queue, which would otherwise grow for ever after its exit.
+        """
         self._group: tuple[list[str], QueueGroup[str]] | None = None
         """The queues from which drain_events takes messages, without an event loop."""
         self._groups_made = 0

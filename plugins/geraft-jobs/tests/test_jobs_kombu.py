@@ -582,3 +582,24 @@ def test_a_chord_sends_its_body_once_whatever_its_parts_do_again(cluster: OneClu
 def test_remote_control_reaches_workers(app: Celery) -> None:
     (pong,) = wait_until("it answers", lambda: app.control.inspect(timeout=1).ping()).values()
     assert pong == {"ok": "pong"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "durable", "expires_milliseconds", "is_kept"),
+    [
+        ("fanout", False, 300_000, False),  # as Socket.IO declares its queues
+        ("fanout", False, 86_400_000, True),
+        ("fanout", True, 300_000, True),
+        ("topic", False, 300_000, True),
+    ],
+)
+def test_expiring_queue_of_a_fanout_exchange_keeps_no_messages_after_its_consumer_ended(
+    kind: str, durable: bool, expires_milliseconds: int, is_kept: bool, connect: Callable[..., Connection]
+) -> None:
+    exchange = Exchange("news", kind)
+    queue = Queue("reader", exchange, "key", durable=durable, queue_arguments={"x-expires": expires_milliseconds})
+    with connect() as consumer:
+        queue(consumer.default_channel).declare()
+    producer = connect()
+    Producer(producer).publish("late", exchange=exchange, routing_key="key")
+    assert producer.default_channel.queue("reader").sizes().ready == int(is_kept)
