@@ -474,6 +474,11 @@ class RemoteQuery(QueryCall[P, R]):
         self.__name__ = method.attribute
         self.__signature__ = method.signature
 
+    def exists_on_node(self) -> bool:
+        """Return whether the class on the node that answers the reads has this query. Sends a read request."""
+        (why_not,) = read_answer(self._read(pack_method_check([self._sealed])))
+        return not why_not
+
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         method = self._method
         if len(args) == method.positional and not kwargs:

@@ -84,11 +84,21 @@ def test_pages_skip_no_item_while_others_are_rewritten() -> None:
     assert found == list(items)
 
 
-def test_listing_at_a_member_of_an_earlier_release_asks_for_an_upgrade(store: Structures) -> None:
-    def unknown(*arguments: Any) -> None:
-        raise ReadFailed("this is no query that this node's Structures has")
+def test_failed_listing_is_not_taken_for_an_earlier_release_by_its_message(store: Structures, cluster: Any) -> None:
+    failures, process_read = [ReadFailed("this is no query that this node's Structures has")], cluster.app.process_read
 
-    vars(store)["cache_keys"] = unknown
+    def fail_once(request: bytes) -> bytes:
+        if failures:
+            raise failures.pop()
+        return process_read(request)
+
+    cluster.app.process_read = fail_once
+    with pytest.raises(ReadFailed):
+        list(store.cache("pages").iter_keys())
+
+
+def test_listing_at_a_member_of_an_earlier_release_asks_for_an_upgrade(store_without: Any) -> None:
+    store = store_without("cache_keys")
     with pytest.raises(FeatureLevelTooLow, match="upgrade all members"):
         list(store.cache("pages").iter_keys())
 

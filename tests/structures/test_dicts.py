@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from geraft.errors import ArgumentRefused, Conflict, WrongKind
+from geraft.errors import ArgumentRefused, Conflict, Refused, WrongKind
 from geraft.structures import Dict, FellBehind, Structures
+from geraft.structures.base.handle import call_store
 
 
 def test_dict_key_expires_after_its_time_to_live(cluster: Any, store: Structures) -> None:
@@ -227,3 +228,18 @@ def test_name_belongs_to_one_kind_while_the_structure_exists(store: Structures) 
     assert store.names() == {}
     with pytest.raises(TypeError, match="must be text"):
         store.dict(5)  # type: ignore[arg-type]
+
+
+def test_only_the_tag_at_the_start_of_a_refusal_makes_it_a_wrong_kind(store: Structures) -> None:
+    store.dict("a")["x"] = 1
+    with pytest.raises(Refused, match=r"^wrong kind: 'a' is a dict, and no list$") as stored:  # as in all releases
+        store.list_reverse("a")
+
+    def refuse(error: Exception) -> None:
+        raise error
+
+    with pytest.raises(WrongKind, match=r"^'a' is a dict, and no list$"):
+        call_store(refuse, stored.value)
+    with pytest.raises(Refused) as other:
+        call_store(refuse, Refused("the queue 'wrong kind: mail' is full"))
+    assert type(other.value) is Refused

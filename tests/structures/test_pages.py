@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from geraft.errors import ReadFailed
 from geraft.objects.values import unpack
 from geraft.structures import Structures
 from geraft.structures.base.pages import PAGE_BYTES
@@ -130,13 +129,8 @@ def test_a_sorted_set_is_read_whole_while_members_are_removed(store: Structures)
     assert found == list(range(3000))
 
 
-def test_members_of_an_earlier_release_give_sorted_sets_by_rank(store: Structures) -> None:
-    points = fill(store, "sorted set", list(range(2500)))
-
-    def refuse(*_: object) -> None:
-        raise ReadFailed("this is no query that this node's Structures has: query 'sorted_page' is wanted in version 1")
-
-    vars(store)["sorted_page"] = refuse
+def test_members_of_an_earlier_release_give_sorted_sets_by_rank(store_without: Any) -> None:
+    points = fill(store_without("sorted_page"), "sorted set", list(range(2500)))
     assert list(points.items()) == [(number, number) for number in range(2500)]
 
 

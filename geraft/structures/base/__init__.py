@@ -9,6 +9,7 @@ own_code         the boundary between the structures and the commands of a subcl
 copies           copies of values that share nothing mutable with the original
 loans            the values that a command of a subclass shares with the structures until it ends
 handle           StructureHandle, the base class of all handles
+wrong_kind       how a WrongKind travels from the nodes to the caller
 pages            reading of large structures page by page
 views            keys(), items() and values() of dicts and sorted sets
 """

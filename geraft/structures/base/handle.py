@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable
 from typing import Generic, ParamSpec, TypeVar
 
-from geraft.errors import ArgumentRefused, ReadFailed, Refused, WrongKind
+from geraft.errors import ArgumentRefused, Refused
+from geraft.objects.link import RemoteQuery
 from geraft.structures.base.state import SECONDS_MAX, StructureState, describe_argument
+from geraft.structures.base.wrong_kind import decode_wrong_kind
 
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 Store = TypeVar("Store", bound=StructureState)
-
-_wrong_kind = re.compile(r"wrong kind: (.*\w)", re.DOTALL)
-"""All messages of WrongKind end in a letter."""
 
 
 class StructureHandle(Generic[Store]):
@@ -38,21 +36,18 @@ class StructureHandle(Generic[Store]):
 
 
 def call_store(call: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-    """Call a command or query of the store. Turns the error message of a WrongKind from the node into that exception
-    again.
-    """
+    """Call a command or query of the store. Raises WrongKind, and the other errors of the call."""
     try:
         return call(*args, **kwargs)
-    except (Refused, ReadFailed) as error:
-        found = _wrong_kind.search(str(error))
-        if found is None:
+    except Refused as error:
+        if (decoded := decode_wrong_kind(error)) is None:
             raise
-        raise WrongKind(found[1]) from None
+        raise decoded from None
 
 
-def is_unknown_query(error: ReadFailed) -> bool:
-    """Return whether the node is of a release that lacks the query."""
-    return "this is no query that this node's" in str(error)
+def is_unknown_query(query: object) -> bool:
+    """Return whether the node runs a release that lacks this query of the store. Sends a read request."""
+    return isinstance(query, RemoteQuery) and not query.exists_on_node()
 
 
 def checked_key(key: T) -> T:

@@ -10,7 +10,7 @@ from operator import itemgetter
 from typing import Any, ClassVar, TypeVar
 from weakref import ref
 
-from geraft.errors import Refused, WrongKind
+from geraft.errors import Refused
 from geraft.objects.methods import LINK, Method, command, query
 from geraft.objects.replicated import ReplicatedObject
 from geraft.objects.snapshots import ADD, apply_piece
@@ -31,6 +31,7 @@ from geraft.structures.base.loans import Loans
 from geraft.structures.base.own_code import add_boundary, is_built_in
 from geraft.structures.base.pages import KeyWindow
 from geraft.structures.base.snapshots import BEGIN, FORMAT, FrozenAttributes, StructuresSnapshot
+from geraft.structures.base.wrong_kind import wrong_kind
 from geraft.watches.changes import KeyChanges
 from geraft.watches.listener import TopicListener, listener_of
 from geraft.watches.notifications import deletion_topic, notify
@@ -280,7 +281,7 @@ class StructureState(ReplicatedObject):
             self._touch(name)
         if found is None or type(found) is kind:
             return found
-        raise WrongKind(f"wrong kind: {name!r} is a {found.kind}, and no {kind.kind}")
+        raise wrong_kind(f"{name!r} is a {found.kind}, and no {kind.kind}")
 
     def _find_or_add(self, kind: type[S], name: str) -> S:
         found = self._held.get(name)
@@ -289,7 +290,7 @@ class StructureState(ReplicatedObject):
         if type(found) is kind:
             return found
         if found is not None:
-            raise WrongKind(f"wrong kind: {name!r} is a {found.kind}, and no {kind.kind}")
+            raise wrong_kind(f"{name!r} is a {found.kind}, and no {kind.kind}")
         check_name(name)
         added = self._held[name] = kind()
         added._name = name

@@ -205,8 +205,8 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         while has_more:
             try:
                 page, has_more = call_store(self.store.cache_keys, self.name, prefix, after)
-            except ReadFailed as error:
-                if not is_unknown_query(error):
+            except ReadFailed:
+                if not is_unknown_query(self.store.cache_keys):
                     raise
                 raise FeatureLevelTooLow("listing keys of a cache needs geraft 0.3.0: upgrade all members") from None
             after = page[-1] if page else None

@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable, Sequence
 from decimal import Context, Decimal
 from typing import Any
 
-from geraft.errors import Refused, WrongKind
+from geraft.errors import Refused
 from geraft.objects.bounded import EQUAL_HASHES_MAX, check_keys
 from geraft.objects.methods import command, query
 from geraft.objects.values import pack, unpack
@@ -20,6 +20,7 @@ from geraft.structures.base.state import (
     last_key,
     register_structure,
 )
+from geraft.structures.base.wrong_kind import wrong_kind
 from geraft.watches.changes import CHANGES_MAX, KeyChanges, WatchPosition
 from geraft.watches.notifications import notify
 
@@ -339,12 +340,12 @@ def add_numbers(value: Any, amount: Any) -> Any:
     """Return the sum of two numbers. Raises WrongKind for anything else."""
     for one in (value, amount):
         if type(one) not in NUMBERS:
-            raise WrongKind(f"wrong kind: a value of the type {type(one).__name__} is no number")
+            raise wrong_kind(f"a value of the type {type(one).__name__} is no number")
     try:
         return _decimals.add(value, amount) if Decimal in (type(value), type(amount)) else value + amount
     except TypeError:  # a Decimal and a float
-        raise WrongKind(
-            f"wrong kind: {type(value).__name__} and {type(amount).__name__} can't be added, convert one of them"
+        raise wrong_kind(
+            f"{type(value).__name__} and {type(amount).__name__} can't be added, convert one of them"
         ) from None
     except ArithmeticError as error:
         raise Refused(f"{value!r} and {amount!r} can't be added: {type(error).__name__}") from None

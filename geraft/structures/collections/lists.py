@@ -15,6 +15,7 @@ from geraft.objects.values import has_part, unpack
 from geraft.structures.base.handle import StructureHandle, call_store, slice_parts
 from geraft.structures.base.pages import StructurePage, is_last, make_list_page
 from geraft.structures.base.state import Structure, StructureState, register_structure
+from geraft.structures.base.wrong_kind import wrong_kind
 
 T = TypeVar("T")
 
@@ -135,9 +136,9 @@ class ListCommands(StructureState):
             try:
                 ordered = sorted(held.items, reverse=reverse)
             except TypeError:
-                raise WrongKind("wrong kind: the items of the list can't be compared with each other") from None
+                raise wrong_kind("the items of the list can't be compared with each other") from None
             if self.context.feature_level > 2 and _lacks_order(ordered[::-1] if reverse else ordered):
-                raise WrongKind("wrong kind: the items of the list have no order, as with NaN or sets")
+                raise wrong_kind("the items of the list have no order, as with NaN or sets")
             self._changed(name)[:] = ordered
 
     @command

@@ -212,8 +212,8 @@ class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
         while True:
             try:
                 packed = call_store(self.store.sorted_page, self.name, after)
-            except ReadFailed as error:
-                if not is_unknown_query(error):
+            except ReadFailed:
+                if not is_unknown_query(self.store.sorted_page):
                     raise
                 break  # a member of 0.1.0 finds them by rank
             for member, score in map(unpack, packed):

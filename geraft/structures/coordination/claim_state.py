@@ -6,9 +6,10 @@ from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Any
 
-from geraft.errors import Refused, WrongKind
+from geraft.errors import Refused
 from geraft.objects.methods import command, query
 from geraft.structures.base.state import StructureState, check_seconds, describe_argument, register_structure
+from geraft.structures.base.wrong_kind import wrong_kind
 from geraft.structures.coordination.lease_state import (
     BROKEN,
     GONE,
@@ -192,7 +193,7 @@ class ClaimCommands(LeaseCommands):
     ) -> ClaimStatus:
         """Hold a claim, or with `wait` queue for it, under a lease of `seconds`. Renews an existing claim."""
         if kind not in _classes:
-            raise WrongKind(f"wrong kind: {describe_argument(kind)} is nothing that can be claimed")
+            raise wrong_kind(f"{describe_argument(kind)} is nothing that can be claimed")
         check_claim(claim)
         check_seconds(seconds)
         held = self._find_or_add(_classes[kind], name)

@@ -185,7 +185,7 @@ class GeraftCache(BaseCache):
             try:
                 forms[key] = self._stored_form(items, key, value, is_session)
             except _TypeLost as error:
-                if (name := str(error)) not in self._reported:
+                if (name := error.class_name) not in self._reported:
                     self._reported.add(name)
                     cause = "can't be pickled" if items.pickles else "need a SECRET_KEY"
                     log.warning("values with a %s are not cached: they %s, or would lose their type", name, cause)
@@ -304,7 +304,11 @@ def _plain_copy(value: Any) -> Any:
 
 
 class _TypeLost(Exception):
-    """A value would come back with another type. The argument is the name of its class."""
+    """A value would come back with another type."""
+
+    def __init__(self, class_name: str) -> None:
+        super().__init__(class_name)
+        self.class_name = class_name
 
 
 def _kept(value: Any, exact: bool = False) -> Any:
