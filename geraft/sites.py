@@ -1,22 +1,27 @@
-"""Site: the node settings of a web site, shared by the plugins for frameworks (docs/operating-a-site.md)."""
+"""The settings of a web site, shared by the plugins for frameworks (docs/operating-a-site.md).
+
+SiteSettings converts and checks the values that a framework provides. Site opens the node that they describe.
+"""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from geraft.config import Config, typed, typed_number, typed_path
 from geraft.errors import ConfigError, NodeStopped
-from geraft.names import checked_members
+from geraft.names import checked_addresses, checked_members
 
 if TYPE_CHECKING:
     from geraft.client.client import Client
-    from geraft.config import Config
     from geraft.security.tls import Tls
 
 LONE_ADDRESS = "127.0.0.1:7001"
 """Address of the node of a site that names no members, unless another process listens there."""
+OWN_WRITES = "own_writes"
+"""A value of CONSISTENCY: the local node answers reads, once it has applied the visitor's earlier writes."""
 
 
 class SiteNode(NamedTuple):
@@ -41,18 +46,8 @@ class HiddenText(str):
 
 
 def members_in(text: str) -> dict[str, str]:
-    """Return the addresses by id from "n1=host:port,n2=host:port", as a variable has it. Raises ConfigError."""
-    members: dict[str, str] = {}
-    for part in filter(None, map(str.strip, text.split(","))):
-        id, equals, address = map(str.strip, part.partition("="))
-        if not equals or not id:
-            raise ConfigError(f"{part!r} is not of the form id=host:port")
-        if id in members:
-            raise ConfigError(f"{id!r} is named twice")
-        members[id] = address
-    if not members:
-        raise ConfigError("it names no member")
-    return checked_members(members, "the list")
+    """Return the addresses by id from text of the form "n1=host:port,n2=host:port". Raises ConfigError."""
+    return _members(typed(text))
 
 
 @dataclass(frozen=True)
@@ -187,7 +182,6 @@ class Site:
 
         Raises NodeStopped if the site runs alone and its node is stopped: another site may have its address by now.
         """
-        from geraft.config import Config
         from geraft.node.directory_client import directory_client
         from geraft.opening import storage_in
         from geraft.storage.store_lock import is_held
@@ -207,3 +201,193 @@ class Site:
             tls=tls,
             timeout_seconds=timeout_seconds,
         )
+
+
+# Reading the settings -------------------------------------------------------------------------------------------------
+
+
+class SiteSettings(NamedTuple):
+    """The checked settings of a site. The READMEs of geraft-flask and geraft-django describe them, in upper case."""
+
+    directory: str = ""
+    id: str = ""
+    members: dict[str, str] | None = None
+    join: tuple[str, ...] | None = None
+    listen: str = ""
+    advertise: str = ""
+    secret: HiddenText | None = None
+    tls_dir: str = ""
+    insecure: bool = False
+    role: str = ""
+    config: Config | None = None
+    open_timeout_seconds: float = 30.0
+    timeout_seconds: float | None = None
+    consistency: str = "linearizable"
+    exactly_once: bool = False
+    site: str = ""
+    setting_format: str = "GERAFT_{}"
+
+    @classmethod
+    def read(cls, values: Mapping[str, Any], setting_format: str = "GERAFT_{}") -> SiteSettings:
+        """Convert and check the values by `read_setting`. Raises ConfigError, which names the setting.
+
+        values: by the names in SETTING_NAMES; other keys are ignored. Pass the secret as HiddenText.
+        setting_format: as in Site.
+        """
+        found: dict[str, Any] = {}
+        for name in SETTING_NAMES:
+            try:
+                if (value := read_setting(name, values.get(name))) is not None:
+                    found[name.lower()] = value
+            except ConfigError as error:
+                raise ConfigError(f"{setting_format.format(name)}: {error}") from None
+        settings = cls(**found, setting_format=setting_format)
+        if settings.directory and settings.members and settings.id and settings.id not in settings.members:
+            id, members, join = map(setting_format.format, ("ID", "MEMBERS", "JOIN"))
+            raise ConfigError(
+                f"the node {settings.id!r} is not in {members}, the first members of a new cluster: correct {id}, or"
+                f" set {join} instead to join a running cluster"
+            )
+        return settings
+
+    def of_node(self, app: Callable[[], Any]) -> Site:
+        """Return the settings of the site's node. app: creates the object that the node holds."""
+        names = set(self._fields) - {"open_timeout_seconds", "timeout_seconds", "consistency", "exactly_once", "site"}
+        return Site(app=app, timeout_seconds=self.open_timeout_seconds, **{name: getattr(self, name) for name in names})
+
+
+def read_setting(name: str, value: Any) -> Any:
+    """Convert the value of a setting to its type in SiteSettings; return None if it is not set. Raises ConfigError.
+
+    Each value may also be text, as from an environment variable. None, "" and an empty list or dict mean that the
+    setting is not set. So does False, except for a number of seconds.
+    """
+    if isinstance(value, str) and name not in _UNTRIMMED:
+        value = typed(value)
+    if value is None or (isinstance(value, Sized) and not value) or (value is False and not name.endswith("SECONDS")):
+        return None
+    try:
+        return _READERS[name](value)
+    except (TypeError, ValueError) as error:
+        raise ConfigError(str(error)) from None
+
+
+def _text(value: Any) -> str:
+    if not isinstance(value, str | os.PathLike):
+        raise ConfigError(f"it must be text, not {value!r}")
+    return os.fspath(value)
+
+
+def _secret(value: Any) -> HiddenText:
+    if not isinstance(value, str):
+        raise ConfigError("it must be text from `geraft secret`")
+    return HiddenText(value)
+
+
+def _path(value: Any) -> str:
+    return typed_path(_text(value))
+
+
+def _tls(value: Any) -> str | Tls:
+    """Return the path of the certificates. A Tls object is accepted in its place, as by geraft.open."""
+    from geraft.security.tls import Tls
+
+    return value if isinstance(value, Tls) else _path(value)
+
+
+def _name(value: Any) -> str:
+    """Return an id as text. Flask converts text that looks like a number when it reads the environment itself."""
+    return str(value) if type(value) is int else _text(value).strip()
+
+
+def _pairs(value: Any, form: str) -> dict[str, Any]:
+    """Return a dict from a dict or from pairs separated by commas. form: describes a pair in error messages."""
+    if isinstance(value, Mapping):
+        return dict(value)
+    if not isinstance(value, str):
+        raise ConfigError(f"it must be a dict, or text of the form {form},{form}, not {value!r}")
+    pairs = [part.strip().partition("=") for part in value.split(",") if part.strip()]
+    names = [name.strip() for name, _, _ in pairs]
+    for name, equals, text in pairs:
+        if not equals or not name:
+            raise ConfigError(f"{name + equals + text!r} is not of the form {form}")
+        if names.count(name.strip()) > 1:
+            raise ConfigError(f"{name.strip()!r} is named twice in {value!r}")
+    return {name.strip(): text.strip() for name, _, text in pairs}
+
+
+def _members(value: Any) -> dict[str, str]:
+    if not (members := _pairs(value, "id=host:port")):
+        raise ConfigError("it names no member")
+    return checked_members(members, "the list")
+
+
+def _addresses(value: Any) -> tuple[str, ...]:
+    return checked_addresses(value, "an address")
+
+
+def _config(value: Any) -> Config:
+    if isinstance(value, Config):
+        return value
+    return Config.of({name: _number(name, each) for name, each in _pairs(value, "NAME=VALUE").items()})
+
+
+def _number(name: str, value: Any) -> Any:
+    """Convert text to a number. Other text is returned unchanged, for Config to reject."""
+    if not isinstance(value, str):
+        return value
+    try:
+        float(value)
+    except ValueError:
+        return value
+    return typed_number(name, value)
+
+
+def _seconds(value: Any) -> float:
+    try:
+        seconds = float(value)
+    except (TypeError, ValueError):
+        seconds = 0.0
+    if not 0 < seconds < 1e9:
+        raise ConfigError(f"it must be a number of seconds above 0, not {value!r}")
+    return seconds
+
+
+def _boolean(value: Any) -> bool:
+    words = {"1": True, "true": True, "yes": True, "on": True, "0": False, "false": False, "no": False, "off": False}
+    if str(value).lower() not in words:
+        raise ConfigError(f"it must be true or false, not {value!r}")
+    return words[str(value).lower()]
+
+
+def _one_of(*choices: str) -> Callable[[Any], str]:
+    def read(value: Any) -> str:
+        if value not in choices:
+            raise ConfigError(f"it must be one of {', '.join(choices)}, not {value!r}")
+        return str(value)
+
+    return read
+
+
+_READERS: dict[str, Callable[[Any], Any]] = {
+    "DIRECTORY": _path,
+    "ID": _name,
+    "MEMBERS": _members,
+    "JOIN": _addresses,
+    "LISTEN": _text,
+    "ADVERTISE": _text,
+    "SECRET": _secret,
+    "TLS_DIR": _tls,
+    "INSECURE": _boolean,
+    "ROLE": _one_of("own", "attach"),
+    "CONFIG": _config,
+    "OPEN_TIMEOUT_SECONDS": _seconds,
+    "TIMEOUT_SECONDS": _seconds,
+    "CONSISTENCY": _one_of("linearizable", "lease", "stale", OWN_WRITES),
+    "EXACTLY_ONCE": _boolean,
+    "SITE": _text,
+}
+_UNTRIMMED = ("DIRECTORY", "TLS_DIR", "ID", "SITE", "SECRET")
+"""Settings whose text keeps its quotes and spaces, because it is checked elsewhere or names stored data."""
+SETTING_NAMES = tuple(_READERS)
+"""The names of the settings that all frameworks share."""

@@ -19,7 +19,7 @@ from geraft.errors import AddressInUse, ConfigError, NodeStopped
 from geraft.feeds.items import FeedRequest
 from geraft.names import split_address
 from geraft.security.secret import new_secret
-from geraft.sites import Site
+from geraft.sites import Site, SiteSettings, members_in
 from geraft.sql import Database
 from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
@@ -238,3 +238,26 @@ def test_warning_of_a_new_key_advises_no_single_identity_among_several(caplog: p
     caplog.clear()
     SiteNames(store, ["new key of the second site"]).own("cache")
     assert "to its earlier identity, one of" in caplog.text and earlier in caplog.text
+
+
+def test_settings_as_text_equal_those_as_values() -> None:
+    values = {
+        "DIRECTORY": Path("/srv/n1"),
+        "ID": 1,
+        "MEMBERS": {"1": "127.0.0.1:7001"},
+        "INSECURE": False,
+        "EXACTLY_ONCE": True,
+        "CONFIG": {"trailing_entries": 9},
+        "OPEN_TIMEOUT_SECONDS": 7,
+    }
+    texts = ["'/srv/n1'", "1", '"1=127.0.0.1:7001"\r', "0", "Yes", "trailing_entries=9", " 7"]
+    settings = SiteSettings.read(dict(zip(values, texts, strict=True)))
+    assert settings == SiteSettings.read(values)
+    members, config = members_in(texts[2]), geraft.Config(trailing_entries=9)
+    assert settings.of_node(dict) == Site("/srv/n1", dict, "1", members, config=config, timeout_seconds=7)
+
+
+@pytest.mark.parametrize("empty", [None, "", (), {}, False])
+def test_empty_settings_are_not_set(empty: object) -> None:
+    names = ("ID", "MEMBERS", "JOIN", "LISTEN", "SECRET", "TLS_DIR", "CONFIG", "ROLE", "CONSISTENCY")
+    assert SiteSettings.read(dict.fromkeys(names, empty)) == SiteSettings()

@@ -19,6 +19,7 @@ from geraft.errors import CommandTooLarge
 from geraft.security.signed_pickles import KEY_CHARACTERS_MAX as KEY_CHARACTERS_MAX
 from geraft.security.signed_pickles import SIGNATURE_BYTES as SIGNATURE_BYTES
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
+from geraft.sites import read_setting
 from geraft.structures import Cache
 from geraft.structures.base.state import SECONDS_MAX
 from geraft_django.locks import CacheLock, TimedLock
@@ -109,7 +110,9 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         if items is None:
             # exactly_once repeats a write when a node fails, so that callers do not notice.
             called = site.store.with_options(
-                timeout_seconds=self._timeout_seconds, consistency=self._consistency, exactly_once=True
+                timeout_seconds=read_setting("TIMEOUT_SECONDS", self._timeout_seconds),
+                consistency=read_setting("CONSISTENCY", self._consistency),
+                exactly_once=True,
             )
             cache = called.cache(self._own_name(site), max(self._max_entries, 0), cull_frequency=self._cull_frequency)
             items = site.caches[options] = _Items(cache, SignedPickles(SALT, site.secret_keys))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from ipaddress import ip_address
 from typing import Any
 
@@ -11,8 +11,8 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
 
-from geraft.errors import GeraftError
-from geraft.sites import Site
+from geraft.errors import ConfigError, GeraftError
+from geraft.sites import OWN_WRITES, SETTING_NAMES, Site, SiteSettings, read_setting
 from geraft_django import conf
 from geraft_django.db import options
 
@@ -31,7 +31,7 @@ def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
         return [Error(str(error), id="geraft.E001")]
     return [
         *_node(given),
-        *_directory(given["DIRECTORY"]),
+        *_directory(given.directory),
         *_caches(),
         *_databases(),
         *_sessions(),
@@ -39,7 +39,7 @@ def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
     ]
 
 
-def _node(given: Mapping[str, Any]) -> Iterator[CheckMessage]:
+def _node(given: SiteSettings) -> Iterator[CheckMessage]:
     """Create a node, which checks all its settings. It changes nothing before it is started."""
     from geraft import MemoryStorage, RaftNode, ReplicatedObject, to_raft_app
     from geraft.objects.app import ObjectApp
@@ -122,14 +122,17 @@ def _caches() -> Iterator[CheckMessage]:
     """Check the options of caches, as Django ignores unknown ones."""
     for alias, one in settings.CACHES.items():
         for key, value in one.get("OPTIONS", {}).items() if one.get("BACKEND") == BACKEND else ():
-            if key not in OPTIONS:
-                refusal = f"there is no {key!r}; there are {', '.join(OPTIONS)}"
-            elif key == "CONSISTENCY" and value == conf.OWN_WRITES:
-                refusal = f"CONSISTENCY {value!r} is for all that GERAFT holds: say it there"
-            else:
-                refusal = conf.refusal_of(key, value)
-            if refusal:
-                yield Error(f"the OPTIONS of the cache {alias!r}: {refusal}", id="geraft.E007")
+            try:
+                _check_cache_option(key, value)
+            except ConfigError as error:
+                yield Error(f"the OPTIONS of the cache {alias!r}: {key}: {error}", id="geraft.E007")
+
+
+def _check_cache_option(key: str, value: Any) -> None:
+    if key not in OPTIONS:
+        raise ConfigError(f"there is no {key!r}; there are {', '.join(OPTIONS)}")
+    if key in SETTING_NAMES and read_setting(key, value) == OWN_WRITES:
+        raise ConfigError(f"{OWN_WRITES!r} applies to the whole store: set it in GERAFT")
 
 
 def _database_entries() -> dict[str, Any]:
@@ -156,10 +159,10 @@ def _sessions() -> Iterator[CheckMessage]:
         )
 
 
-def _middleware(given: Mapping[str, Any]) -> Iterator[CheckMessage]:
-    if given.get("CONSISTENCY") == conf.OWN_WRITES and MIDDLEWARE not in settings.MIDDLEWARE:
+def _middleware(given: SiteSettings) -> Iterator[CheckMessage]:
+    if given.consistency == OWN_WRITES and MIDDLEWARE not in settings.MIDDLEWARE:
         yield Error(
-            f"GERAFT: CONSISTENCY {conf.OWN_WRITES!r} needs a cookie that {MIDDLEWARE} sets",
+            f"GERAFT: CONSISTENCY {OWN_WRITES!r} needs a cookie that {MIDDLEWARE} sets",
             hint="Put that first into MIDDLEWARE.",
             id="geraft.E005",
         )

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any, TypeVar, cast, overload
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
 import geraft
+from geraft.sites import OWN_WRITES, SiteSettings
 from geraft.structures import Structures
 from geraft.web import SiteNames, Visits
 from geraft_django import conf
@@ -20,13 +20,14 @@ visits = Visits()
 """The visits of the requests in progress, one for each."""
 
 
-def as_set(given: Mapping[str, Any], held: Any, cluster: Any) -> Any:
+def as_set(given: SiteSettings, held: Any, cluster: Any) -> Any:
     """Return the object with the call options of the settings. cluster: the node or client that holds it."""
-    options = {name: given[key] for key, name in conf.OPTIONS.items() if key in given}
-    if options.get("consistency") == conf.OWN_WRITES:
-        held = type(held).over(visits.through(cluster))
-        options["consistency"] = "stale"
-    return held.with_options(**options)
+    consistency = given.consistency
+    if consistency == OWN_WRITES:
+        held, consistency = type(held).over(visits.through(cluster)), "stale"
+    return held.with_options(
+        timeout_seconds=given.timeout_seconds, consistency=consistency, exactly_once=given.exactly_once
+    )
 
 
 def _open() -> Any:
@@ -67,7 +68,7 @@ class OpenedSite:
     def __init__(self, held: Structures, secret_keys: tuple[str, ...]) -> None:
         self.store = held
         self.secret_keys = secret_keys
-        self.names = SiteNames(held, secret_keys, conf.read_settings().get("SITE") or "", _program())
+        self.names = SiteNames(held, secret_keys, conf.read_settings().site, _program())
         self.caches: dict[Any, Any] = {}
         """For the cache backend, of which Django creates a new object in each thread, greenlet or request."""
 

@@ -30,7 +30,7 @@ class GeraftTestMixin:
     def cluster_in_memory() -> Iterator[MemoryCluster[Any]]:
         """Provide the same cluster for a block, for example in a fixture of pytest."""
         given = conf.read_settings()
-        cluster = MemoryCluster(conf.app_of(given))
+        cluster = MemoryCluster(conf.read_app())
         opened._in_tests.append(opened.as_set(given, cluster.object(), cluster))
         try:
             yield cluster

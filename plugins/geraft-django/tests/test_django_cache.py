@@ -157,12 +157,12 @@ def test_site_does_not_clear_the_cache_of_another_site(cluster: Any) -> None:
 
 
 def test_sites_with_one_secret_key_can_have_separate_caches(cluster: Any, settings_of: Any) -> None:
-    with settings_of(SITE="shop"):
+    with settings_of(site="shop"):
         cache.set("page", "of the shop")
-    with settings_of(SITE="blog"):
+    with settings_of(site="blog"):
         assert cache.get("page") is None
         cache.clear()
-    with settings_of(SITE="shop"):
+    with settings_of(site="shop"):
         assert cache.get("page") == "of the shop"
 
 
@@ -177,7 +177,7 @@ def settings_of(monkeypatch: pytest.MonkeyPatch) -> Any:
     def site(**changes: Any) -> Any:
         read = opened.conf.read_settings
         with monkeypatch.context() as patched:
-            patched.setattr(opened.conf, "read_settings", lambda: {**read(), **changes})
+            patched.setattr(opened.conf, "read_settings", lambda: read()._replace(**changes))
             patched.setattr(opened, "_site", None)
             yield
 

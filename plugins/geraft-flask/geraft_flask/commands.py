@@ -30,6 +30,6 @@ def command_for(app: Flask, make: Callable[[], Any], prefix: str) -> click.Comma
             settings = read_settings(app.config, prefix)
         except ConfigError as error:  # from a setting that was changed after init_app
             raise click.ClickException(str(error)) from None
-        run_for_site(settings.of_node(make, prefix), arguments, prog_name=f"flask {name}")
+        run_for_site(settings.of_node(make), arguments, prog_name=f"flask {name}")
 
     return run

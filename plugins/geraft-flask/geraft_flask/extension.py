@@ -11,13 +11,14 @@ from werkzeug.local import LocalProxy
 
 from geraft import PerProcess, ReplicatedObject
 from geraft.errors import ConfigError
+from geraft.sites import OWN_WRITES
 from geraft.structures import Structures
 from geraft.web import SiteNames, Visits
 from geraft_flask.answers import answer_errors
 from geraft_flask.commands import command_for
 from geraft_flask.databases import share_node
 from geraft_flask.own_writes import watch_visits
-from geraft_flask.settings import OWN_WRITES, read_settings
+from geraft_flask.settings import read_settings
 
 if TYPE_CHECKING:
     from geraft.testing.memory import MemoryCluster
@@ -123,7 +124,7 @@ class Geraft(Generic[Object]):
                 f"{self._prefix}_DIRECTORY must name the directory of this node: set it in app.config or in the"
                 " environment"
             )
-        opened = settings.of_node(self._make, self._prefix).open()
+        opened = settings.of_node(self._make).open()
         if visits is not None:
             opened = type(opened).over(visits.through(opened.node))
         return opened.with_options(

@@ -15,10 +15,11 @@ pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
 from flask import Flask, request
 from geraft_flask import Geraft, current_geraft, pages
 from geraft_flask.own_writes import watch_visits
-from geraft_flask.settings import Settings, read_settings
+from geraft_flask.settings import read_settings
 
 import geraft
 from geraft.errors import ArgumentRefused, ConfigError, NoLeader, OutcomeUnknown, Refused, StorageFailed
+from geraft.sites import SiteSettings
 from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
 from geraft.testing.ports import free_addresses
@@ -137,8 +138,8 @@ def test_faults_are_logged_and_program_errors_raised(tmp_path: Path, caplog: Any
     assert app.test_client().get("/wrong").status_code == 500
 
 
-def id_of(settings: Settings) -> str:
-    return settings.of_node(Structures, "GERAFT").node_id()
+def id_of(settings: SiteSettings) -> str:
+    return settings.of_node(Structures).node_id()
 
 
 def test_settings_are_read_from_the_site_or_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -180,8 +181,8 @@ def test_existing_directory_with_the_literal_name_is_used(tmp_path: Path, monkey
         ("GERAFT_MEMBERS", "n1", "GERAFT_MEMBERS: 'n1' is not of the form"),
         ("GERAFT_MEMBERS", ["10.0.0.1:7001"], "GERAFT_MEMBERS: it must be a dict, or text"),
         ("GERAFT_MEMBERS", {"n1": "10.0.0.1"}, "add the port"),
-        ("GERAFT_MEMBERS", {"n2": "10.0.0.2:7001"}, "the node 'n1' is none of GERAFT_MEMBERS"),
-        ("GERAFT_SECRET", 1234, "GERAFT_SECRET: it must be text from `geraft secret`, not a value of the type int"),
+        ("GERAFT_MEMBERS", {"n2": "10.0.0.2:7001"}, "the node 'n1' is not in GERAFT_MEMBERS"),
+        ("GERAFT_SECRET", 1234, "GERAFT_SECRET: it must be text from `geraft secret`"),
         ("GERAFT_JOIN", 7001, "GERAFT_JOIN: an address must be host:port, or several in a list, not 7001"),
         ("GERAFT_JOIN", "10.0.0.1:7001", "GERAFT_JOIN needs GERAFT_LISTEN"),
         ("GERAFT_CONFIG", "election_timeout_seconds=soon", "election_timeout_seconds must be a number, not 'soon'"),

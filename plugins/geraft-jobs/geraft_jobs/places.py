@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 
 import geraft
 from geraft.errors import ConfigError
-from geraft.sites import Site
+from geraft.sites import Site, read_setting
 from geraft.structures import Structures
 from geraft.threads.per_process import ProcessLocal
 from geraft_jobs.stores import for_schedulers, store_of
@@ -122,14 +122,10 @@ def place_of(urls: Sequence[str], options: Mapping[str, Any]) -> Place:
 
 def members_of(given: Mapping[str, str] | str) -> tuple[tuple[str, str], ...]:
     """Return id and address of each founder from a dict or "n1=host:port,n2=host:port". Raises ConfigError."""
-    if isinstance(given, Mapping):
-        return tuple(given.items())
-    if not isinstance(given, str):
-        raise ConfigError(f"members must be a dict or id=host:port,id=host:port, not {given!r}")
-    pairs = [part.strip().partition("=") for part in given.split(",") if part.strip()]
-    if not all(id and equals for id, equals, _ in pairs) or len({id for id, _, _ in pairs}) < len(pairs):
-        raise ConfigError(f"members must be id=host:port,id=host:port with different ids, not {given!r}")
-    return tuple((id.strip(), address.strip()) for id, _, address in pairs)
+    try:
+        return tuple((read_setting("MEMBERS", given) or {}).items())
+    except ConfigError as error:
+        raise ConfigError(f"members must be a dict or id=host:port,... with different ids: {error}") from None
 
 
 def name_of(options: Mapping[str, Any], default: str) -> str:

@@ -103,7 +103,7 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
 
     def _connect(self, store: Structures, arguments: dict[str, Any]) -> geraft.db.Connection:
         # With "own_writes" each request asks too, so it sees the visitor's commits on any machine without a cookie.
-        is_stale = conf.read_settings().get("CONSISTENCY") == "stale"
+        is_stale = conf.read_settings().consistency == "stale"
         connection = geraft.db.connect(store, **arguments, consistency="stale" if is_stale else "linearizable")
         try:
             _functions.register(connection)

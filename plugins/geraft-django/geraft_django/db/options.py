@@ -10,8 +10,6 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 
-from geraft_django.conf import SECONDS_MAX
-
 ENGINE = "geraft_django.db"
 DEFAULTS: dict[str, Any] = {
     "transaction_mode": "IMMEDIATE",
@@ -22,6 +20,7 @@ DEFAULTS: dict[str, Any] = {
 }
 """All OPTIONS with their defaults."""
 TRANSACTION_MODES = ("DEFERRED", "EXCLUSIVE", "IMMEDIATE")
+SECONDS_MAX = 1e8
 NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 PLAIN = "GERAFT_PLAIN_SQLITE"
 """Key that marks the settings of a test database. Django passes the settings on to the workers of parallel tests."""
