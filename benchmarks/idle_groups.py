@@ -56,10 +56,8 @@ def answer(asked: tuple[str, Any], nodes: dict[str, RaftNode], leaders: dict[str
             now = leaders.copy()
             return sum(map(bool, now.values())), [group for group, leader in now.items() if leader == id]
         case ("who is awake", _):
-            said = {group: node.status().explanation for group, node in nodes.items()}
-            return [
-                f"{id} of {group}: {sentence}" for group, sentence in said.items() if "is quiescent" not in sentence
-            ]
+            statuses = {group: node.status() for group, node in nodes.items()}
+            return [f"{id} of {group}: {one.explanation}" for group, one in statuses.items() if not one.is_quiescent]
         case ("use", _):
             used = resource.getrusage(resource.RUSAGE_SELF)
             with open("/proc/self/status") as file:

@@ -2766,6 +2766,7 @@ class StatusRep(_message.Message):
     IDENTITY_FIELD_NUMBER: _builtins.int
     NOT_READY_REASON_FIELD_NUMBER: _builtins.int
     DATABASES_FIELD_NUMBER: _builtins.int
+    IS_QUIESCENT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     cluster_id: _builtins.str
     role: _builtins.str
@@ -2833,6 +2834,8 @@ class StatusRep(_message.Message):
     """
     not_ready_reason: _builtins.str
     """Why a write at this node would not succeed now; empty if it would."""
+    is_quiescent: _builtins.bool
+    """Whether the node of an idle group has suspended its heartbeats and timers. Always false before 0.3.0."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]:
         """What a leader knows of the other members."""
@@ -2894,10 +2897,11 @@ class StatusRep(_message.Message):
         identity: _builtins.str = ...,
         not_ready_reason: _builtins.str = ...,
         databases: _abc.Iterable[Global___DatabaseStatus] | None = ...,
+        is_quiescent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "databases", b"databases", "date_ahead_seconds", b"date_ahead_seconds", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "not_ready_reason", b"not_ready_reason", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "databases", b"databases", "date_ahead_seconds", b"date_ahead_seconds", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "is_quiescent", b"is_quiescent", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "not_ready_reason", b"not_ready_reason", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

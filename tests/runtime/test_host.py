@@ -122,7 +122,7 @@ def is_quiescent_and_hears(node: RaftNode) -> bool:
     status = node.status()
     leader_or_all = [peer for peer in status.peers if status.role == "leader" or peer.id == status.leader_id]
     heard = all(peer.heard_seconds_ago is not None and peer.heard_seconds_ago < 1 for peer in leader_or_all)
-    return "is quiescent" in status.explanation and heard
+    return status.is_quiescent and "is quiescent" in status.explanation and heard
 
 
 @pytest.mark.slow

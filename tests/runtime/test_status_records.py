@@ -37,7 +37,7 @@ def status() -> NodeStatus:
     }
     peers = (PEER, replace(PEER, id="n3", heard_seconds_ago=None))
     parts = {"peers": peers, "receivers": (RECEIVER,), "feeds": (FEED,), "databases": (DATABASE,)}
-    return NodeStatus(**values | parts)  # type: ignore[arg-type]
+    return NodeStatus(**values | parts | {"is_quiescent": True})  # type: ignore[arg-type]
 
 
 def test_status_survives_encoding_and_decoding() -> None:

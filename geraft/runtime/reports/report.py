@@ -155,7 +155,8 @@ class StatusReporter:
         )
         if parts.entry_wait is not None and not raft.leader_id:
             explanation = self.why_no_leader()
-        if parts.quiescence is not None and parts.quiescence.quiescent:
+        is_quiescent = parts.quiescence is not None and parts.quiescence.quiescent
+        if is_quiescent:
             explanation += "; is quiescent until there is something to do"
         leader = raft.leadership
         if difference := leader.tally.difference if leader is not None else "":
@@ -201,6 +202,7 @@ class StatusReporter:
             log_version=LOG_VERSION,
             state_error=parts.applier.state_error,
             state_difference=difference,
+            is_quiescent=is_quiescent,
             not_ready_reason=not_ready_reason,
             identity=parts.applier.cluster_state.identity,
             feature_level=parts.applier.cluster_state.feature_level,

@@ -11,26 +11,28 @@ from geraft.pb import geraft_pb2 as pb
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerStatus:
-    """What a node knows of another member.
-
-    connected: whether the replication stream to it is up; only a leader has one. match_index, applied_index: on a
-    leader, up to where the member is known to hold the log and to have applied it. heard_seconds_ago: since its last
-    message, None if there was none. refusal: why it refuses this node's connection, or this node refuses its. carrier:
-    protocol of this node's messages to it: "frames" or "grpc", followed by " over TLS" if encrypted; "" before the
-    first message. clock_ahead_seconds: on a leader, how far the member's wall clock is ahead of the majority's; 0 if
-    unknown.
-    """
+    """Status of another member, as seen from the reporting node."""
 
     id: str
+    """Id of the member."""
     address: str
+    """Address of the member in the cluster's configuration."""
     voter: bool
+    """Whether the member votes; false for a learner."""
     connected: bool
+    """Whether the replication stream to the member is open. Only a leader has such streams."""
     match_index: int
+    """On a leader, the index up to which the member is known to hold the log."""
     heard_seconds_ago: float | None
+    """Time since the member's last message; None if there was none."""
     refusal: str
+    """Why the member refuses this node's connection, or this node refuses the member's; empty if neither does."""
     applied_index: int = 0
+    """On a leader, the index up to which the member is known to have applied the log."""
     carrier: str = ""
+    """Protocol to the member: "frames" or "grpc", plus " over TLS" if encrypted; empty before the first message."""
     clock_ahead_seconds: float = 0.0
+    """On a leader, how far the member's wall clock is ahead of the majority's; 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,74 +95,98 @@ class WaitingCounts(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeStatus:
-    """Status of a node in its own view. role: follower, pre_candidate, candidate or leader.
-
-    explanation: the node's state in one sentence. snapshot_index, snapshot_size_bytes: of its newest snapshot, 0 if
-    there is none. log_base_index: of the entry before the oldest one in its log. fetching_from: the leader from which
-    it fetches a snapshot, "" if it fetches none; fetched_bytes of fetch_size_bytes have arrived. The latter is 0 until
-    it is known. snapshot_error: why the last snapshot could not be made or read, "" if there is no error.
-    writes_waiting, reads_waiting: calls that wait at this node as the leader. calls_parked: calls that wait for a
-    leader. membership: voter, learner, removed or none, as far as the node knows. membership_change: on a leader, the
-    current change in words. process_id: of the process that runs the node, on its machine. receivers: those of signals
-    that were slow or have raised. hub_stalls, hub_stalled_seconds: number and total duration of stalls of a hub or the
-    process, each as measured when it was detected. feeds: all feeds of the cluster. app: the class of the state
-    machine, such as "KeyValueApp", or the name of a replicated object, such as "object Bank". log_size_bytes:
-    approximate size of its log, from the average size of entries. state_error: why the state is in quarantine, as it
-    differs from the majority's; apply_error then has the same text. "" if it is not. release: of geraft. wire_version,
-    log_version: of its protocol and log (docs/upgrades.md). Empty and 0 before 0.1.0. feature_level: of the cluster, as
-    of last_applied. feature_level_supported: the highest of this release. feature_level_allowed: the highest that the
-    node's settings permit. All three are 0 before 0.2.0. clock_ahead_seconds, date_ahead_seconds: on a leader, how far
-    its wall clock, and the date and time that apps get, are ahead of the majority's wall clocks. state_difference: on a
-    leader, which members have different states without being in quarantine for it; "" if none is known to.
-    identity: as in ClusterInfo.
-    not_ready_reason: why a write at this node would not succeed now; "" if it would, and before 0.3.0.
-    databases: those of geraft.db, ordered by name.
-    """
+    """Status of a node, as the node itself reports it."""
 
     id: str
+    """Id of the node."""
     address: str
+    """Address on which the node listens, as host:port."""
     cluster_id: str
+    """Id of the node's cluster. A restore or a recovery changes it."""
     role: str
+    """follower, pre_candidate, candidate or leader."""
     term: int
+    """The node's current term."""
     leader_id: str
+    """Id of the leader; empty if the node knows none."""
     commit_index: int
+    """Index of the last entry that the node knows to be committed."""
     last_applied: int
+    """Index of the last entry that the app has applied."""
     last_log_index: int
+    """Index of the last entry in the node's log."""
     snapshot_index: int
+    """Index of the last entry in the node's newest snapshot; 0 if there is no snapshot."""
     snapshot_size_bytes: int
+    """Size of the newest snapshot; 0 if there is none."""
     log_base_index: int
+    """Index of the entry before the oldest one in the node's log."""
     fetching_from: str
+    """Id of the leader from which the node is fetching a snapshot; empty if it fetches none."""
     fetched_bytes: int
+    """Bytes that have arrived of the snapshot being fetched."""
     fetch_size_bytes: int
+    """Size of the snapshot being fetched; 0 until the size is known."""
     explanation: str
+    """The node's state in one line, for people. The wording may change, so programs read the other fields."""
     apply_error: str
+    """Why the node can't apply entries; empty if it can."""
     peers: tuple[PeerStatus, ...]
+    """The other members, ordered by id."""
     writes_waiting: int = 0
+    """Number of writes that wait at this node, as the leader, to be committed and applied."""
     reads_waiting: int = 0
+    """Number of reads that wait at this node, as the leader."""
     calls_parked: int = 0
+    """Number of calls that wait for a leader."""
     membership: str = ""
+    """voter, learner, removed or none, as far as the node knows."""
     membership_change: str = ""
+    """On a leader, a description of the membership change in progress; otherwise empty."""
     snapshot_error: str = ""
+    """Why the last snapshot could not be made, read or fetched; empty if there is no error."""
     process_id: int = 0
+    """Id of the process that runs the node, on its machine."""
     receivers: tuple[ReceiverStatus, ...] = ()
+    """The receivers of signals that were slow or have raised an exception."""
     hub_stalls: int = 0
+    """Number of stalls of a hub or of the whole process."""
     hub_stalled_seconds: float = 0.0
+    """Total duration of the stalls. Each is measured at the moment when it is detected."""
     feeds: tuple[FeedStatus, ...] = ()
+    """All feeds of the cluster."""
     app: str = ""
+    """Class of the state machine, such as "KeyValueApp", or name of the replicated object, such as "object Bank"."""
     log_size_bytes: int = 0
+    """Size of the node's log, estimated from the average size of entries."""
     release: str = ""
+    """Version of geraft that the node runs; empty before 0.1.0."""
     wire_version: int = 0
+    """Version of the node's protocol (docs/upgrades.md); 0 before 0.1.0."""
     log_version: int = 0
+    """Version of the node's log entries (docs/upgrades.md); 0 before 0.1.0."""
     state_error: str = ""
+    """Why the state is in quarantine for differing from the majority's, or empty. apply_error then repeats it."""
     feature_level: int = 0
+    """Feature level of the cluster at last_applied; 0 before 0.2.0."""
     feature_level_supported: int = 0
+    """Highest feature level of the node's release; 0 before 0.2.0."""
     feature_level_allowed: int = 0
+    """Highest feature level that the node's settings permit; 0 before 0.2.0."""
     clock_ahead_seconds: float = 0.0
+    """On a leader, how far its wall clock is ahead of the wall clocks of a majority."""
     date_ahead_seconds: float = 0.0
+    """On a leader, how far the date and time that apps get are ahead of the wall clocks of a majority."""
     state_difference: str = ""
+    """On a leader, which members have different states without being in quarantine; empty if none is known."""
     identity: str = ""
+    """Identity of the cluster, as in ClusterInfo."""
     not_ready_reason: str = ""
+    """Why a write at this node would not succeed now. Empty if it would succeed, and before 0.3.0."""
     databases: tuple[DatabaseStatus, ...] = ()
+    """The databases of geraft.db, ordered by name."""
+    is_quiescent: bool = False
+    """Whether the node of an idle group has suspended its heartbeats and timers; always false before 0.3.0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
