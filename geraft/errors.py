@@ -83,6 +83,11 @@ class SnapshotFailed(NothingHappened):
 class Unreachable(NothingHappened):
     """No server answered at the given addresses."""
 
+    is_of_all_servers = False
+    """Whether the client has tried all servers that it knows, rather than a single one."""
+    is_unresponsive = False
+    """Whether the server accepted the connection but sent nothing in time, as a suspended or busy process does."""
+
 
 class NoFitProcess(Unreachable):
     """No process runs the node of the opened directory, as the takeover failed. The message names the process, and has

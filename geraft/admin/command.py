@@ -93,7 +93,7 @@ class VerbGroup(click.Group):
             exit_code = 1
         except (Failed, GeraftError, OSError) as error:
             message = one_line(error) or type(error).__name__
-            if isinstance(error, Unreachable) and message.startswith("no server answers"):
+            if isinstance(error, Unreachable) and error.is_of_all_servers:
                 message += ". Does a node run there? --seeds names others"
             click.echo(f"geraft: {message}", err=True)
             exit_code = 1
@@ -272,17 +272,20 @@ class SettingParam(click.ParamType[tuple[str, float]]):
     ) -> tuple[str, float]:
         if isinstance(value, tuple):
             return value
-        from geraft.config import typed_number
+        from geraft.config import typed, typed_number
 
         name, equals, number = str(value).partition("=")
+        malformed = f"{value!r} is not of the form NAME=VALUE, with a number for VALUE"
+        if not name or not equals:
+            self.fail(malformed, parameter, context)
         try:
-            if not name or not equals:
-                raise ValueError
+            float(typed(number))
+        except ValueError:
+            self.fail(malformed, parameter, context)
+        try:
             return name, typed_number(name, number)
-        except ValueError as error:
-            if "write" in str(error):
-                self.fail(str(error), parameter, context)
-            self.fail(f"{value!r} is not of the form NAME=VALUE, with a number for VALUE", parameter, context)
+        except ValueError as ambiguous:
+            self.fail(str(ambiguous), parameter, context)
 
 
 class DialParam(click.ParamType[dict[str, str]]):
@@ -468,16 +471,22 @@ def cluster_options(verb: Verb) -> Verb:
     return seeds_option(group_option(verb))
 
 
-def timeout_option(verb: Verb) -> Verb:
+def make_timeout_option(default_seconds: float, help: str) -> Callable[[Verb], Verb]:
+    """Return the decorator for --timeout. The verb gets the parameter timeout_seconds."""
     return click.option(
         "--timeout",
         "timeout_seconds",
         type=click.FloatRange(min=0, min_open=True),
-        default=5.0,
+        default=default_seconds,
         show_default=True,
         metavar="SECONDS",
-        help="Time limit for each answer.",
-    )(verb)
+        help=help,
+    )
+
+
+def timeout_option(verb: Verb) -> Verb:
+    """Add the --timeout of verbs that only send short requests."""
+    return make_timeout_option(5.0, "Time limit for each answer.")(verb)
 
 
 def format_members(members: Sequence[tuple[str, str]]) -> str:

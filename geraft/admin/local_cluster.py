@@ -3,111 +3,32 @@
 from __future__ import annotations
 
 import os
-import select
-import signal
 import subprocess
-import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import IO, Self
+from typing import Self
 
 from geraft.admin.command import Failed, format_members
-from geraft.common.platform import cpu_seconds_of
 from geraft.doctor.disk import filesystem_of
+from geraft.testing.cluster import DidNotStart, NodeProcess
 from geraft.testing.ports import free_addresses
 
-START_TIMEOUT_SECONDS = 30.0
 STOP_TIMEOUT_SECONDS = 15.0
 CERTIFICATES = "certs"
 ADMIN = "admin"
 """Client name in the certificates of an encrypted LocalCluster."""
 
 
-class NodeProcess:
-    """A `geraft serve` process. It watches its stdin, so it ends with this process at the latest."""
-
-    def __init__(self, node_id: str, arguments: list[str], log_path: Path) -> None:
-        self.node_id = node_id
-        self.log_path = log_path
-        self.arguments = ["serve", "--until-stdin-closes", *arguments]
-        self._process: subprocess.Popen[str] | None = None
-        self._log: IO[str] | None = None
-
-    @property
-    def pid(self) -> int:
-        assert self._process is not None
-        return self._process.pid
-
-    @property
-    def running(self) -> bool:
-        return self._process is not None and self._process.poll() is None
-
-    def start(self) -> None:
-        """Start the process without waiting until the node is ready."""
-        self._log = self.log_path.open("a")
-        self._process = self.launch(self._log)
-
-    def launch(self, log: IO[str]) -> subprocess.Popen[str]:
-        """Start the process with pipes for stdin and stdout."""
-        command = [sys.executable, "-m", "geraft", *self.arguments]
-        return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True)
-
-    def wait_until_ready(self, meanwhile: Callable[[], None] | None = None) -> None:
-        """Block until the node is ready. Raises Failed if the process ends. meanwhile: called repeatedly."""
-        assert self._process is not None and self._process.stdout is not None
-        while meanwhile is not None and not select.select([self._process.stdout], [], [], 0.05)[0]:
-            meanwhile()
-        if not self._process.stdout.readline():  # the node prints one line when it is ready, and none if it fails
-            self._process.wait(START_TIMEOUT_SECONDS)
-            lines = self.log_path.read_text(errors="replace").strip().splitlines()
-            raise Failed(f"node {self.node_id} did not start: {lines[-1] if lines else 'it printed no error'}")
-
-    def kill(self) -> None:
-        """Send SIGKILL, and wait until the process has ended."""
-        assert self._process is not None
-        self._process.send_signal(signal.SIGKILL)
-        self._process.wait()
-        self._close()
-
-    @contextmanager
-    def halted(self) -> Iterator[None]:
-        """Context in which the process is suspended, by SIGSTOP and SIGCONT."""
-        os.kill(self.pid, signal.SIGSTOP)
-        try:
-            yield
-        finally:
-            os.kill(self.pid, signal.SIGCONT)
-
-    def ask_to_stop(self) -> None:
-        if self.running:
-            assert self._process is not None
-            self._process.terminate()
-
-    def wait_until_stopped(self, deadline: float) -> None:
-        """Wait until the process has ended, and kill it at the deadline (of time.monotonic())."""
-        if self._process is None:
-            return
-        try:
-            self._process.wait(max(0.0, deadline - time.monotonic()))
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
-        self._close()
-
-    def cpu_seconds(self) -> float:
-        """CPU time of the process since its start."""
-        return cpu_seconds_of(self.pid)
-
-    def _close(self) -> None:
-        if self._process is not None:
-            for pipe in (self._process.stdin, self._process.stdout):
-                if pipe is not None:
-                    pipe.close()
-        if self._log is not None:
-            self._log.close()
+def wait_until_started(node: NodeProcess, meanwhile: Callable[[], None] | None = None) -> None:
+    """Call NodeProcess.wait_until_ready for a verb: raises Failed instead of DidNotStart."""
+    try:
+        node.wait_until_ready(meanwhile)
+    except DidNotStart as error:
+        raise Failed(f"a node did not start: {error}") from None
 
 
 def make_certificates(directory: str, members: Iterable[str]) -> None:
@@ -131,7 +52,8 @@ class LocalCluster:
     encrypted: use TLS with new certificates.
     """
 
-    node_kind = NodeProcess
+    node_kind: Callable[[str, list[str], Path], NodeProcess] = staticmethod(partial(NodeProcess, may_fork=False))
+    """Creates a node from its id, arguments and log file. Nodes start as in production, so that figures are real."""
 
     def __init__(
         self,
@@ -177,14 +99,17 @@ class LocalCluster:
         for node in self.nodes.values():
             node.start()
         for node in self.nodes.values():
-            node.wait_until_ready()
+            wait_until_started(node)
 
     def stop(self) -> None:
         for node in self.nodes.values():
-            node.ask_to_stop()
+            node.terminate()
         deadline = time.monotonic() + STOP_TIMEOUT_SECONDS
         for node in self.nodes.values():
-            node.wait_until_stopped(deadline)
+            if node.running:
+                with suppress(subprocess.TimeoutExpired):
+                    node.wait_until_ended(max(deadline - time.monotonic(), 0.0))
+            node.kill()
 
     def __enter__(self) -> Self:
         try:

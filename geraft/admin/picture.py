@@ -100,6 +100,11 @@ def lag_of(node: dict[str, Any], leader: dict[str, Any] | None) -> int | None:
     return max(int(leader["last_log_index"]) - held, 0)
 
 
+def leader_refusal_of(node: dict[str, Any]) -> str:
+    """Return why the connection between the node and its leader is refused; "" if it is not."""
+    return next((peer["refusal"] for peer in node["peers"] if peer["id"] == node["leader_id"]), "")
+
+
 def _member(
     node: dict[str, Any], leader: dict[str, Any] | None, earlier: dict[str, Any] | None, seconds: float
 ) -> Figures:
@@ -109,11 +114,12 @@ def _member(
     shown["carrier"] = peer.get("carrier", "") if peer else ""
     shown["voter"] = peer["voter"] if peer else node.get("membership", "voter") != "learner"
     if "error" in node:
-        return {**shown, "role": "unreachable", "explanation": _why(node), "troubles": [_why(node)]}
+        return {**shown, "role": "unreachable", "explanation": error_of(node), "troubles": [error_of(node)]}
     shown |= {name: node[name] for name in ("role", "term", "leader_id", "explanation", "membership")}
     shown |= {name: node[name] for name in ("last_log_index", "commit_index", "last_applied")}
     shown |= {name: node[name] for name in ("snapshot_index", "snapshot_size_bytes", "log_size_bytes", "process_id")}
     shown |= {name: node[name] for name in LEVELS if name in node}
+    shown["leader_refusal"] = leader_refusal_of(node)
     shown["log_entries"] = node["last_log_index"] - node["log_base_index"]
     shown["waiting"] = node["writes_waiting"] + node["reads_waiting"] + node["calls_parked"]
     shown["troubles"] = [text for text in (node["apply_error"], node["snapshot_error"]) if text]
@@ -128,8 +134,8 @@ def _member(
     return shown
 
 
-def _why(node: dict[str, Any]) -> str:
-    """Why the node does not answer, without the address at the beginning."""
+def error_of(node: dict[str, Any]) -> str:
+    """Return the error of a node that does not answer, without the address at its beginning."""
     error: str = node["error"]
     return error.removeprefix(f"{node['address']}: ")
 
@@ -163,26 +169,32 @@ def _quantile(counts: Sequence[int], wanted: float) -> float:
 
 
 def _slow(members: Sequence[Figures], leader: dict[str, Any] | None) -> Iterator[Figures]:
-    """Yield slow members with what they are slow at."""
+    """Yield the id of each slow member, the cause (disk, answers or lag), and a description of it."""
+
+    def slow(id: str, cause: str, description: str) -> Figures:
+        return {"id": id, "cause": cause, "sentence": description}  # the last key is part of the released HTTP API
+
+    latencies = (("disk", "a write to its disk takes", _disk_ms), ("answers", "it answers after", _answer_ms))
     answering = [member for member in members if member["role"] != "unreachable"]
     for member in answering:
         others = [other for other in answering if other is not member]
-        for what, of in (("a write to its disk takes", _disk_ms), ("it answers after", lambda one: one["answer_ms"])):
-            own, theirs = of(member), [ms for ms in map(of, others) if ms is not None]
+        for cause, what, ms_of in latencies:
+            own, theirs = ms_of(member), [ms for ms in map(ms_of, others) if ms is not None]
             if own is not None and theirs and own >= max(SLOW_MS, SLOW_FACTOR * median(theirs)):
-                yield {"id": member["id"], "sentence": f"{what} {own:.0f} ms, and {median(theirs):.0f} ms elsewhere"}
+                yield slow(member["id"], cause, f"{what} {own:.0f} ms, and {median(theirs):.0f} ms elsewhere")
                 break
         else:
             if (member["lag_entries"] or 0) >= LAG_ENTRIES:
-                yield {"id": member["id"], "sentence": f"it lacks {member['lag_entries']:,} entries"}
+                yield slow(member["id"], "lag", f"it lacks {member['lag_entries']:,} entries")
     heard = {member["id"]: member["heard_seconds_ago"] for member in members if member["role"] == "unreachable"}
     if leader is not None:
         for id, seconds in heard.items():
             if seconds is not None and seconds < HEARD_SECONDS:
-                yield {
-                    "id": id,
-                    "sentence": "the leader gets its messages, but it does not answer us in time",
-                }
+                yield slow(id, "answers", "the leader gets its messages, but it does not answer us in time")
+
+
+def _answer_ms(member: Figures) -> float | None:
+    return float(member["answer_ms"])
 
 
 def _disk_ms(member: Figures) -> float | None:
@@ -210,7 +222,7 @@ def events_between(now: ClusterSample, before: ClusterSample) -> Iterator[tuple[
             continue
         if "error" in node or "error" in was:
             if "error" not in was:
-                yield "bad", f"{id} does not answer: {_why(node)}"
+                yield "bad", f"{id} does not answer: {error_of(node)}"
             elif "error" not in node:
                 yield "good", f"{id} answers again"
             continue

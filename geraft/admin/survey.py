@@ -58,7 +58,7 @@ def query_status(client: Client, address: str, timeout_seconds: float) -> dict[s
                 return asdict(client.status(address, timeout_seconds=max(deadline - time.monotonic(), PAUSE_SECONDS)))
             except Unreachable as error:
                 # The node loads gRPC for its first caller, which takes longer than the time limit of a connection.
-                if "does not respond" not in str(error) or time.monotonic() + PAUSE_SECONDS > deadline:
+                if not error.is_unresponsive or time.monotonic() + PAUSE_SECONDS > deadline:
                     raise
                 time.sleep(PAUSE_SECONDS)
     except UnknownGroup as error:

@@ -3,6 +3,7 @@
 serve           runs a node of the key-value store or of an app
 status, monitor, config, membership     status, settings and members of running nodes
 monitoring      the interactive display of `geraft monitor`
+table           renders the tables of status and monitor
 doctor          prints what geraft.doctor finds
 secret          prints a new secret
 access, certs   rules for clients, certificates and tokens

@@ -12,7 +12,15 @@ from pathlib import Path
 
 import click
 
-from geraft.admin.command import AddressParam, Failed, client_of, cluster_options, group_option, one_line
+from geraft.admin.command import (
+    AddressParam,
+    Failed,
+    client_of,
+    cluster_options,
+    group_option,
+    make_timeout_option,
+    one_line,
+)
 from geraft.cli.backup_files import BackupDirectory, encrypt_backup, key_option
 from geraft.client.backups import LEADER_SECONDS, Backup
 from geraft.errors import GeraftError, NotLeader
@@ -33,15 +41,7 @@ from geraft.storage.node_files import check_no_node_file
 @click.option(
     "--if-leader", is_flag=True, help="Do nothing unless --node is the leader: for a schedule on each machine."
 )
-@click.option(
-    "--timeout",
-    "timeout_seconds",
-    type=click.FloatRange(min=0, min_open=True),
-    default=600.0,
-    show_default=True,
-    metavar="SECONDS",
-    help="Time limit for the whole backup.",
-)
+@make_timeout_option(600.0, "Time limit for the whole backup.")
 @key_option
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
 @click.option(
@@ -157,15 +157,7 @@ def _describe(made: Backup) -> str:
 @click.command()
 @click.argument("address", type=AddressParam())
 @group_option
-@click.option(
-    "--timeout",
-    "timeout_seconds",
-    type=click.FloatRange(min=0, min_open=True),
-    default=60.0,
-    show_default=True,
-    metavar="SECONDS",
-    help="Time limit for the snapshot.",
-)
+@make_timeout_option(60.0, "Time limit for the snapshot.")
 def snapshot(address: str, group: str, timeout_seconds: float) -> None:
     """Create a snapshot on the node at ADDRESS now, from its last snapshot and the log.
 

@@ -20,6 +20,7 @@ import click
 from geraft.admin.command import Failed, Verb, VerbGroup
 from geraft.admin.local_cluster import ADMIN, LocalCluster, directory_on_disk
 from geraft.cli.serve import StorageParam, make_app_and_storage
+from geraft.common.platform import cpu_seconds_of
 from geraft.doctor.disk import filesystem_of
 
 if TYPE_CHECKING:
@@ -377,4 +378,4 @@ def _cpu_seconds(cluster: LocalCluster) -> dict[str, float]:
     own = resource.getrusage(resource.RUSAGE_SELF)
     name = "this process" + ("" if "n1" in cluster.nodes else " (n1 and the callers)")
     seconds = {name: own.ru_utime + own.ru_stime}
-    return seconds | {node_id: node.cpu_seconds() for node_id, node in cluster.nodes.items()}
+    return seconds | {node_id: cpu_seconds_of(node.pid) for node_id, node in cluster.nodes.items()}

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from geraft.admin.command import Failed
+from geraft.admin.command import Failed, make_timeout_option
 
 if TYPE_CHECKING:
     from geraft.testing.objects import Calls
@@ -28,15 +28,7 @@ if TYPE_CHECKING:
     help="File with one command per line; - for stdin.  [default: 100 generated commands]",
 )
 @click.option("--base64", "is_base64", is_flag=True, help="Lines are base64 instead of text.")
-@click.option(
-    "--timeout",
-    "timeout_seconds",
-    type=click.FloatRange(min=0, min_open=True),
-    default=60.0,
-    show_default=True,
-    metavar="SECONDS",
-    help="Time limit for each process that replays the commands.",
-)
+@make_timeout_option(60.0, "Time limit for each process that replays the commands.")
 def check_app(factory: str, file: BinaryIO | None, is_base64: bool, timeout_seconds: float) -> None:
     """Replay commands under all differences that nodes can have, and report where replies or states differ.
 

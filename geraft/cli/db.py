@@ -24,6 +24,7 @@ from geraft.admin.command import (
     current_site,
     explain_state_errors,
     make_app,
+    make_timeout_option,
     one_line,
     tls_option,
 )
@@ -63,15 +64,7 @@ def _database_options(verb: Verb) -> Verb:
             default=None,
             help="Class of the node, such as geraft.structures:Structures. Needed if no process runs the node.",
         ),
-        click.option(
-            "--timeout",
-            "timeout_seconds",
-            type=click.FloatRange(min=0, min_open=True),
-            default=30.0,
-            show_default=True,
-            metavar="SECONDS",
-            help="Time limit for the start of the node, and for the wait for a lock.",
-        ),
+        make_timeout_option(30.0, "Time limit for the start of the node, and for the wait for a lock."),
         tls_option,
     ]
     for option in reversed(options):

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Self
 import click
 
 from geraft.admin.command import Failed
-from geraft.admin.local_cluster import ADMIN, LocalCluster, directory_on_disk
+from geraft.admin.local_cluster import ADMIN, LocalCluster, directory_on_disk, wait_until_started
 from geraft.doctor.disk import filesystem_of
 from geraft.errors import GeraftError, OutcomeUnknown
 
@@ -189,7 +189,7 @@ class Demo:
             target = now.commit_index
         restarted_at = time.monotonic()
         dead.start()
-        dead.wait_until_ready(lambda: progress.show(len(self.acknowledged)))
+        wait_until_started(dead, lambda: progress.show(len(self.acknowledged)))
         while (now := status_of(client, old.address)) is None or now.last_applied < target:
             self._check_callers()
             if time.monotonic() > restarted_at + STALL_SECONDS:

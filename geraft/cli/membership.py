@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from geraft.admin.command import AddressParam, Failed, NodeIdParam, client_of, cluster_options, group_option
+from geraft.admin.command import (
+    AddressParam,
+    Failed,
+    NodeIdParam,
+    client_of,
+    cluster_options,
+    group_option,
+    make_timeout_option,
+)
 from geraft.errors import GeraftError
 
 if TYPE_CHECKING:
@@ -17,14 +25,8 @@ Verb = TypeVar("Verb", bound=Callable[..., Any])
 
 
 def _timeout_option(verb: Verb) -> Verb:
-    return click.option(
-        "--timeout",
-        "timeout_seconds",
-        type=click.FloatRange(min=0, min_open=True),
-        default=30.0,
-        show_default=True,
-        metavar="SECONDS",
-        help="Time limit. A new voter has to catch up first, which takes longer with more data.",
+    return make_timeout_option(
+        30.0, "Time limit. A new voter has to catch up first, which takes longer with more data."
     )(verb)
 
 

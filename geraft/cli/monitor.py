@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.admin.command import Failed, client_of, cluster_options
-from geraft.admin.picture import headline, lag_of, leader_of
+from geraft.admin.command import Failed, client_of, cluster_options, make_timeout_option
+from geraft.admin.picture import headline, lag_of, leader_of, leader_refusal_of
 from geraft.cli.status import collect_statuses, explain_silence
 from geraft.common.versions import describe_cluster_level
 
@@ -60,15 +60,7 @@ class Sample:
     metavar="SECONDS",
     help="Interval between two frames.",
 )
-@click.option(
-    "--timeout",
-    "timeout_seconds",
-    type=click.FloatRange(min=0, min_open=True),
-    default=1.0,
-    show_default=True,
-    metavar="SECONDS",
-    help="Time limit for the answer of each node.",
-)
+@make_timeout_option(1.0, "Time limit for the answer of each node.")
 @click.option("--once", is_flag=True, help="Print one frame and exit, with 1 if no node answers.")
 def monitor(seeds: tuple[str, ...], group: str, interval_seconds: float, timeout_seconds: float, once: bool) -> None:
     """Watch a cluster live: leader, progress, rates and lag of each member, and waiting calls.
@@ -140,11 +132,9 @@ def frame(now: Sample, before: Sample | None, width: int = PLAIN_WIDTH) -> Rende
     width: of the terminal. If it is too narrow for all columns, those in LEAST_FIRST are left out first.
     """
     from rich.console import Group
-    from rich.padding import Padding
-    from rich.table import Table
     from rich.text import Text
 
-    from geraft.cli.monitoring.columns import fitting
+    from geraft.cli.table import render_table
 
     leader = leader_of(now.nodes)
     rows: list[tuple[list[Text], str]] = []
@@ -175,21 +165,17 @@ def frame(now: Sample, before: Sample | None, width: int = PLAIN_WIDTH) -> Rende
         cells = [Text(cell) for cell in row]
         cells[COLUMNS.index("lag")].stylize("yellow" if lag else "")
         rows.append((cells, "bold green" if node is leader else ""))
-    widths = {name: max([len(name), *(len(cells[at]) for cells, _ in rows)]) + 1 for at, name in enumerate(COLUMNS)}
-    kept = fitting(widths, LEAST_FIRST, width)
-    table = Table(box=None, pad_edge=False, expand=False)
-    for at, name in enumerate(COLUMNS):
-        if name in kept:
-            table.add_column(name, justify="left" if at < 3 else "right", no_wrap=name == "member")
-    for cells, style in rows:
-        table.add_row(*(cell for cell, name in zip(cells, COLUMNS, strict=True) if name in kept), style=style)
+    columns = {name: [cells[at] for cells, _ in rows] for at, name in enumerate(COLUMNS)}
+    lines = render_table(columns, COLUMNS[:3], width=width, dispensable=LEAST_FIRST)
+    for line, style in zip(lines, ["bold", *(style for _, style in rows)], strict=True):
+        line.style = style
     notes = [
         Text.assemble((f"{node['id']}: ", "bold"), node["explanation"])
         for node in now.answering.values()
-        if node is leader or not node["leader_id"] or node["apply_error"] or "in vain" in node["explanation"]
+        if node is leader or not node["leader_id"] or node["apply_error"] or leader_refusal_of(node)
     ]
     notes += [Text(level)] if (level := describe_cluster_level(now.nodes)) else []
-    return Group(_headline(now, leader), Padding(table, (1, 0)), *notes)
+    return Group(_headline(now, leader), Text(), *lines, Text(), *notes)
 
 
 def _headline(now: Sample, leader: dict[str, Any] | None) -> RenderableType:

@@ -10,8 +10,8 @@ from typing import Any
 
 import click
 
-from geraft.admin.command import Failed, client_of, cluster_options, one_line, timeout_option
-from geraft.admin.picture import databases_of
+from geraft.admin.command import Failed, client_of, cluster_options, make_timeout_option, one_line, timeout_option
+from geraft.admin.picture import databases_of, error_of
 from geraft.admin.survey import query_status, survey_members
 from geraft.common.versions import describe_cluster_level, describe_releases
 from geraft.doctor.clocks import summarize_clocks
@@ -33,15 +33,7 @@ COLUMNS = {
 
 @click.command()
 @cluster_options
-@click.option(
-    "--timeout",
-    "timeout_seconds",
-    type=click.FloatRange(min=0, min_open=True),
-    default=2.0,
-    show_default=True,
-    metavar="SECONDS",
-    help="Time limit for the answer of each node.",
-)
+@make_timeout_option(2.0, "Time limit for the answer of each node.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON with all fields.")
 @click.option("--check", is_flag=True, help="Exit with 1 unless a leader accepts writes and finds no different states.")
 def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: bool, check: bool) -> None:
@@ -127,33 +119,31 @@ def collect_statuses(seeds: tuple[str, ...], timeout_seconds: float, group: str 
 
 def _print_table(nodes: list[dict[str, Any]]) -> None:
     from rich.console import Console
-    from rich.table import Table
 
-    console = Console(highlight=False, markup=False, emoji=False)  # errors of apps may contain brackets and colons
-    table = Table(box=None, pad_edge=False)
-    for name, heading in COLUMNS.items():
-        number = name in ("term", "commit_index", "last_applied", "last_log_index")
-        table.add_column(heading, justify="right" if number else "left", overflow="fold")
-    for node in nodes:
-        if "unknown_group" in node:
-            error = node["error"].removeprefix(f"{node['address']}: ")
-            table.add_row(node["id"], node["address"], "not there", *[""] * 5, error, style="red")
-        elif "error" in node:
-            why = node["error"].removeprefix(f"{node['address']}: ")
-            row = [node["id"], node["address"], "unreachable", *[""] * 5, why]
-            table.add_row(*row, style="red")
-        else:
-            row = [str(node[name]) for name in COLUMNS]
-            if node["apply_error"] not in node["explanation"]:
-                fails = "" if node["state_error"] else "the app fails: "
-                row[-1] += f"; {fails}{node['apply_error']}"
-            table.add_row(*row, style="bold" if node["role"] == "leader" else None)
-    if not console.is_terminal:
-        console.width = 1000  # one line per node, for programs that read the output
+    from geraft.cli.table import render_table
+
+    console = Console()
+    rows = [_row(node) for node in nodes]
+    columns = {heading: [row[at] for row in rows] for at, heading in enumerate(COLUMNS.values())}
+    width = console.width if console.is_terminal else None  # programs that read the output get one line per node
+    lines = render_table(columns, ("id", "address", "role", "leader", "state"), width=width, wraps_last=True)
+    styles = ["red" if "error" in node else "bold" if node["role"] == "leader" else "" for node in nodes]
     with console.capture() as printed:
-        console.print(table)
-    for line in printed.get().splitlines():
-        click.echo(line.rstrip())
+        for line, style in zip(lines, ["bold", *styles], strict=True):
+            line.rstrip()
+            console.print(line, style=style, soft_wrap=True)
+    click.echo(printed.get(), nl=False)
+
+
+def _row(node: dict[str, Any]) -> list[str]:
+    if "error" in node:
+        role = "not there" if "unknown_group" in node else "unreachable"
+        return [node["id"], node["address"], role, *[""] * 5, error_of(node)]
+    row = [str(node[name]) for name in COLUMNS]
+    if node["apply_error"] not in node["explanation"]:
+        fails = "" if node["state_error"] else "the app fails: "
+        row[-1] += f"; {fails}{node['apply_error']}"
+    return row
 
 
 @click.command(name="cluster-info")

@@ -285,7 +285,9 @@ class LeaderProbe:
             are_all_wrong = all(isinstance(self.errors.get(address), WrongCluster) for address in self.asked)
             wrong.is_final = are_all_wrong and any(isinstance(error, OwnAddressTaken) for error in errors)
             return wrong
-        return Unreachable(f"no server answers: {self.sentence()}")
+        unreachable = Unreachable(f"no server answers: {self.sentence()}")
+        unreachable.is_of_all_servers = True
+        return unreachable
 
 
 class OpenQuestion:

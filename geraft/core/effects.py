@@ -292,11 +292,18 @@ class LogTruncated:
     last: EntryId
 
 
+class AlarmCause(Enum):
+    LOST_DATA = "a member has lost acknowledged data"
+    WALL_CLOCK = "the wall clocks are behind the date and time of the log"
+    OTHER = "other"
+
+
 @frozen_dataclass
 class Alarm:
     """Something happened that is impossible in a sound cluster, and was refused. sentence: for operators."""
 
     sentence: str
+    cause: AlarmCause = AlarmCause.OTHER
 
 
 Effect = (

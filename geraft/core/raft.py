@@ -27,6 +27,7 @@ from geraft.core import (
     transfer,
 )
 from geraft.core.effects import (
+    AlarmCause,
     Effect,
     Role,
 )
@@ -119,7 +120,8 @@ class Raft(RaftState):
                 self.members_with_lost_data.add(message.sender)
                 self.alarm(
                     f"{message.sender} has lost entries or a vote that it had acknowledged, so no majority may include"
-                    f" it: {advice_after_data_loss(message.sender)}"
+                    f" it: {advice_after_data_loss(message.sender)}",
+                    AlarmCause.LOST_DATA,
                 )
         if isinstance(message, RequestVoteReply) and message.removed_at:
             self.note_removal(message.removed_at)

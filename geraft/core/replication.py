@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from geraft.core import leaving, roles
-from geraft.core.effects import LoadEntries, LogTruncated, ProposalAccepted, ProposalRefused, RefusalReason
+from geraft.core.effects import AlarmCause, LoadEntries, LogTruncated, ProposalAccepted, ProposalRefused, RefusalReason
 from geraft.core.entries import EntryBatch, EntryId, EntryKind, total_bytes
 from geraft.core.messages import (
     AcknowledgedState,
@@ -145,7 +145,10 @@ def acknowledged_by(
 def restart_replication(raft: RaftState, leader: Leadership, id: str) -> None:
     """Probe a follower that has lost acknowledged entries, as if we had never heard from it."""
     if id not in raft.members_with_lost_data:
-        raft.alarm(f"{id} has lost entries that it had acknowledged; it does not vote, so it receives them again")
+        raft.alarm(
+            f"{id} has lost entries that it had acknowledged; it does not vote, so it receives them again",
+            AlarmCause.LOST_DATA,
+        )
     leader.progress[id] = FollowerProgress(next_index=raft.log.last_entry.index + 1, now_seconds=raft.now)
     send_probe(raft, leader, id)
 

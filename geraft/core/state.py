@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from geraft.core.effects import (
     Alarm,
+    AlarmCause,
     Apply,
     CancelFetch,
     Committed,
@@ -357,9 +358,9 @@ class RaftState:
     def emit(self, effect: Effect) -> None:
         self._effects.append(effect)
 
-    def alarm(self, sentence: str) -> None:
+    def alarm(self, sentence: str, cause: AlarmCause = AlarmCause.OTHER) -> None:
         """Report an event that is impossible in a sound cluster, and was refused."""
-        self.emit(Alarm(sentence=sentence))
+        self.emit(Alarm(sentence=sentence, cause=cause))
 
     def send(self, to: str, message: PeerMessage) -> None:
         """Send without waiting for the disk."""
@@ -423,7 +424,8 @@ class RaftState:
             self.alarm(
                 f"the store of {self.id} has lost {what_is_lost}, which it had acknowledged: an older copy of it was"
                 f" restored, or the disk lost synced data. No majority may include this server any more:"
-                f" {advice_after_data_loss(self.id)}"
+                f" {advice_after_data_loss(self.id)}",
+                AlarmCause.LOST_DATA,
             )
 
     def reset_to(self, snapshot: Snapshot) -> None:

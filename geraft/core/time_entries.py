@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from geraft.core import replication
+from geraft.core.effects import AlarmCause
 from geraft.core.entries import EntryKind
 from geraft.core.log_time import CLOCK_BEHIND_US
 
@@ -29,14 +30,16 @@ def tick(raft: RaftState, leader: Leadership) -> None:
         leader.warned_of_wall_clock = True
         raft.alarm(
             f"the wall clock of {raft.id}, or those of a majority, are {ahead_us / 1e6:.0f} s behind the log: the app's"
-            " date and time stand still until they catch up. Correct the clocks, or upgrade all members"
+            " date and time stand still until they catch up. Correct the clocks, or upgrade all members",
+            AlarmCause.WALL_CLOCK,
         )
     if raft.now < leader.next_time_entry_at_seconds or leader.transfer is not None:
         return
     if returns:
         raft.alarm(
             f"date and time of the cluster go back by {ahead_us / 1e6:.0f} s, to the wall clocks of a majority: these"
-            " were ahead before, or are wrong now"
+            " were ahead before, or are wrong now",
+            AlarmCause.WALL_CLOCK,
         )
     if returns or clock.is_due(raft.now, raft.configuration):
         leader.next_time_entry_at_seconds = raft.now + raft.settings.heartbeat_interval_seconds

@@ -217,6 +217,12 @@ def _process(member: MemberReport) -> Iterator[Finding]:
             )
 
 
+def _is_level_held(up: Sequence[MemberReport]) -> bool:
+    """Whether the setting feature_level_max of a member keeps the cluster below the level that its release supports."""
+    level = max(member.status["feature_level"] for member in up)
+    return any(max(level, one.status["feature_level_allowed"]) < one.status["feature_level_supported"] for one in up)
+
+
 def _releases(up: Sequence[MemberReport]) -> Iterator[Finding]:
     levels = describe_cluster_level(member.status for member in up)
     if mixed := describe_releases({member.id: member.status["release"] for member in up}):
@@ -226,7 +232,7 @@ def _releases(up: Sequence[MemberReport]) -> Iterator[Finding]:
             "complete the upgrade: docs/upgrades.md",
             serious=False,
         )
-    elif "waits for" in levels:
+    elif _is_level_held(up):
         yield Finding(
             "cluster",
             f"it has {levels}",

@@ -17,7 +17,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
 from typing import IO, Self, TypeVar
@@ -35,6 +36,7 @@ from geraft.testing.fork_server import ForkedProcess, start_forked
 from geraft.testing.links import Links
 from geraft.testing.namespaces import Namespaces
 from geraft.testing.ports import free_addresses as free_addresses
+from geraft.testing.ports import is_taken
 
 T = TypeVar("T")
 
@@ -96,10 +98,12 @@ class NodeProcess:
         *,
         patched: bool = False,
         prefix: Iterable[str] = (),
+        may_fork: bool = True,
     ) -> None:
         """patched: run it with the standard library monkey-patched by gevent, as in a web server on gevent.
 
         prefix: a command that replaces itself with the command after it, so that the process id stays the same.
+        may_fork: start the process from a fork server where the system allows that, which is ten times as fast.
         """
         self.id = node_id
         self.log_path = log_path
@@ -111,7 +115,7 @@ class NodeProcess:
         self.environment: dict[str, str] = {}
         """Variables for the next start, in addition to those of the present process."""
         self._interpreter = [*prefix, sys.executable, *module]
-        self._may_be_forked = fork_server.POSSIBLE and not prefix
+        self._may_be_forked = may_fork and fork_server.POSSIBLE and not prefix
         self._modules = fork_server.PATCHED if patched else fork_server.MODULES
         self._process: subprocess.Popen[str] | ForkedProcess | None = None
 
@@ -131,7 +135,9 @@ class NodeProcess:
     def start(self) -> None:
         """Start the process and return at once."""
         assert not self.running, f"{self.id} runs already"
-        source = str(Path(geraft.__file__).resolve().parent.parent)
+        root = Path(geraft.__file__).resolve().parent.parent
+        is_installed = root.name in ("site-packages", "dist-packages")  # these must not precede the standard library
+        source = "" if is_installed else str(root)
         path = os.pathsep.join(filter(None, [source, os.environ.get("PYTHONPATH", "")]))
         environment = {**os.environ, **self.environment, "PYTHONPATH": path}
         command = ["serve", "--until-stdin-closes", *self.arguments]
@@ -149,14 +155,16 @@ class NodeProcess:
                     env=environment,
                 )
 
-    def wait_until_ready(self) -> None:
-        """Block until the node takes part in the cluster. Raises DidNotStart."""
+    def wait_until_ready(self, meanwhile: Callable[[], None] | None = None) -> None:
+        """Block until the node takes part in the cluster. Raises DidNotStart. meanwhile: called 20 times a second."""
         assert self._process is not None and self._process.stdout is not None
+        while meanwhile is not None and not select.select([self._process.stdout], [], [], 0.05)[0]:
+            meanwhile()
         select.select([self._process.stdout], [], [], START_TIMEOUT_SECONDS)
         if self._process.poll() is not None or not self._process.stdout.readline():
             self.kill()
             lines = self.said().strip().splitlines()
-            raise DidNotStart(f"{self.id}: {lines[-1] if lines else 'it said nothing'}")
+            raise DidNotStart(f"{self.id}: {lines[-1] if lines else 'it printed no error'}")
 
     def kill(self) -> None:
         """Send SIGKILL, as if the machine had failed. May be called again."""
@@ -186,6 +194,15 @@ class NodeProcess:
         if self.paused and self.running:
             os.kill(self.pid, signal.SIGCONT)
         self.paused = False
+
+    @contextmanager
+    def halted(self) -> Iterator[None]:
+        """Pause the process for the duration of the block."""
+        self.pause()
+        try:
+            yield
+        finally:
+            self.resume()
 
     def _end(self, timeout_seconds: float) -> int:
         assert self._process is not None
@@ -301,9 +318,9 @@ class Cluster:
             try:
                 for node in wanted:
                     node.wait_until_ready()
-            except DidNotStart as error:
-                collision = "in use" in str(error) or "was taken" in str(error)
-                if not (first and self._addresses_are_ours and attempt < 4 and collision):
+            except DidNotStart:
+                # The failed node has ended, so only another process can hold its address.
+                if not (first and self._addresses_are_ours and attempt < 4 and is_taken(self.address(node.id))):
                     raise
                 for node in wanted:
                     node.kill()

@@ -46,6 +46,8 @@ CHECKPOINTS_MAX = 200
 """Maximum number of entries, spread evenly, after which state and answers are compared and snapshots restored."""
 SHOWN_MAX = 5
 """Maximum number of differences printed."""
+_RAISED, _REFUSED = "raised ", "refused: "
+"""Tags of the outcomes that a replaying process reports instead of a reply."""
 TIME_ZERO = 1_800_000_000.0
 """Unix time of the log before its first entry, for apps that use the log's time."""
 RESTORES_ONCE_MAX = 16
@@ -362,9 +364,9 @@ class _Replica:
             if not isinstance(reply, bytes):
                 raise TypeError(f"process_write must give bytes, not {type(reply).__name__}")
         except Refused as refused:
-            return f"refused: {refused}"
+            return f"{_REFUSED}{refused}"
         except Exception as error:
-            return f"raised {error!r}"
+            return f"{_RAISED}{error!r}"
         if snapshot_request is MakeSnapshot.COPY:
             self._copied = entry
         return _encode(reply)
@@ -375,7 +377,7 @@ class _Replica:
             reply = self.write(command, entry)
             with suppress(Exception):
                 self.commit(entry)
-        return self.write(command, entry) if reply.startswith("raised") else reply
+        return self.write(command, entry) if reply.startswith(_RAISED) else reply
 
     def commit(self, entry: int) -> None:
         """Commit the state of an app that keeps it on a disk of its own; other apps need no commit."""
@@ -386,7 +388,7 @@ class _Replica:
         try:
             return _encode(self.app.process_read(query))
         except Exception as error:
-            return f"raised {error!r}"
+            return f"{_RAISED}{error!r}"
 
     def copy(self, entry: int) -> list[bytes] | None:
         """Return a snapshot of the present state made by the app itself; None if it made none at this entry."""
@@ -484,7 +486,7 @@ class _Replayer:
         try:
             yield replay
         except Exception as error:
-            replay["failure"] = f"raised {error!r}"
+            replay["failure"] = f"{_RAISED}{error!r}"
 
     def _entries(
         self,
@@ -504,7 +506,7 @@ class _Replayer:
                 yield entry
                 continue
             replay["replies"][entry] = write(replica, self.commands[entry - 1], entry)
-            if replay["replies"][entry].startswith("raised"):
+            if replay["replies"][entry].startswith(_RAISED):
                 return
             replica.commit(entry)
             yield entry
@@ -536,7 +538,7 @@ class _Replayer:
         """Replay without the commands that the app refused: as they must not change its state, the result must be the
         same.
         """
-        self._left_out = {entry for entry, reply in first["replies"].items() if reply.startswith("refused")}
+        self._left_out = {entry for entry, reply in first["replies"].items() if reply.startswith(_REFUSED)}
         replays = [self.plain("without the commands that it refused")] if self._left_out else []
         self._left_out = set()
         return replays
@@ -641,7 +643,7 @@ def _compare_entry(
     """Return (what, key, expected, actual) of the first difference from the reference at the entry."""
     expected, actual = reference["replies"].get(entry), replay["replies"].get(entry)
     if actual is not None and expected is not None:
-        if actual.startswith("raised") and replay is reference:
+        if actual.startswith(_RAISED) and replay is reference:
             return "reply", None, "process_write must answer", f"it {actual}"
         if actual != expected:
             return "reply", None, _shown_text(expected), _shown_text(actual)

@@ -61,6 +61,15 @@ def free_addresses(count: int) -> list[str]:
     return found
 
 
+def is_taken(address: str) -> bool:
+    """Whether an open socket holds this address from free_addresses. Closed connections do not count."""
+    try:
+        socket.create_server(("127.0.0.1", int(address.rpartition(":")[2]))).close()
+    except OSError:
+        return True
+    return False
+
+
 def _is_free(port: int) -> bool:
     with socket.socket() as probe:
         try:

@@ -239,7 +239,11 @@ def _enable_wal(database: Database) -> None:
         try:
             return database.enable_wal()
         except sqlite3.OperationalError as error:
-            if "locked" not in str(error) or time.monotonic() > until:
+            is_locked = error.sqlite_errorcode & 0xFF in (
+                sqlite3.SQLITE_BUSY,
+                sqlite3.SQLITE_LOCKED,
+            )  # the primary code
+            if not is_locked or time.monotonic() > until:
                 raise
             time.sleep(BUSY_PAUSE_SECONDS)
 

@@ -8,13 +8,13 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Any
 
 from click.testing import CliRunner
 
-from geraft.admin.local_cluster import LocalCluster, NodeProcess
+from geraft.admin.local_cluster import LocalCluster
 from geraft.cli import main
 from geraft.testing import fork_server
+from geraft.testing.cluster import NodeProcess
 from geraft.testing.fork_server import ForkedProcess
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -48,15 +48,10 @@ def start(arguments: list[str], stderr: int, directory: Path | None = None) -> P
     )
 
 
-class _ForkedNode(NodeProcess):
-    def launch(self, log: IO[str]) -> Any:
-        return start(self.arguments, log.fileno())
-
-
 class ForkedCluster(LocalCluster):
     """A LocalCluster for tests that do not depend on how its nodes are started."""
 
-    node_kind = _ForkedNode
+    node_kind = NodeProcess
 
 
 @contextmanager

@@ -35,7 +35,7 @@ def measured(disk: Durations = NONE, **elections: int) -> Measurements:
 
 def node(id: str, role: str = "follower", **others: Any) -> dict[str, Any]:
     peers = [
-        {"id": peer, "match_index": 100, "heard_seconds_ago": 0.0, "voter": True}
+        {"id": peer, "match_index": 100, "heard_seconds_ago": 0.0, "voter": True, "refusal": ""}
         for peer in ("n1", "n2", "n3")
         if peer != id
     ]

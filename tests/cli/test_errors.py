@@ -36,6 +36,8 @@ from geraft.testing.ports import free_addresses
         (["kv", "put", "\udcff", "value"], "valid UTF-8, not '\\udcff'"),
         (["kv", "list", "\udcff"], "valid UTF-8"),
         (["serve", "--id", "n1", "--storage", "memory", "--cluster-name", "\udcff"], "valid UTF-8"),
+        (["config", "set", "trailing_entries=write"], "not of the form NAME=VALUE"),
+        (["config", "set", "trailing_entries=10.000"], "10 or 10000"),
         (["demo", "--writes", "0"], "0"),
         (["bench", "write", "--callers", "many"], "many"),
     ],

@@ -51,7 +51,7 @@ def test_picture_names_slow_members_with_the_reason() -> None:
     (slow,) = picture_of(slow_disk, SOUND)["slow"]
     assert slow["id"] == "n3" and "a write to its disk takes" in slow["sentence"]
     (slow,) = picture_of(ClusterSample(11.0, [*disks, node("n3", answer_seconds=0.4)]), SOUND)["slow"]
-    assert slow == {"id": "n3", "sentence": "it answers after 400 ms, and 2 ms elsewhere"}
+    assert slow == {"id": "n3", "cause": "answers", "sentence": "it answers after 400 ms, and 2 ms elsewhere"}
     leader = node("n1", "leader", last_log_index=5000)
     assert [one["id"] for one in picture_of(ClusterSample(11.0, [leader, node("n2")]), SOUND)["slow"]] == ["n2"]
 
@@ -70,6 +70,12 @@ def test_events_between_two_samples_are_reported_once() -> None:
     ]
     assert list(events_between(SOUND, SOUND)) == []
     assert next(events_between(ClusterSample(11.0, [node("n2")]), SOUND))[0] == "bad"  # there is no leader
+
+
+def test_refused_connection_to_the_leader_is_found_whatever_the_explanation() -> None:
+    peers = [{"id": "n1", "refusal": "another secret"}, {"id": "n3", "refusal": "another cluster"}]
+    sample = ClusterSample(11.0, [node("n1", "leader"), node("n2", peers=peers), node("n3", explanation="in vain")])
+    assert [member["leader_refusal"] for member in picture_of(sample, None)["members"]] == ["", "another secret", ""]
 
 
 def test_quantiles_are_interpolated_within_buckets() -> None:
@@ -101,12 +107,13 @@ class Answering:
 
 def test_status_retries_a_node_that_is_loading_grpc() -> None:
     halted, refused = (
-        Unreachable("a:1: it takes connections, but does not respond"),
+        Unreachable("a:1: any words"),
         Unreachable("a:1: Connection refused"),
     )
+    halted.is_unresponsive = True
     client = Answering(halted, refused, halted)
     assert query_status(client, "a:1", 30.0) == {"address": "a:1", "error": "a:1: Connection refused"}  # type: ignore[arg-type]
-    assert query_status(client, "a:1", 0.0)["error"].endswith("does not respond")  # type: ignore[arg-type]
+    assert query_status(client, "a:1", 0.0)["error"] == "a:1: any words"  # type: ignore[arg-type]
 
 
 def test_nodes_that_deny_access_are_not_called_silent(capsys: pytest.CaptureFixture[str]) -> None:

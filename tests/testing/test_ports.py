@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import socket
+from pathlib import Path
 
 import pytest
 
 from geraft.testing import ports
+from geraft.testing.cluster import Cluster
 from geraft.testing.ports import PORTS_OF_A_PROCESS, free_addresses
 
 
@@ -49,3 +51,11 @@ def test_request_for_too_many_ports_is_an_error(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(ports, "_is_free", lambda port: False)
     with pytest.raises(OSError, match="only 0 are free"):
         free_addresses(1)
+
+
+@pytest.mark.slow
+def test_cluster_takes_other_addresses_if_another_socket_took_one(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 1)
+    taken = cluster.address("n1")
+    with socket.create_server(("127.0.0.1", int(taken.rpartition(":")[2]))), cluster:
+        assert cluster.address("n1") != taken

@@ -69,13 +69,3 @@ def sorted_by(members: Sequence[Figures], name: str, *, backwards: bool) -> list
     known = [member for member in members if column.value(member) is not None]
     unknown = [member for member in members if column.value(member) is None]
     return sorted(known, key=column.value, reverse=column.is_name == backwards) + unknown
-
-
-def fitting(widths: Mapping[str, int], least_first: Sequence[str], width: int) -> list[str]:
-    """Return the columns that fit into the width. widths: by column, including the gap after it."""
-    kept = dict(widths)
-    for least in least_first:
-        if sum(kept.values()) <= width:
-            break
-        del kept[least]
-    return list(kept)

@@ -13,8 +13,9 @@ from rich.text import Text
 from geraft.admin.command import one_line
 from geraft.admin.picture import Figures, headline
 from geraft.admin.watcher import ClusterEvent
-from geraft.cli.monitoring.columns import COLUMNS, LEAST_FIRST, fitting, role_of
+from geraft.cli.monitoring.columns import COLUMNS, LEAST_FIRST, role_of
 from geraft.cli.monitoring.screen import Screen, ScreenPage, TransferPrompt
+from geraft.cli.table import render_table
 from geraft.common.versions import describe_cluster_level
 from geraft.runtime.reports.status import counted
 
@@ -150,8 +151,8 @@ def _problems(picture: Figures) -> Iterable[tuple[str, str]]:
     for member in picture["members"]:
         found = list(member["troubles"])
         if picture["leader_id"] and member["role"] != "unreachable":
-            follows_nobody = not member["leader_id"] or "in vain" in member["explanation"]
-            found = [member["explanation"]] if follows_nobody else found
+            has_no_leader = not member["leader_id"] or member["leader_refusal"]
+            found = [member["explanation"]] if has_no_leader else found
         found += [slow[member["id"]]] if member["id"] in slow else []
         if found:
             yield member["id"], "; ".join(found)
@@ -187,32 +188,24 @@ def _table(screen: Screen, problems: Iterable[str], width: int, rows_max: int, b
         name: ["" if (value := column.value(member)) is None else column.text(value) for member in members]
         for name, column in COLUMNS.items()
     }
-    widths = {name: max(map(len, [name, *column])) for name, column in cells.items()}
+    names = [name for name, column in COLUMNS.items() if column.is_name]
     dispensable = [name for name in LEAST_FIRST if name != screen.sort]
-    kept = fitting({name: size + 2 for name, size in widths.items()}, dispensable, width)
-
-    def row(texts: Iterable[str]) -> str:
-        aligned = [
-            f"{text:<{widths[name]}}" if COLUMNS[name].is_name else f"{text:>{widths[name]}}"
-            for name, text in zip(kept, texts, strict=True)
-        ]
-        return "  ".join(aligned)
-
-    plot_width = min(width - sum(widths[name] + 2 for name in kept) - 2, PLOT_WIDTH_MAX)
+    titles, *rows = (row.plain for row in render_table(cells, names, width=width - 2, dispensable=dispensable))
+    plot_width = min(width - len(titles) - 4, PLOT_WIDTH_MAX)  # without the two marks and a gap
 
     def recent_commits(member: Figures) -> str:
         if plot_width < len(RECENT_COMMITS):
             return ""
         return "  " + plot([point[0] for point in screen.points.get(member["id"], ())][-plot_width:], blocks)
 
-    heading = Text("  " + row(kept) + (f"  {RECENT_COMMITS}" if plot_width >= len(RECENT_COMMITS) else ""), "dim")
+    heading = Text("  " + titles + (f"  {RECENT_COMMITS}" if plot_width >= len(RECENT_COMMITS) else ""), "dim")
     heading.highlight_words([screen.sort], "not dim bold underline")
     lines = [heading]
     for at, member in list(enumerate(members))[first : first + rows_max]:
         is_chosen = member["id"] == screen.chosen
         marks = (">" if is_chosen else " ") + ("!" if member["id"] in problems else " ")
         style = {"leader": "bold", "unreachable": "red"}.get(member["role"], "")
-        line = marks + row(cells[name][at] for name in kept) + recent_commits(member)
+        line = marks + rows[at] + recent_commits(member)
         lines.append(Text(line, f"{style} reverse" if is_chosen else style))
     return lines
 

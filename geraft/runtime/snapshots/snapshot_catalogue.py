@@ -22,6 +22,9 @@ from geraft.threads.yield_timer import YieldTimer
 
 log = Logger(__name__)
 
+WRONG_STATE = "the state that it holds is not that of a majority"
+"""The damage that is recorded for a snapshot with intact bytes that was made from a wrong state."""
+
 SNAPSHOTS_KEPT = 2
 
 
@@ -178,7 +181,7 @@ class SnapshotCatalogue:
             self._distrusted = range(sound_index + 1, last_index + 1)
             made_since = [self._recorded[index] for index in self._sound() if index in self._distrusted]
         for snapshot in made_since:
-            self._mark_damaged(snapshot, StorageCorrupt("the state that it holds is not that of a majority"))
+            self._mark_damaged(snapshot, StorageCorrupt(WRONG_STATE))
 
     # Reading
 

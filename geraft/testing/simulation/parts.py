@@ -25,6 +25,7 @@ from geraft.runtime.loop.loop_events import LoopEvents
 from geraft.runtime.loop.raft_driver import PeerTransport
 from geraft.runtime.reads.read_workers import ReadWorkers
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
+from geraft.runtime.snapshots.snapshot_catalogue import WRONG_STATE
 from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
 from geraft.runtime.snapshots.snapshot_manager import FoldWork, SnapshotManager
 from geraft.runtime.startup.node_components import NodeComponents
@@ -284,7 +285,7 @@ class CheckingDispatcher(SignalDispatcher):
 
 def is_of_wrong_state(error: StorageCorrupt) -> bool:
     """Whether a snapshot was rejected because it was created from a wrong state, although its bytes are sound."""
-    return "not that of a majority" in str(error)
+    return WRONG_STATE in str(error)
 
 
 def unexpected(error: BaseException) -> None:

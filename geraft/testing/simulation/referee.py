@@ -10,6 +10,7 @@ from typing import Any
 from geraft.app import MakeSnapshot
 from geraft.core.effects import (
     Alarm,
+    AlarmCause,
     CancelFetch,
     ChangeEnded,
     ChangeOutcome,
@@ -627,9 +628,10 @@ class Referee:
         if event is self.nonsense:
             self.counters["invalid message rejected"] += 1
         else:
-            returns = self.time_told is not None and "date and time" in effect.sentence
+            returns = self.time_told is not None and effect.cause is AlarmCause.WALL_CLOCK
             require(
-                returns or (bool(self.forgetful) and "has lost" in effect.sentence), f"{raft.id}: {effect.sentence}"
+                returns or (bool(self.forgetful) and effect.cause is AlarmCause.LOST_DATA),
+                f"{raft.id}: {effect.sentence}",
             )
 
     def _transfer_ended(self, raft: Watched, event: Event, effect: TransferEnded) -> None:

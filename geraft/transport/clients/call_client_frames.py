@@ -93,7 +93,9 @@ def connection_error(peer: str, failed: Exception) -> GeraftError:
         case ssl.SSLError():
             return Unreachable(f"{peer}: no TLS: {tls_error_reason(failed)}")
         case OSError():
-            return Unreachable(f"{peer}: {failed.strerror or failed}")
+            unreachable = Unreachable(f"{peer}: {failed.strerror or failed}")
+            unreachable.is_unresponsive = isinstance(failed, _Unresponsive)
+            return unreachable
         case BadMessage():
             return Unreachable(f"{peer}: {failed}")
     log.error("the connection to %s failed", peer, exc_info=failed)
@@ -123,8 +125,12 @@ def _ask(
         answered(answer, None)
 
 
+class _Unresponsive(TimeoutError):
+    """The server has not answered within the time limit."""
+
+
 def _time_limit(seconds: float) -> gevent.Timeout:
-    return gevent.Timeout(seconds, TimeoutError(errno.ETIMEDOUT, "it takes connections, but does not respond"))
+    return gevent.Timeout(seconds, _Unresponsive(errno.ETIMEDOUT, "it takes connections, but does not respond"))
 
 
 def _fetch_cluster_info(

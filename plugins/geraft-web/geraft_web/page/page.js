@@ -161,9 +161,10 @@ function showStatus(status) {
   document.title = `${status.leader_id || "no leader"} · geraft`;
   const heads = { silent: "No member answers", "no leader": "No leader: nothing can be written" };
   say($("state"), heads[status.state] ?? `${status.leader_id} leads term ${status.term}`);
-  const told = status.explanation.replace(/^(leads|no leader( yet)?)[;:] /, ""); // which stands above it
-  const slow = status.slow.filter((one) => !told.includes(`${one.id} lacks`)).map((one) => `${one.id}: ${one.sentence}`);
-  const amiss = [told, ...slow].filter((one) => one !== "leads").join("; ");
+  const explanation = status.leader_id ? `${status.leader_id} ${status.explanation}` : status.explanation;
+  // The leader's explanation already names the members that lag.
+  const slow = status.slow.filter((one) => one.cause !== "lag").map((one) => `${one.id}: ${one.sentence}`);
+  const amiss = [explanation, ...slow].join("; ");
   say($("why"), status.state === "well" ? (total === 1 ? "It is alone, and answers." : `All ${total} members answer.`) : amiss);
   say($("about"), `${plural(voters, "voter", "voters")}${total > voters ? `, ${plural(total - voters, "learner", "learners")}` : ""} · ${status.app} · cluster ${status.cluster_id}`);
 
