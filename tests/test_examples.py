@@ -200,7 +200,6 @@ IN_TESTS = {
     "https://example.org/hook": "http://127.0.0.1:9/hook",
     ', tls="certs/n4"': "",
     ", ...]": "]",
-    '"n1/log", 7': '"n1/log", 1',
 }
 """Text in a page, and its replacement in the test."""
 
@@ -264,7 +263,6 @@ def test_the_examples_of_the_page_run(
     (tmp_path / "snapshots.key").write_text("ab" * 32)
     blocks = [block for block in BLOCKS if block.page == page and is_run_here(block)]
     app = KeyValueApp() if "call_key_value" in PAGES[page] else Pot()
-    storage = FileStorage(tmp_path / "n1" / "log") if "open_segment" in PAGES[page] else MemoryStorage()
     own, other = free_addresses(2)
     if "certs/" in PAGES[page]:
         certificates: Certificates = request.getfixturevalue("certificates")
@@ -278,7 +276,7 @@ def test_the_examples_of_the_page_run(
     names: dict[str, Any] = {}
     with (
         RaftHost(other) as host,
-        RaftNode(to_raft_app(app), storage, id="n1", bootstrap={"n1": own}) as node,
+        RaftNode(to_raft_app(app), MemoryStorage(), id="n1", bootstrap={"n1": own}) as node,
         Client(own) as client,
     ):
         if 'group="orders"' in PAGES[page]:
