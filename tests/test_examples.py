@@ -52,7 +52,6 @@ PLAYED = {
     "README.md": "tests/test_docs.py",
     "docs/groups.md": "tests/integration/test_groups.py",
     "docs/structures.md": "tests/test_docs.py",
-    "docs/tutorial-jobs.md": "plugins/geraft-jobs/tests/test_jobs_tutorial.py",
     "docs/web.md": "tests/integration/web_sites.py",
     "plugins/geraft-django/README.md": "plugins/geraft-django/tests/test_django_site.py",
     "plugins/geraft-flask/README.md": "plugins/geraft-flask/tests/test_flask_extension.py",

@@ -190,12 +190,11 @@ def test_sighup_replaces_the_workers_under_load(tmp_path: Path, node_address: st
 @pytest.mark.interpreter
 def test_celery_children_reach_the_node_of_their_parent(tmp_path: Path, node_address: str) -> None:
     pytest.importorskip("celery")
+    pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
     tasks = tmp_path / "tasks.py"
-    folders = '"filesystem://", broker_transport_options={"data_folder_in": "q", "data_folder_out": "q"}'
-    text = tasks.read_text()
-    assert '"redis://127.0.0.1:6379/0"' in text
-    tasks.write_text(text.replace('"redis://127.0.0.1:6379/0"', folders))
-    (tmp_path / "q").mkdir()
+    tasks.write_text(
+        tasks.read_text().replace("/srv/bank", str(tmp_path)).replace("127.0.0.1:7002", *free_addresses(1))
+    )
     with running(tmp_path, "-m", "celery", "-A", "tasks", "worker", "-c", "3", "-l", "info") as log:
         ask_for = "import tasks\nfor _ in range(30): tasks.deposit.delay(1)\n"
         subprocess.run(

@@ -107,16 +107,19 @@ def steps_of(page: str) -> list[Step]:
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_tutorial_commands_print_the_documented_output(tmp_path: Path, name: str) -> None:
+def test_tutorial_commands_print_the_documented_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
     framework = "flask" if name == "operating-a-site" else name.removeprefix("tutorial-")
-    if framework in ("flask", "django"):
+    if framework in ("flask", "django", "jobs"):
         pytest.importorskip(f"geraft_{framework}", reason="make .venv/dev installs it")
+    if framework == "jobs":
+        pytest.importorskip("celery", reason="make .venv/dev installs it")
+        monkeypatch.delenv("GERAFT_PLUGINS_OFF")  # `geraft worker` is the command of a plugin
     page = (ROOT / "docs" / f"{name}.md").read_text()
     places = sorted(set(re.findall(r"127\.0\.0\.\d:\d+", page)))
     free = dict(zip(places, free_addresses(len(places)), strict=True))
     page = re.sub(r"127\.0\.0\.\d:\d+", lambda place: free[place[0]], page)
-    if name == "tutorial-flask":
-        page = page.replace("--port 8000", f"--port {free['127.0.0.1:8000'].partition(':')[2]}")
     page = page.replace('"MEMBERS": {', f'{PATIENT_DJANGO}, "MEMBERS": {{')
     page = page.replace('"geraft_django.db"}', '"geraft_django.db", "OPTIONS": {"timeout": 60}}')
     page = page.replace("exactly_once=True)", f"{PATIENT_SCRIPT})")

@@ -28,10 +28,11 @@ app.conf.broker_transport_options = {"data_folder_in": "sent", "data_folder_out"
 @pytest.mark.slow  # starts processes
 def test_another_beat_goes_on_when_the_active_one_is_killed(tmp_path: Path) -> None:
     page = README.read_text()
-    (site,) = re.findall(r"```python\n(import geraft\nfrom celery.*?)```", page, re.DOTALL)
+    (site,) = re.findall(r"```python\n(import geraft\nimport geraft_jobs.celery\n.*?)```", page, re.DOTALL)
     assert f"```sh\n{COMMAND}\n" in page
     (address,) = free_addresses(1)
-    site = site.replace("amqp://localhost", "filesystem://").replace("127.0.0.1:7001", address)
+    site = site.replace("geraft:///srv/mysite/n1", "filesystem://")  # the test counts the files of sent messages
+    site = site.replace("/srv/mysite/", "").replace("127.0.0.1:7001", address)
     (tmp_path / "mysite.py").write_text(site + FOLDERS)
     for folder in ("sent", "control"):
         (tmp_path / folder).mkdir()
