@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import dataclasses
+import inspect
 import os
 import re
 import subprocess
@@ -16,7 +17,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from geraft import errors, signals
+from geraft import RaftApp, errors, signals
 from geraft.cli import VERBS, main
 from geraft.config import Config, is_same_on_all, is_tunable
 from geraft.runtime.reports.signal_dispatcher import PROCESS_SIGNALS
@@ -122,6 +123,17 @@ def test_every_setting_that_is_only_read_at_the_start_or_must_be_equal_is_marked
 def test_every_error_is_documented() -> None:
     classes = {name for name, value in vars(errors).items() if isinstance(value, type)}
     assert classes - {"GeraftError"} == names_in_tables("errors.md").keys()
+
+
+def test_required_methods_of_raft_app_are_listed_with_their_parameters() -> None:
+    page = (DOCS / "snapshots.md").read_text()
+    listed = re.findall(r"^\| `(\w+)\((.*?)\)` \|", page, re.MULTILINE)
+    required = [
+        (name, ", ".join(list(inspect.signature(getattr(RaftApp, name)).parameters)[1:]))
+        for name in RaftApp.__abstractmethods__
+    ]
+    assert sorted(listed) == sorted(required)
+    assert len(required) == 7 and "seven required methods" in page
 
 
 def test_every_signal_is_documented() -> None:
