@@ -7,6 +7,8 @@ import os
 import re
 from typing import Any
 
+from blinker import NamedSignal
+
 import geraft
 
 gc.set_threshold(100_000, 50, 50)  # nearly all that is read stays until the end: looking for garbage took a third of it
@@ -55,8 +57,10 @@ add_module_names = False
 maximum_signature_line_length = 90
 
 
-def in_rst(_app: object, what: str, _name: str, _thing: object, _options: object, lines: list[str]) -> None:
+def in_rst(_app: object, what: str, _name: str, thing: object, _options: object, lines: list[str]) -> None:
     """Our docstrings are plain text: examples are indented by four, parameters stand as "name: what it is"."""
+    if isinstance(thing, NamedSignal):  # autodoc ignores the docstring of an instance
+        lines[:] = [thing.__doc__ or ""]
     paragraphs = re.split(r"\n{2,}", "\n".join(lines).strip("\n"))
     if what == "module":  # the rest is a map of its files
         del paragraphs[1:]
@@ -85,6 +89,14 @@ def with_contents(_app: object, page: str, source: list[str]) -> None:
             source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {part.splitlines()[0]}\n\n{listed}\n```\n"
 
 
+def with_signals(_app: object, page: str, source: list[str]) -> None:
+    """Append each signal to its page of the reference, as automodule skips instances."""
+    if page == "docs/reference/errors":
+        for name in geraft.signals.__all__:
+            source[0] += f"\n```{{eval-rst}}\n.. autodata:: geraft.signals.{name}\n   :no-value:\n```\n"
+
+
 def setup(app: Any) -> None:
     app.connect("autodoc-process-docstring", in_rst)
     app.connect("source-read", with_contents)
+    app.connect("source-read", with_signals)

@@ -101,6 +101,9 @@ def test_the_site_is_built_without_a_warning_and_needs_nothing_from_elsewhere(tm
             text = (tmp_path / name).read_text()
             assert re.findall(r"<(?:script|link|img)[^>]*(?:src|href)=.(?:https?:)?//[^>]*>", text) == [], name
             assert os.path.relpath(name, "docs") in first, f"{name} is not in the list of contents"
+    reference = (tmp_path / "docs" / "reference" / "errors.html").read_text()
+    assert [name for name in signals.__all__ if f'id="geraft.signals.{name}"' not in reference] == []
+    assert signals.node_started.__doc__ in reference
     assert '"webhook":[' in (tmp_path / "searchindex.js").read_text()
 
 
